@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.runtime.driver import CALLS_PER_TURN
+from zhero.runtime.callers import CALLS_PER_TURN
 
 QUICK: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
 

@@ -1,23 +1,18 @@
 """Runs an engine for real: its loop, clock, sockets and executor, and the turns in which they meet.
 
-A call of the own process is a function call: it goes into the engine at once and, if the answer is there, comes back
-with it; no thread, no hop. What the executor reports goes through the engine once per turn, all of it together, and a
-turn is one callback of the loop, asked for by whoever has something (`wake`). One timer of the loop stands for all that
-waits for a time in the engine, and is moved only when the next deadline has.
-
-Callers in other threads leave their calls in a `Mailbox`. A caller that never lets the loop turn (a hundred thousand
-enqueues in a row, one by one or in batches) is made to, every so many jobs.
+Calls of the own process go into the engine at once (`callers.py`). What the executor reports goes through the engine
+once per turn, all of it together, and a turn is one callback of the loop, asked for by whoever has something (`wake`).
+One timer of the loop stands for all that waits for a time in the engine, and is moved only when the next deadline has.
 
 What others are to know of this node is left with the heart (`_show`), which publishes it also while the loop is
 blocked; each turn leaves a mark there.
 
-State: reply references -> futures of those who wait; the timer. Bound: one future per caller.
+State: the timer.
 """
 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import logging
 import random
@@ -57,22 +52,18 @@ from ..core.schema.requests import (
 from ..core.schema.values import Life, Listener, NodeId, Standing, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
 from . import cron
-from .batching import Batch, Together, Waiter
 from .blocking import in_thread
+from .callers import Callers
 from .clock import Clock
 from .execution.caller_thread import CallerThread
 from .execution.executor import Executor
 from .execution.handlers import Handler
 from .log_limit import Telling
-from .mailbox import Mailbox
 from .network.heart import Heart, Pulse
 from .network.network import Network, Site
 
 if TYPE_CHECKING:
     from .journal.journal import Journal
-
-CALLS_PER_TURN = 100
-"""After so many calls without a turn of the loop, the caller has to wait for one. Each job of a batch is a call."""
 
 SHOW_EVERY_MS = 20
 """At most so often the heart is given a new snapshot, however many turns there are."""
@@ -149,13 +140,11 @@ class Driver:
         self.clock = setup.clock or Clock()
         self._setup = setup
         self._log = logger
-        self._futures: dict[int, Waiter | Batch] = {}
-        self._accepting = 0  # enqueues that were made alone, and wait for copies
-        self._together = Together(self._put)
-        self._answers: dict[int, Answer] = {}  # replies that came while their call was still being made
-        self._ref = 0
-        self._calling = 0
-        self._calls_since_turn = 0
+        self._callers = Callers(self._put, self.wake, lambda ref: self._engine.give_up(ref), self._not_running)
+        self.ask = self._callers.ask
+        """Puts a call to the engine; on the driver's loop only."""
+        self.ask_soon = self._callers.mailbox.put
+        """The same from any thread; the future has the answer, and cancelling it is giving up."""
         self._turn_handle: asyncio.Handle | None = None
         self._ahead_handle: asyncio.Handle | None = None
         self._has_begun = False  # runs were given to the executor since the last turn
@@ -165,7 +154,6 @@ class Driver:
         self._beats_timer: asyncio.TimerHandle | None = None
         self._wall_timer: asyncio.TimerHandle | None = None
         self._ahead_ms = 0  # what the time of day has more than the clock, as the engine knows it
-        self._mailbox = Mailbox(self.ask, self._not_running)
         self._running = False
         self._capacity = -1
         self._shown_at_ms = 0
@@ -229,7 +217,7 @@ class Driver:
         self._engine.sees_stacks_by(self._executor.stack)
         stack.callback(self._tell_dropped)
         self._executor.open()
-        stack.callback(self._refuse_callers)
+        stack.callback(self._callers.refuse_all)
         stack.push_async_callback(self._executor.close)
         pulse = Pulse(self._network.publisher, self._show, setup.stuck_after_ms, self._network.gate, setup.on_failure)
         self._heart = Heart(self._loop, self._log, self._executor.who, pulse=pulse)
@@ -251,7 +239,7 @@ class Driver:
     def begin(self, specs: list[TaskSpec]) -> None:
         """Work, with these tasks; in the same turn of the loop in which `open` has returned."""
         self._running = True
-        self._mailbox.open()
+        self._callers.open()
         self._network.listen()
         if self._journal is not None:
             self._read_journal(self._journal)
@@ -312,31 +300,15 @@ class Driver:
             Has a `Left` once this node has no part in the cluster any more. What is open here is the caller's to close.
         """
         self.before_leaving()
-        if self._together:
-            self._put_together()
-        self._ref = ref = self._ref + 1
-        future = self._futures[ref] = self._loop.create_future()
-        self._carry_out(self._engine.call(ref, Leave(max(0, round(drain_s * 1000))), self.clock.now_ms()))
-        self.wake()
-        return future
+        return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
 
     def _rest(self) -> None:
         """No more turns."""
         self._running = False
+        self._callers.close()
         for handle in (self._turn_handle, self._ahead_handle, self._timer, self._beats_timer, self._wall_timer):
             if handle is not None:
                 handle.cancel()
-
-    def _refuse_callers(self) -> None:
-        """Whoever still waits for an answer hears that there will be none."""
-        if not self._loop.is_closed():  # else nobody there can hear it
-            for future in (*self._futures.values(), *self._together.take()):
-                if not future.done():
-                    future.set_exception(self._not_running())
-                    if isinstance(future, asyncio.Future):
-                        future.exception()  # not everybody who asked still looks
-        self._futures.clear()
-        self._mailbox.close()
 
     def _tell_dropped(self) -> None:
         dropped = self._network.dropped()
@@ -391,59 +363,9 @@ class Driver:
             raise self._not_running()
         return self._engine.members(self.clock.now_ms())
 
-    async def ask(self, call: Call) -> Answer:
-        """Put a call to the engine; on the driver's loop only.
-
-        Raises:
-            NotRunning: the node has stopped, or stops before there is an answer.
-        """
-        if not self._running:
-            raise self._not_running()
-        jobs_count = len(call.jobs) if isinstance(call, Enqueue) else 0
-        if isinstance(call, Enqueue) and jobs_count == 1 and self._accepting and not (call.delay_ms or call.keyed):
-            future: Waiter = self._loop.create_future()
-            self._together.join(call, future)
-            self.wake()
-            return await future
-        if self._together:
-            self._put_together()
-        self._ref = self._calling = ref = self._ref + 1
+    def _put(self, ref: int, call: Call) -> None:
         self._carry_out(self._engine.call(ref, call, self.clock.now_ms(), more=not isinstance(call, Leave)))
-        self._calling = 0
         self.wake()
-        answer: Answer | None = self._answers.pop(ref, None)
-        if answer is None:
-            self._accepting += jobs_count > 0
-            try:
-                return await self._wait(ref)
-            finally:
-                self._accepting -= jobs_count > 0
-        self._calls_since_turn += jobs_count or 1
-        if self._calls_since_turn > CALLS_PER_TURN:
-            await asyncio.sleep(0)
-        return answer
-
-    async def _wait(self, ref: int) -> Answer:
-        future: Waiter = self._loop.create_future()
-        self._futures[ref] = future
-        try:
-            return await future
-        finally:
-            if self._futures.pop(ref, None) is not None and self._running:
-                self._engine.give_up(ref)
-
-    def _put(self, call: Enqueue, waiter: Waiter | Batch) -> None:
-        self._ref = ref = self._ref + 1
-        self._futures[ref] = waiter
-        self._carry_out(self._engine.call(ref, call, self.clock.now_ms(), more=True))
-
-    def _put_together(self) -> None:
-        for batch in self._together.take():
-            self._put(batch.call, batch)
-
-    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """The same from any thread; the future has the answer, and cancelling it is giving up."""
-        return self._mailbox.put(call)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """While a job awaits another, its slot is another's."""
@@ -457,7 +379,9 @@ class Driver:
 
     def rests_until_ms(self) -> int | None:
         """When there is something to do next, on the node's clock; None: there is now."""
-        acts = self._turn_handle is not None or bool(self._together) or self._engine.has_more or self._executor.is_busy
+        acts = (
+            self._turn_handle is not None or self._callers.needs_turn or self._engine.has_more or self._executor.is_busy
+        )
         return None if acts else self._engine.deadline_ms() or 1 << 62
 
     def run_threads_in(self, caller: CallerThread) -> None:
@@ -479,11 +403,9 @@ class Driver:
 
     def _turn(self) -> None:
         """Hand on what the executor has done, let time pass, and see when time matters next."""
+        self._callers.on_turn()  # first, so that what they put asks for no further turn
         self._turn_handle = None
-        self._calls_since_turn = 0
         self._heart.mark()
-        if self._together:
-            self._put_together()
         engine, executor, now_ms = self._engine, self._executor, self.clock.now_ms()
         started = executor.take_started()
         if started:
@@ -640,12 +562,7 @@ class Driver:
                 self._executor.submit(effect.runs)
                 self._has_begun = True
             elif isinstance(effect, Reply):
-                future = self._futures.pop(effect.ref, None)
-                if future is None:
-                    if effect.ref == self._calling:
-                        self._answers[effect.ref] = effect.answer
-                elif not future.done():
-                    future.set_result(effect.answer)
+                self._callers.on_reply(effect)
                 if type(effect.answer) is Left:
                     self._executor.begin_no_more()  # at once: whoever waits for the answer has its turn later
             elif isinstance(effect, Persist):
