@@ -72,7 +72,7 @@ LINES: dict[str, Line] = {
     "an enqueue is accepted before its copies exist": Line(
         "P1",
         "replication.log",
-        "return not self._waits.get(copies) and self.committed(copies) >= self.shard.last",
+        "return not self.waits.get(copies) and self.committed(copies) >= self.shard.last",
         "return True",
         "far",
     ),
@@ -124,8 +124,8 @@ LINES: dict[str, Line] = {
     "who may have been given up begins jobs": Line(
         "P2",
         "engine",
-        "doubtful = self._dispatcher.doubtful = self._membership.is_doubtful",
-        "doubtful = self._dispatcher.doubtful = False",
+        "self._dispatcher.doubtful = self._membership.is_doubtful",
+        "self._dispatcher.doubtful = False",
     ),
     "an owner whose loop was late goes on at once": Line(
         "P2", "failover.placement", "        self.rejoin.doubt(now_ms)", "        pass", "late"

@@ -18,6 +18,7 @@ world (the driver over ZeroMQ, the simulator) owes the engine:
 A job's way: `call(Enqueue)` puts it (`Put`); copies get the entry, and their receipts let the caller be told and the
 job into the line; `settle` lends it (`Lent`), to this node (effect `Start`) or to another (`Grant`); there `started`
 marks it and `finished` reports it; that ends it (`Done`), and when copies know, whoever waits is told (`Reply`).
+Each input ends in `settle`, which asks those who have said that they have something to do (`schema/agenda.py`).
 """
 
 from __future__ import annotations
@@ -60,7 +61,6 @@ from .replication.home import Replication
 from .replication.log import ShardLog, Shards
 from .schema.effects import Effect, Outbox, Peer
 from .schema.facts import PeerMisbehaved, Reborn, VerdictIgnored
-from .schema.gossip import Heartbeat
 from .schema.journal import DiskFault, Found
 from .schema.messages import (
     Began,
@@ -88,9 +88,7 @@ from .schema.messages import (
 from .schema.requests import (
     Answered,
     Ask,
-    AwaitResult,
     Call,
-    Enqueue,
     GiveUp,
     Hello,
     Leave,
@@ -101,11 +99,7 @@ from .schema.requests import (
 from .schema.validation import misbehaved
 from .schema.values import Finished, JobId, Life, Listener, Member, NodeId, Progress, ShardId, TaskSpec, earliest
 
-_QUIET = (Entries, Began, Settled)
-"""What is noted where it is heard, and makes nobody act but the one who says what has been received."""
-
-_OF_JOBS = frozenset({*_QUIET, Received, Grant, GiveBack, Reported, WindowUpdate, NoWork, WorkAvailable})
-"""What members say of jobs that go their way: nobody acts on it but those who lend, copy and report."""
+_Hear = Callable[[Life, Any, int], None]
 
 
 class Engine:
@@ -136,6 +130,7 @@ class Engine:
         """
         self.limits = limits
         outbox = self._outbox = Outbox()
+        self._agenda = outbox.agenda
         roster = self._roster = Roster(me, matches)
         self._membership = Membership(
             roster,
@@ -213,9 +208,7 @@ class Engine:
             self._calls.cancel_now,
         )
         self.has_more = False  # `settle` is to follow
-        self._rests = False  # all but the way of jobs was at rest when it was last settled, and has heard nothing since
-        self._deadline_ms: int | None = None  # of all but membership, as it was when it was last asked for
-        self._knows_deadline = False  # nothing has happened since then but to membership
+        self._noticed_at_ms = -1
         self._reports = Results(
             roster,
             shards,
@@ -227,7 +220,7 @@ class Engine:
             outbox,
             limits.backups,
         )
-        self._hear: dict[type[Any], Callable[[Life, Any, int], None]] = self._table()
+        self._hear = self._table()
         self._journal = JournalWriter(
             roster, shards, self._replicas, outbox, self._loans.parts_of, limits.journal_wait_ms, is_on=journal
         )
@@ -282,7 +275,7 @@ class Engine:
     @property
     def is_settled(self) -> bool:
         """Whether it is a member, and each shard that it knows of has its home."""
-        return self.joined and self._is_at_rest()
+        return self.joined and self._has_homes()
 
     @property
     def owner(self) -> Life | None:
@@ -354,103 +347,86 @@ class Engine:
         self._task_tables.define(specs, now_ms)
         for row in self._roster.others:
             self._membership.show_tasks(row.life)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def call(self, ref: int, call: Call, now_ms: int, *, more: bool = False) -> list[Effect]:
         """A call of the own process; a `Reply` with this `ref` follows, now or later. `more`: see the module."""
         self._notice(now_ms)
-        if isinstance(call, Leave):
+        if type(call) is Leave:
             self._draining.begin(ref, call, now_ms)
+            self._agenda.cluster = True
         else:
             self._calls.take(ref, call, now_ms)
-        self._rests = self._rests and isinstance(call, (Enqueue, AwaitResult))
         # Whoever waits for a round that was just skipped is told before the next call may plan it anew. What became of
         # one job of a flow is seen in the others before the next call may ask for them.
-        is_seen = self._schedule.skipped or (not isinstance(call, (Enqueue, AwaitResult)) and self._flows.has_news)
-        return self._put_off() if more and not is_seen else self._settle(now_ms)
+        is_seen = self._schedule.skipped or (self._agenda.cluster and self._flows.has_news)
+        return self._put_off() if more and not is_seen else self.settle(now_ms)
 
     def give_up(self, ref: int) -> None:
         """The caller does not wait for the reply any more; what it asked for goes on."""
         self._calls.give_up(ref)
-        self._knows_deadline = False
 
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
         """A frame from another process; `more`: see the module. Never raises for what it says."""
         self._notice(now_ms)
-        before = self._roster.signs(frame.sender)
+        roster, sender = self._roster, frame.sender
         for message in self._membership.receive(frame, now_ms):
-            self._follow_roster(now_ms)
-            hear = self._hear_member if frame.sender in self._roster else self._hear_client
+            if roster.arrived or roster.departed:
+                self._follow_roster(now_ms)
+            hear = self._hear.get(type(message), self._hear_nonsense) if sender in roster.rows else self._hear_client
             try:
-                hear(frame.sender, message, now_ms)
+                hear(sender, message, now_ms)
             except Exception as error:  # whatever it says: the others of this frame will not come again
-                self._outbox.tell(misbehaved(frame.sender, message, error))
+                self._outbox.tell(misbehaved(sender, message, error))
+                self._agenda.cluster = True
+        if not self._agenda.cluster:
+            return self._put_off() if more else self.settle(now_ms)
         if self._membership.has_farewells:
             self._placement.transfer.settle(now_ms, waits=False)  # what they leave behind may have come with it
             self._membership.hear_farewells(now_ms)
-        if before is None or before != self._roster.signs(frame.sender):
-            if before is None or not more or frame.numbered or [type(it) for it in frame.messages] != [Heartbeat]:
-                return self._settle(now_ms)
-            self._rests = False  # a beat: others follow, and may tell as much
-            return self._put_off()
-        if not self._is_quiet(frame, now_ms):
-            if frame.messages or not _OF_JOBS.issuperset(map(type, frame.numbered)):
-                self._rests = False
-        elif not (more or self.has_more):
-            self._replicas.settle()
-            return self._drain(now_ms)
-        return self._put_off() if more else self.settle(now_ms)
+        # The next frame is heard by a node that knows who is here, and has done all that a client has asked before.
+        may_wait = sender in roster.rows and not (roster.arrived or roster.departed)
+        return self._put_off() if more and may_wait else self.settle(now_ms)
 
-    def _is_quiet(self, frame: Frame, now_ms: int) -> bool:
-        """Whether nobody has to act: it is a beat, a receipt or for a copy, and nothing else is due."""
-        for message in frame.messages:
-            if type(message) is not Heartbeat:
-                return False
-        for message in frame.numbered:
-            if type(message) not in _QUIET:
-                return False
-        return not (self._is_due(now_ms) or self._draining.is_begun or self._loans.has_line or self._has_ready)
-
-    @property
-    def _has_ready(self) -> bool:
-        """Whether jobs wait here: each look may find somebody to lend them to, or that nobody has their task."""
-        return any(log.shard.has_ready for log in self._shards)
-
-    def _hear_member(self, sender: Life, message: Message, now_ms: int) -> None:
-        hear = self._hear.get(type(message))
-        if hear is None:
-            self._outbox.tell(PeerMisbehaved(sender, f"sent a {type(message).__name__}"))
-        else:
-            hear(sender, message, now_ms)
-
-    def _table(self) -> dict[type[Any], Callable[[Life, Any, int], None]]:
-        """What members say about jobs -> who hears it."""
+    def _table(self) -> dict[type[Any], _Hear]:
+        """What members say -> who hears it."""
         calls, replicas, loans = self._calls, self._replicas, self._loans
+        seldom: dict[type[Any], _Hear] = {
+            Follow: replicas.on_follow,
+            Copied: replicas.on_copied,
+            Followers: lambda sender, it, now_ms: replicas.on_followers(sender, it),
+            Unfollow: lambda sender, it, now_ms: replicas.on_unfollow(sender, it),
+            **self._placement.hear,
+            Recall: lambda sender, it, now_ms: loans.on_recall(sender, it),
+            NotYours: lambda sender, it, now_ms: loans.on_not_yours(sender, it),
+            CheckLoans: lambda sender, it, now_ms: loans.on_check(sender, it),
+            CannotStop: self._reports.on_cannot_stop,
+            NotHeld: self._reports.on_not_held,
+        }
         return {
             Ask: calls.on_ask,
             Answered: calls.on_answered,
             GiveUp: lambda sender, it, now_ms: calls.give_up(Peer(sender, it.ref)),
-            Follow: replicas.on_follow,
-            Copied: replicas.on_copied,
             Entries: replicas.on_entries,
-            Followers: lambda sender, it, now_ms: replicas.on_followers(sender, it),
-            Unfollow: lambda sender, it, now_ms: replicas.on_unfollow(sender, it),
             Received: self._replication.on_received,
-            **self._placement.hear,
             Grant: lambda sender, it, now_ms: loans.on_grant(sender, it),
-            Recall: lambda sender, it, now_ms: loans.on_recall(sender, it),
-            NotYours: lambda sender, it, now_ms: loans.on_not_yours(sender, it),
             Settled: lambda sender, it, now_ms: loans.on_settled(sender, it),
             NoWork: lambda sender, it, now_ms: loans.on_no_work(sender, it),
             WorkAvailable: lambda sender, it, now_ms: loans.on_work_available(sender, it),
-            CheckLoans: lambda sender, it, now_ms: loans.on_check(sender, it),
             WindowUpdate: lambda sender, it, now_ms: self._dispatcher.on_window_update(sender, it),
             Began: self._reports.on_began,
             Reported: self._reports.on_reported,
             GiveBack: self._reports.on_give_back,
-            CannotStop: self._reports.on_cannot_stop,
-            NotHeld: self._reports.on_not_held,
+            **{kind: partial(self._hear_for_all, hear) for kind, hear in seldom.items()},
         }
+
+    def _hear_for_all(self, hear: _Hear, sender: Life, message: Message, now_ms: int) -> None:
+        """It may concern anybody, so whoever hears it need not know whom."""
+        self._agenda.cluster = True
+        hear(sender, message, now_ms)
+
+    def _hear_nonsense(self, sender: Life, message: Message, now_ms: int) -> None:
+        self._outbox.tell(PeerMisbehaved(sender, f"sent a {type(message).__name__}"))
 
     def _hear_client(self, sender: Life, message: Message, now_ms: int) -> None:
         if isinstance(message, Request):
@@ -465,25 +441,25 @@ class Engine:
         elif isinstance(message, GiveUp):
             self._calls.give_up((sender, message.ref))
         elif sender not in self._roster.gone:  # else it has left meanwhile
-            self._outbox.tell(PeerMisbehaved(sender, f"sent a {type(message).__name__}"))
+            self._hear_nonsense(sender, message, now_ms)
 
     def seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
         """The addresses of others, as they are known now."""
         self._notice(now_ms)
         self._membership.on_seeds(endpoints, now_ms)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def peer_lost(self, life: Life, now_ms: int) -> list[Effect]:
         """A hint: a connection to that member was up and is lost."""
         self._notice(now_ms)
         self._membership.on_lost(life, now_ms)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def probed(self, life: Life, found: Listener, now_ms: int) -> list[Effect]:
         """The end of a `Probe`."""
         self._notice(now_ms)
         self._membership.on_probed(life, found, now_ms)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def visit(self) -> None:
         """Before it meets anybody: it is here for a moment only, so nobody is to give it anything to keep."""
@@ -495,30 +471,25 @@ class Engine:
         self._roster.pauses.learn(found.noted.pauses, now_ms)
         self._task_tables.on_changed(now_ms)
         self._membership.start(self._seeds, self._has_elder, now_ms)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
         """The journal holds all up to that ticket; `more`: see the module."""
         self._notice(now_ms)
         self._journal.on_persisted(ticket)
-        if more:
-            return self._put_off()
-        if self.has_more or not self._jobs_alone or any([log.release() for log in self._shards.logs]):  # noqa: C419  # all
-            return self.settle(now_ms)
-        self._replicas.settle()  # nobody waited for it here, but homes elsewhere may wait for a receipt
-        return self._drain(now_ms)
+        return self._put_off() if more else self.settle(now_ms)
 
     def persist_failed(self, fault: DiskFault, why: str, now_ms: int) -> list[Effect]:
         """The journal can't write: it is full, and what waits is tried again; or it is no good any more."""
         self._notice(now_ms)
         self._journal.on_fault(fault, why)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def disk_has_room(self, now_ms: int) -> list[Effect]:
         """The journal can write again."""
         self._notice(now_ms)
         self._journal.on_room()
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def capacity(self, count: int, now_ms: int, ahead: int = 0, *, more: bool = False) -> list[Effect]:
         """How many unfinished jobs the executor wants to hold; `ahead`: so many of them only while jobs are short."""
@@ -526,9 +497,10 @@ class Engine:
         mine = self._roster.mine
         if (count > 0) != mine.has_workers:
             self._roster.rematch()
+            self._agenda.cluster = True
         mine.slots = count - ahead
         mine.capacity = mine.slots if self._majority.is_on else count  # what waits there could begin without a licence
-        return self._put_off() if more else self._settle(now_ms)
+        return self._put_off() if more else self.settle(now_ms)
 
     def started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """The executor has begun these."""
@@ -536,15 +508,13 @@ class Engine:
         own = self._loans.on_started(jobs)
         if own:
             self._reports.on_own_started(own, now_ms)
-        if more:
-            return self._put_off()
-        return self._settle(now_ms) if len(own) < len(jobs) else self._drain(now_ms)
+        return self._put_off() if more else self.settle(now_ms)
 
     def progressed(self, told: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
         """So far are these, which have begun. It is for people, and may be left out."""
         self._notice(now_ms)
         self._reports.on_own_progress(self._loans.on_progress(told))
-        return self._put_off() if more else self._settle(now_ms)
+        return self._put_off() if more else self.settle(now_ms)
 
     def finished(self, reports: Sequence[Finished], now_ms: int, *, more: bool = False) -> list[Effect]:
         """The executor has ended these, one way or another. A report of a run that is over already is ignored."""
@@ -553,21 +523,21 @@ class Engine:
         self._reports.on_own(own, now_ms)
         for report in unknown:
             self._outbox.tell(VerdictIgnored(report.job, report.attempt))
-        return self._put_off() if more else self._settle(now_ms)
+        return self._put_off() if more else self.settle(now_ms)
 
     def cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
         """The run that was to be stopped can't be: it goes on to its end."""
         self._notice(now_ms)
         if self._loans.cannot_stop(job):
             self._waiters.on_cannot_cancel(job)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def time_of_day(self, ahead_ms: int, now_ms: int) -> list[Effect]:
         """The wall clock is so much ahead of the time that this engine is given; at the start they are the same."""
         self._notice(now_ms)
         self._roster.pauses.ahead_ms = ahead_ms
         self._schedule.on_time_of_day(ahead_ms, now_ms)
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     def tick(self, now_ms: int) -> list[Effect]:
         """Time has passed."""
@@ -578,8 +548,8 @@ class Engine:
         for log, lost in self._dispatcher.tick(now_ms):
             self._verdicts.on_back(log, self.me.life, self._loans.take_refused(lost), now_ms)
             self._verdicts.on_not_held(log, self.me.life, lost, now_ms)
-        if self._outbox.is_empty and not (self.has_more or self._has_ready or self._is_due(now_ms)):
-            return self._drain(now_ms)  # it was for the link, or to see who is silent
+        if self._outbox.is_empty and not self._is_due(now_ms):
+            return self.settle(now_ms)  # it was for the link, or to see who is silent
         self._follow_roster(now_ms)
         for log in self._shards:
             log.shard.memory.forget(now_ms)
@@ -588,44 +558,23 @@ class Engine:
         self._schedule.tick(now_ms, rounds=self._makes_rounds)
         self._calls.tick(now_ms)
         self._task_tables.may_lack = True
-        return self._settle(now_ms)
+        return self._settle_all(now_ms)
 
     @property
     def _makes_rounds(self) -> bool:
         return not self._admission.closed and self._majority.holds
 
-    def settle(self, now_ms: int) -> list[Effect]:
-        """Let everybody act on what has come in with `more`."""
-        if not self._jobs_alone:
-            return self._settle(now_ms)
-        self.has_more = self._knows_deadline = False
-        self._replicas.settle()
-        for log in self._shards.logs:
-            log.release()  # first: what can be lent by now is lent in one go with the rest
-        self._settle_jobs(now_ms, self._replication.go_on)
-        return self._drain(now_ms)
-
-    @property
-    def _jobs_alone(self) -> bool:
-        """Whether what has come in since all have settled concerns nobody but those on the way of jobs."""
-        return self._rests and self._replication.is_at_rest and not self._membership.is_doubtful
-
     def deadline_ms(self) -> int | None:
         """When `tick` is next needed; None: not before something else happens."""
         if self.has_more:
             return 0
-        return earliest(self._deadline_but_membership_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
-
-    def _deadline_but_membership_ms(self) -> int | None:
-        if not self._knows_deadline:
-            self._deadline_ms, self._knows_deadline = self._deadline_of_jobs_ms(), True
-        return self._deadline_ms
+        return earliest(self._deadline_of_jobs_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
 
     def _is_due(self, now_ms: int) -> bool:
-        """Whether the time has come for anything but membership; a licence may come and go with any input."""
-        if self._majority.is_on:
+        """Whether the time has come for anything but membership; of jobs that wait, nobody may have the task."""
+        if self._agenda.cluster or any(log.shard.has_ready for log in self._shards.logs):
             return True
-        deadline_ms = self._deadline_but_membership_ms()
+        deadline_ms = self._deadline_of_jobs_ms()
         return deadline_ms is not None and deadline_ms <= now_ms
 
     def _deadline_of_jobs_ms(self) -> int | None:
@@ -639,7 +588,7 @@ class Engine:
             self._replication.deadline_ms(),
             self._flows.again_at_ms,
         )
-        if self._rests:
+        if not self._agenda.cluster:
             return of_jobs
         return earliest(
             of_jobs,
@@ -664,19 +613,45 @@ class Engine:
         if self._ownership.is_mine:
             self._schedule.check()
         self._waiters.check()
-        if self._knows_deadline and self._deadline_ms != self._deadline_of_jobs_ms():
-            raise Bug(f"the deadline is {self._deadline_of_jobs_ms()}, and is taken for {self._deadline_ms}")
+        self._replicas.check()
+        self._journal.check()
+        if not (self._agenda.cluster or self._is_steady()):
+            raise Bug("members, homes or copies have changed, and nobody has said so")
 
     # --- settling -------------------------------------------------------------------------------------------------
 
-    def _settle(self, now_ms: int) -> list[Effect]:
-        """Let every protocol act on what has changed, until nothing changes any more."""
-        self.has_more = self._knows_deadline = False
+    def settle(self, now_ms: int) -> list[Effect]:
+        """Let those act who have something to do, until nothing changes any more."""
+        agenda, outbox, link = self._agenda, self._outbox, self._membership.link
+        self.has_more = False
+        self._dispatcher.now_ms = now_ms
+        if agenda.cluster:
+            self._settle_homes(now_ms)
+        if agenda.receipts:
+            self._replicas.settle()
+        self._settle_jobs(now_ms)
+        if agenda.cluster:
+            self._settle_questions(now_ms)
+            agenda.cluster = not self._is_steady()
+        if agenda.journal:
+            self._journal.flush(self._ownership.known, now_ms)
+        if outbox.posted or outbox.loose or link.awake:
+            link.pack(now_ms)
+        return outbox.drain()
+
+    def _settle_all(self, now_ms: int) -> list[Effect]:
+        """After an input that may concern anybody."""
+        self._agenda.cluster = True
+        return self.settle(now_ms)
+
+    def _settle_homes(self, now_ms: int) -> None:
+        """Who is here, and who is home of what: before jobs, which go by that."""
+        agenda = self._agenda
         self._membership.settle(now_ms)
         self._follow_roster(now_ms)
         if self._majority.take_end_of_wait():
             self._calls.go_on(now_ms)
-        self._replicas.settle()
+        self._replicas.settle()  # a takeover may drop a copy of which a receipt is owed
         self._recovery.settle(now_ms)
         self._placement.settle(now_ms)
         for log, refused in self._dispatcher.refused():
@@ -684,46 +659,77 @@ class Engine:
         self._reports.hear_early(now_ms)
         self._ownership.open(now_ms)
         self._calls.routing.settle(now_ms)
-        self._settle_jobs(now_ms, self._replication.settle)
+        self._dispatcher.doubtful = self._membership.is_doubtful
+        agenda.lending = agenda.loans = True
+
+    def _settle_jobs(self, now_ms: int) -> None:
+        """Lend, report and copy, until nothing goes on any more."""
+        agenda, shards, dispatcher = self._agenda, self._shards, self._dispatcher
+        if not agenda.cluster:  # else it is not known yet who counts as a copy
+            for log in shards.logs:
+                if log.waits or log.shard.withheld.lines:
+                    log.release()  # first: what can be lent by now is lent in one go with the rest
+        goes_on = True
+        while goes_on:
+            goes_on = False
+            if agenda.cluster:
+                self._reports.on_own(self._loans.take_late(), now_ms)
+            for log in shards.logs:
+                shard = log.shard
+                if shard.steps.news or shard.steps.late:
+                    self._flows.settle(log, now_ms)
+                if shard.has_line or shard.withheld.lines:
+                    agenda.lending = True
+            if agenda.lending and not dispatcher.doubtful:
+                self._fanout.settle(now_ms)
+                dispatcher.settle(now_ms)
+            for log in shards.logs:
+                if log.shard.endings or log.shard.given:
+                    goes_on |= self._reports.settle(log, now_ms)
+                if log.shard.copies_asked != log.copies_chosen:  # a job wants other copies than those before
+                    agenda.cluster = True
+            if agenda.cluster:
+                goes_on |= self._replication.settle(now_ms)
+                continue
+            for log in shards.logs:
+                if log.pending:
+                    self._replication.flush(log, now_ms)
+                if log.kept_entries:
+                    agenda.journal = True
+                if log.shard.withheld.lines:
+                    goes_on |= log.release()
+        if agenda.loans:
+            self._loans.settle(self._loans.has_line and dispatcher.own_waits)
+        self._roster.mine.busy = self._loans.held_count
+        if self._schedule.skipped:
+            self._tell_of_skipped()
+
+    def _settle_questions(self, now_ms: int) -> None:
+        """What people are told, and whether this node may leave: after jobs, as it follows from where they are."""
         self._replication.warn(now_ms)
         if self._task_tables.may_lack:
             self._task_tables.warn_of_missing()
         self._draining.settle(now_ms)
         self._calls.settle(now_ms)
-        self._rests = self._is_at_rest()
-        return self._drain(now_ms)
+        self._agenda.journal = True
 
-    def _is_at_rest(self) -> bool:
-        """Whether nobody but those that are concerned with the way of jobs has anything to do before it is told more.
-
-        What only time changes has a deadline, and `tick` settles all.
-        """
+    def _has_homes(self) -> bool:
+        """Whether each shard has its home, and will keep it; a licence may come and go with any input."""
         return (
             self._placement.is_at_rest
             and self._recovery.is_at_rest
             and not (self._draining.is_begun or self._majority.is_on)
         )
 
-    def _settle_jobs(self, now_ms: int, replicate: Callable[[int], bool]) -> None:
-        """Lend, copy and report, until nothing goes on any more."""
-        while True:
-            self._reports.on_own(self._loans.take_late(), now_ms)
-            for log in self._shards.logs:
-                if log.shard.steps.news or log.shard.steps.late:
-                    self._flows.settle(log, now_ms)
-            doubtful = self._dispatcher.doubtful = self._membership.is_doubtful
-            if not doubtful:
-                self._fanout.settle(now_ms)
-                self._dispatcher.settle(now_ms)
-            went_on = False
-            for log in self._shards.logs:
-                went_on = self._reports.settle(log, now_ms) or went_on
-            if not (replicate(now_ms) or went_on):
-                break
-        self._loans.settle(self._loans.has_line and self._dispatcher.own_waits)
-        self._roster.mine.busy = self._loans.held_count
-        if self._schedule.skipped:
-            self._tell_of_skipped()
+    def _is_steady(self) -> bool:
+        """Whether jobs can go their way without anybody else having to know."""
+        return (
+            self._has_homes()
+            and self._membership.is_member
+            and self._replication.is_steady
+            and not (self._membership.is_doubtful or self._dispatcher.doubtful or self._shards.own.frozen)
+            and self._reports.deadline_ms() is None
+        )
 
     def _tell_of_skipped(self) -> None:
         """Whoever waits for a round that will not be is told so, once copies know."""
@@ -736,11 +742,6 @@ class Engine:
     def _put_off(self) -> list[Effect]:
         """What is to be done at once: the rest follows with `settle`."""
         self.has_more = True
-        return self._outbox.drain()
-
-    def _drain(self, now_ms: int) -> list[Effect]:
-        self._journal.flush(self._ownership.known, now_ms)
-        self._membership.link.pack(now_ms)
         return self._outbox.drain()
 
     # --- lives ----------------------------------------------------------------------------------------------------
@@ -791,9 +792,12 @@ class Engine:
 
         Then nobody has been silent, what was said meanwhile is still to be heard, and another may own the queue.
         """
+        if now_ms == self._noticed_at_ms and not self._agenda.cluster:
+            return
+        self._noticed_at_ms = now_ms
         late_ms = self._membership.notice(now_ms)
         if late_ms:
-            self._knows_deadline = False
+            self._agenda.cluster = True
             self._draining.on_slept(late_ms, now_ms)
             if self._placement.on_slept(late_ms, now_ms):
                 self._calls.routing.doubt(now_ms)

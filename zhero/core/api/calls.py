@@ -66,6 +66,8 @@ from .routing import Routing
 
 _CANCELLED = Outcome(Status.CANCELLED)
 _OF_OWNER = (Enqueue, StopTask, StartTask)
+_PLAIN = (Enqueue, AwaitResult)
+"""The calls on the way of a job; any other may concern anybody."""
 _EARLIER = (
     "the owner of the delayed queue is a node of zhero 0.1.0, which keeps no schedules that are made at runtime: "
     "upgrade it first"
@@ -153,13 +155,20 @@ class Calls:
 
     def take(self, asker: Asker, call: Call, now_ms: int) -> None:
         """Somebody asks; `Leave` apart, which is the engine's."""
+        agenda = self._outbox.agenda
+        if type(call) not in _PLAIN:
+            agenda.cluster = True
+        if agenda.cluster and self._has_to_wait(call):
+            self._put_off(asker, call)
+        else:
+            self._take[type(call)](asker, call, now_ms)
+
+    def _has_to_wait(self, call: Call) -> bool:
+        """Whether this node has to find the others first, or what is its own."""
         majority = self._membership.majority
         refuses = not majority.holds and isinstance(call, Enqueue)
         unsure = not self._membership.is_member or majority.is_awaited or (self._shards.own.frozen and not refuses)
-        if unsure and not isinstance(call, ASKED_OF_ALL) and not self._admission.closed:
-            self._put_off(asker, call)
-            return
-        self._take[type(call)](asker, call, now_ms)
+        return unsure and not isinstance(call, ASKED_OF_ALL) and not self._admission.closed
 
     def _put_off(self, asker: Asker, call: Call) -> None:
         """It is taken when the others are found, which may be long after; if there is room for it until then."""
@@ -177,6 +186,8 @@ class Calls:
 
     def on_ask(self, sender: Life, message: Ask, now_ms: int) -> None:
         """A member asks: answered here, or not at all."""
+        if type(message.call) not in _PLAIN:
+            self._outbox.agenda.cluster = True
         if isinstance(message.call, ListJobs):
             self._lists.tell(self._listed(message.call), partial(self._tell_member, sender, message.ref), now_ms)
         elif isinstance(message.call, ASKED_OF_ALL):
@@ -196,6 +207,7 @@ class Calls:
         """A member answers."""
         if not self.routing.on_answered(sender, message, now_ms):
             self._gather.on_answered(sender, message, now_ms)
+            self._outbox.agenda.cluster = True
 
     def _take_from_member(self, asker: Peer, call: Call, now_ms: int) -> None:
         to_owner = isinstance(call, _OF_OWNER)

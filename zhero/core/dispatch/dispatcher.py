@@ -93,6 +93,7 @@ class Dispatcher:
         self._shards = shards
         self._loans = loans
         self._outbox = outbox
+        self._agenda = outbox.agenda
         self._accounts: dict[Life, _Account] = {}
         self._grants: dict[tuple[Life, str], tuple[ShardLog, list[GrantedLot]]] = {}
         self._holds_back_until_ms: int | None = None
@@ -102,7 +103,7 @@ class Dispatcher:
         self._unsaid: dict[JobId, int] = {}  # lent, and its executor is told later, if at all -> number of that entry
         self._to_begin: dict[Life, int] = {}  # executor -> runs that begin when copies know of them; no zeros
         self._renamed: set[Work] = set()  # was told of; bound: the kinds of jobs
-        self._now_ms = 0
+        self.now_ms = 0  # of this settling, for what goes on when its copies exist
         self._check_at_ms = 0
         self._checked: dict[tuple[ShardId, JobId], int] = {}  # lent to others at the last check -> attempt
 
@@ -119,6 +120,7 @@ class Dispatcher:
         account = self._account(sender)
         account.window, account.asked = message.window, False
         account.offered = message.window is not None
+        self._agenda.lending = True
 
     def on_window(self, sender: Life, window: int | None, now_ms: int) -> None:
         """It has said how much it may hold, with a report or what it gave back."""
@@ -139,7 +141,6 @@ class Dispatcher:
     def settle(self, now_ms: int) -> None:
         """Lend all that there is room for."""
         self._holds_back_until_ms = None
-        self._now_ms = now_ms
         if self._put_off:
             put_off, self._put_off = self._put_off, []
             for log, job, to, number in put_off:
@@ -157,12 +158,14 @@ class Dispatcher:
             self._post_grants(waiting)
         if self._roster.renamed:
             self._warn_of_renamed()
+        self._agenda.lending = self._holds_back_until_ms is not None
 
     def _let_in(self, now_ms: int) -> bool:
         """Put jobs in line that limits have places for by now. Returns: whether there are any."""
         came = False
         for log in self._shards.logs:
-            came = (not log.frozen and log.shard.let_in(self._read_param, now_ms)) or came
+            if log.shard.has_line and not log.frozen:
+                came |= log.shard.let_in(self._read_param, now_ms)
         return came
 
     def _warn_of_renamed(self) -> None:
@@ -178,7 +181,7 @@ class Dispatcher:
         """What jobs want that could be lent, if somebody had room for them."""
         waiting: set[Work] = set()
         for log in self._shards.logs:
-            if log.shard.has_ready and not log.frozen:
+            if log.shard.has_line and not log.frozen:
                 waiting.update(log.shard.waiting_tasks())
         if waiting:
             self._roster.match(waiting)
@@ -355,6 +358,7 @@ class Dispatcher:
         self._account(life).quick_until_ms = now_ms + QUICK_MS
 
     def _begin_when_held(self, log: ShardLog, job: JobId, to: Life, number: int) -> None:
+        self._agenda.lending = True
         left = self._to_begin.pop(to) - 1
         if left:
             self._to_begin[to] = left
@@ -374,7 +378,7 @@ class Dispatcher:
         if log.frozen:
             return  # whoever is home of it then asks after it
         if record.cancel_asked:
-            log.append(Done([job], [Outcome(Status.CANCELLED)], self._now_ms))
+            log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
         elif to == self._roster.mine.life and self.closed:
             log.append(Returned([job]))
         else:

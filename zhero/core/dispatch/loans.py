@@ -84,6 +84,7 @@ class Loans:
         self._majority = majority
         self._decides = decides
         self._outbox = outbox
+        self._agenda = outbox.agenda
         self._held: dict[JobId, Loan] = {}
         self._unsettled: dict[JobId, Loan] = {}
         self._waits: dict[JobId, Loan] = {}  # to be begun when an earlier run of the same job has ended
@@ -136,8 +137,11 @@ class Loans:
         if self._waits:
             for job in [job for job in self._waits if job not in self._held]:
                 self._begin_next(job)
-        if not self._line and not self._narrow:
-            return
+        if self._line or self._narrow:
+            self._offer(own_waits)
+        self._agenda.loans = bool(self._line or self._narrow or self._waits)
+
+    def _offer(self, own_waits: bool) -> None:
         room = self.own_room
         mine = self._roster.mine
         share = 1
@@ -162,17 +166,20 @@ class Loans:
             self._narrow.clear()
 
     def _say(self) -> None:
-        for shard_id, jobs in self._begun.items():
-            self._outbox.post(shard_id.home, Began(shard_id, jobs))
-        self._begun = {}
-        for shard_id, further in self._progress.items():
-            size = 100 + sum([60 + 4 * len(it.text) for it in further.values()])
-            self._outbox.post(shard_id.home, Began(shard_id, list(further), list(further.values())), size)
-        self._progress = {}
+        if self._begun or self._progress:
+            self._say_begun()
         reports, self._reports = self._reports, {}
         for shard_id, ended in reports.items():
             size = 100 + 30 * len(ended) + sum([len(it.outcome.result) for it in ended])
             self._outbox.post(shard_id.home, Reported(shard_id, ended, self._window(shard_id.home)), size)
+
+    def _say_begun(self) -> None:
+        for shard_id, jobs in self._begun.items():
+            self._outbox.post(shard_id.home, Began(shard_id, jobs))
+        for shard_id, further in self._progress.items():
+            size = 100 + sum([60 + 4 * len(it.text) for it in further.values()])
+            self._outbox.post(shard_id.home, Began(shard_id, list(further), list(further.values())), size)
+        self._begun, self._progress = {}, {}
 
     # --- taking ---------------------------------------------------------------------------------------------------
 
@@ -199,6 +206,7 @@ class Loans:
             self.rounds[task] = max(run.number, self.rounds.get(task, 0))
         if run.job in self._held:
             self._waits[run.job] = loan
+            self._agenda.loans = True
         else:
             self._held[run.job] = loan
             begun.append(run)
@@ -234,6 +242,7 @@ class Loans:
         self._outbox.start(begun)
         if back:
             self._note_refused(runs, back)
+            self._agenda.loans = True
         if back and shard_id not in self.moved:
             self._narrow[sender] = None
             self._outbox.post(sender, GiveBack(shard_id, back, self._counts.get(sender, 0)))
@@ -269,6 +278,7 @@ class Loans:
         loan.shard_id, loan.run = shard_id, run
         if loan.started:
             self._begun.setdefault(shard_id, []).append(run.job)
+            self._agenda.loans = True
         return True
 
     def on_no_work(self, sender: Life, message: NoWork) -> None:
@@ -278,6 +288,7 @@ class Loans:
     def on_work_available(self, sender: Life, message: WorkAvailable) -> None:
         if sender not in self._offered:
             self._line[sender] = None
+            self._agenda.loans = True
 
     # --- ends -----------------------------------------------------------------------------------------------------
 
@@ -293,6 +304,7 @@ class Loans:
                 own.append(job)
             else:
                 self._begun.setdefault(loan.shard_id, []).append(job)
+                self._agenda.loans = True
         return own
 
     def on_progress(self, told: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
@@ -306,6 +318,7 @@ class Loans:
                 own[job] = progress
             else:
                 self._progress.setdefault(loan.shard_id, {})[job] = progress
+                self._agenda.loans = True
         return own
 
     def on_finished(self, reports: Sequence[Finished]) -> tuple[dict[ShardId, list[Finished]], list[Finished]]:
@@ -346,6 +359,7 @@ class Loans:
                 own.setdefault(shard_id, []).extend(its)
             elif shard_id.home.node != self._roster.mine.life.node:  # else it is not known yet whose that is
                 self._reports.setdefault(shard_id, []).extend(its)
+                self._agenda.loans = True
         if len(self._unsettled) > UNSETTLED_MAX_COUNT:
             gone = [job for job, it in self._unsettled.items() if it.shard_id and it.shard_id.home not in self._roster]
             for job in gone:
@@ -599,8 +613,11 @@ class Loans:
 
     def check(self) -> None:
         """Raises:
-        Bug: loans are miscounted.
+        Bug: loans are miscounted, or something is to be done and would not be.
         """
+        left = (self._begun, self._progress, self._reports, self._waits, self._line, self._narrow, self._late)
+        if any(left) and not (self._agenda.loans or self._agenda.cluster):
+            raise Bug(f"loans are not on the agenda: {left}")
         counts: dict[Life, int] = {}
         for table in (self._held, self._waits):
             for loan in table.values():

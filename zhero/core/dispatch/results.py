@@ -123,6 +123,7 @@ class Results:
             if early:
                 self._early.append((sender, replace(message, reports=early)))
                 self._early_until_ms = grown_at_ms + EARLY_MS
+                self._outbox.agenda.cluster = True
                 reports = [it for it in reports if _is_known(log.shard, it.job)]
         if reports:
             self._verdicts.on_reports(log, sender, reports, now_ms)

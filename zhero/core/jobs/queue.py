@@ -44,6 +44,7 @@ class Queue(Store):
         self.last: int = 0  # number of the last entry
         self.copies_asked: set[int] = set()  # by jobs that ever were here
         self.withheld = Uncommitted()
+        self.has_line = False  # jobs may stand in line, or wait for a limit: there is something to do for who lends
         self.withholds = False  # at the home: what an entry makes ready waits until copies of it exist
         self.is_journaled = False  # the same for jobs that ask for no copies: the journal is one
         self._checked: tuple[int, ...] = ()  # how all stood when `check` last looked
@@ -143,7 +144,9 @@ class Queue(Store):
 
     def waiting_tasks(self) -> dict[Work, int]:
         """Task -> ready jobs that nobody has claimed: at least one, and at most so many."""
-        return self._lines.waiting()
+        waiting = self._lines.waiting()
+        self.has_line = bool(waiting) or self._limited is not None
+        return waiting
 
     def limited_tasks(self) -> dict[Work, int]:
         """The same of those for which a limit has no place."""
@@ -223,6 +226,7 @@ class Queue(Store):
         return free
 
     def _push(self, header: Header, jobs: list[JobId], target: Life | None, front: bool) -> None:
+        self.has_line = True
         if self._holds is not None:
             jobs = self._hold(header, jobs, self._holds)
         if header.limits and header.scope == "any":
@@ -401,7 +405,7 @@ class Queue(Store):
             self._limited.check(self._is_lent)
             ready.difference_update(self._limited)
         if ready:
-            ready.difference_update(self._lines, self._held)
+            ready.difference_update(self._lines if self.has_line else (), self._held)
             ready.difference_update(*[group.jobs for group in self.withheld])
         if ready and self._is_claimed:
             raise self._bug(f"ready jobs would never be claimed: {sorted(ready)}")

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import field
 
+from ...errors import Bug
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_plans
 from ..lazy_dataclass import dataclass
@@ -124,6 +125,7 @@ class JournalWriter:
 
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
         """All that has happened since the last time goes to the journal. `delayed`: the delayed queue, as known."""
+        self._outbox.agenda.journal = False
         if not self.is_on or self.failed:
             return
         steps: list[Step] = []
@@ -324,12 +326,14 @@ class JournalWriter:
         if self._is_late is not is_late:
             self._is_late = self._replicas.journal_is_late = is_late
             self._shards.wait_for_journal(waits=not is_late)
+            self._outbox.agenda.cluster = True
             self._outbox.tell(JournalLate(is_over=not is_late))
 
     def _catch_up(self) -> None:
         """Write again, if the journal has all that it was given."""
         if self._is_late and self._has_all_with is None and not (self._under_way or self._lacks_room):
             self._has_all_with = NEXT
+            self._outbox.agenda.journal = True
 
     def _do_without(self, why: str) -> None:
         self.is_on = self._is_late = False
@@ -344,6 +348,13 @@ class JournalWriter:
         for shelf in self._shelves.values():
             for source in shelf.taken:
                 yield source, shelf.name
+
+    def check(self) -> None:
+        """Raises:
+        Bug: something is to be written, and would not be.
+        """
+        if self.keeps and any(log.kept_entries for log, _ in self._all()):
+            raise Bug("entries are left unwritten")
 
 
 def _take_note(shelf: _Shelf, log: ShardLog | Replica) -> None:

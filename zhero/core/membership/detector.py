@@ -174,9 +174,12 @@ class FailureDetector:
                 del self._checks[row.life]
         if row.standing is Standing.SUSPECT:
             self._swim.relieve(row)
+            self._outbox.agenda.cluster = True
 
     def on_beat(self, row: Row, beat: Heartbeat, now_ms: int) -> None:
         """A member's beat, as far as its health goes."""
+        if not row.beats_count or beat.slots != row.slots or beat.full != row.full or row.lagging:
+            self._outbox.agenda.cluster = True
         row.beats_count, row.view = beat.number, beat.view
         if (beat.slots > 0) != row.has_workers:
             self._roster.rematch()
@@ -188,6 +191,7 @@ class FailureDetector:
         lagging = now_ms - row.late_at_ms < LAG_ENDS_TIMES * self._profile.lag_ms
         if lagging is not row.lagging:
             row.lagging = lagging
+            self._outbox.agenda.cluster = True
             self._outbox.tell(PeerLagging(row.member, beat.age_ms, lagging))
 
     def on_ping(self, sender: Life, message: Ping, now_ms: int) -> None:

@@ -108,7 +108,7 @@ class Link:
         self._profile = profile
         self._outbox = outbox
         self._sessions: dict[Life, _Session] = {}
-        self._awake: dict[Life, None] = {}  # who has something under way, waiting or to be receipted
+        self.awake: dict[Life, None] = {}  # who has something under way, waiting or to be receipted
 
     # --- who ------------------------------------------------------------------------------------------------------
 
@@ -119,14 +119,14 @@ class Link:
     def close(self, peer: Life) -> None:
         """That life is over: what was posted to it will not arrive, or has and nobody will know."""
         self._sessions.pop(peer, None)
-        self._awake.pop(peer, None)
+        self.awake.pop(peer, None)
         self._outbox.posted.pop(peer, None)
 
     def be_reborn(self, me: Life) -> None:
         """The own life is over and the next one begins: so do all links."""
         self._me = me
         self._sessions = {peer: _Session() for peer in self._sessions}
-        self._awake.clear()
+        self.awake.clear()
         self._outbox.posted.clear()
 
     def backlog(self, peer: Life) -> int:
@@ -155,7 +155,7 @@ class Link:
         start = session.received + 1 - frame.first
         fresh = frame.numbered[start:] if 0 <= start < len(frame.numbered) else []
         session.received += len(fresh)
-        self._awake[frame.sender] = None
+        self.awake[frame.sender] = None
         if not fresh or session.received - session.receipted >= ACK_COUNT:
             session.ack_at_ms = now_ms  # said twice, or after a gap: the other end has to know where we are
         elif session.ack_at_ms is None:
@@ -182,7 +182,7 @@ class Link:
     def pack(self, now_ms: int) -> None:
         """Make frames of all that was sent and posted, and of the receipts and repetitions that are due."""
         outbox = self._outbox
-        if not outbox.loose and not outbox.posted and not self._awake:
+        if not outbox.loose and not outbox.posted and not self.awake:
             return
         loose, outbox.loose = outbox.loose, {}
         posted, outbox.posted = outbox.posted, {}
@@ -190,8 +190,8 @@ class Link:
             session = self._sessions.get(peer)
             if session is not None:  # else that life is over
                 session.waiting.extend(messages)
-                self._awake[peer] = None
-        for peer in list(self._awake):
+                self.awake[peer] = None
+        for peer in list(self.awake):
             session = self._sessions[peer]
             if peer in loose or session.has_to_say(now_ms):
                 self._pack_session(peer, session, loose.pop(peer, []), now_ms)
@@ -218,7 +218,7 @@ class Link:
                 first += len(part)
             self._say(peer, loose, last, first if last else 0, session, now_ms)  # a farewell comes after all else
         if not session.under_way and session.ack_at_ms is None:
-            del self._awake[peer]
+            del self.awake[peer]
 
     def _say(
         self,
@@ -240,7 +240,7 @@ class Link:
     def deadline_ms(self) -> int | None:
         """When `pack` has something to say without being asked."""
         least: int | None = None
-        for peer in self._awake:
+        for peer in self.awake:
             session = self._sessions[peer]
             for at_ms in (session.resend_at_ms, session.ack_at_ms):
                 if at_ms is not None and (least is None or at_ms < least):
@@ -261,7 +261,7 @@ class Link:
                 session.waiting and not session.under_way
             ):
                 raise Bug(f"nothing makes sure that {peer} gets what is under way to it")
-            if (session.under_way or session.ack_at_ms is not None) and peer not in self._awake:
+            if (session.under_way or session.ack_at_ms is not None) and peer not in self.awake:
                 raise Bug(f"something is to be said to {peer}, and nobody looks after it")
 
 

@@ -79,6 +79,7 @@ class Membership:
     ) -> None:
         self._roster = roster
         self._outbox = outbox
+        self._agenda = outbox.agenda
         self._on_reborn = on_reborn
         self._on_tasks_changed = on_tasks_changed
         self.link = Link(roster.mine.life, profile, outbox)
@@ -104,6 +105,7 @@ class Membership:
             Tasks: self._on_tasks,
             IdentityInUse: self._on_identity_in_use,
         }
+        self._gossip = frozenset(self._hear)
 
     # --- input ----------------------------------------------------------------------------------------------------
 
@@ -135,7 +137,7 @@ class Membership:
         sender, me = frame.sender, self._roster.mine.life
         if frame.to is not None and frame.to != me:
             return []  # for another process, or for a life that is over: whoever said it learns so by our beats
-        row = self._roster.get(sender)
+        row = self._roster.rows.get(sender)
         if row is self._roster.mine:
             return []
         if row is not None:
@@ -146,6 +148,9 @@ class Membership:
                     return []
             return self._receive_from(row, frame, now_ms)
         gone = self._roster.gone.get(sender)
+        if gone is None and all(isinstance(it, OF_CLIENTS) for it in frame.messages):
+            return frame.messages
+        self._agenda.cluster = True
         if gone is not None:
             self._hear_about_me(frame, now_ms)  # each may have given up the other
             self._joining.on_ghost(gone, now_ms)
@@ -153,9 +158,17 @@ class Membership:
         return self._receive_from_stranger(frame, now_ms)
 
     def _receive_from(self, row: Row, frame: Frame, now_ms: int) -> list[Message]:
+        messages = frame.messages + self.link.receive(frame, now_ms)
+        if self._swim.contested or not self._gossip.isdisjoint(map(type, messages)):
+            return self._hear_gossip(row, messages, now_ms)
+        self._detector.heard(row, now_ms)
+        return messages
+
+    def _hear_gossip(self, row: Row, messages: list[Message], now_ms: int) -> list[Message]:
+        """Returns: those that are none."""
+        self._agenda.cluster = True
         rest: list[Message] = []
-        numbered = self.link.receive(frame, now_ms)
-        for message in [*frame.messages, *numbered]:
+        for message in messages:
             hear = self._hear.get(type(message))
             if hear is None:
                 rest.append(message)
@@ -251,6 +264,7 @@ class Membership:
         self._joining.on_view(row, now_ms)
         if beat.joined != row.joined and beat.joined:
             self._roster.number(row, row.count, beat.joined)
+            self._agenda.cluster = True
         if beat.tasks != row.tasks:
             self._look_up_tasks(row, beat.tasks, now_ms)
 
@@ -259,6 +273,7 @@ class Membership:
         alike = next((other for other in self._roster if other.tasks == tasks), None)
         if alike is not None:
             row.specs, row.tasks = dict(alike.specs), tasks
+            self._agenda.cluster = True
             self._on_tasks_changed(now_ms)
             return
         # Who arrives shows them anyway, where there are few.

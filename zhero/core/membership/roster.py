@@ -136,7 +136,7 @@ class Roster:
         self.arrived: list[Row] = []  # since the engine last took them
         self.departed: list[Gone] = []
         self.grown_at_ms: int | None = None  # when the last one was added
-        self._rows = {me.life: self.mine}
+        self.rows = {me.life: self.mine}
         self._lives: dict[NodeId, Life] = {me.life.node: me.life}
         self._view: int | None = None
         self._order: list[Row] | None = None
@@ -145,19 +145,19 @@ class Roster:
     # --- reading --------------------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Row]:
-        return iter(self._rows.values())
+        return iter(self.rows.values())
 
     def __contains__(self, life: Life) -> bool:
-        return life in self._rows
+        return life in self.rows
 
     def get(self, life: Life) -> Row | None:
         """The row of a living member."""
-        return self._rows.get(life)
+        return self.rows.get(life)
 
     def of_node(self, node: NodeId) -> Row | None:
         """The row of the living life of that node."""
         life = self._lives.get(node)
-        return None if life is None else self._rows[life]
+        return None if life is None else self.rows[life]
 
     def now(self, life: Life) -> Life | None:
         """The life under which that process is a member at present; None: it is none."""
@@ -166,7 +166,7 @@ class Roster:
 
     def member(self, life: Life) -> Member | None:
         """Whoever lives or lived under that life, as far as it is remembered."""
-        row = self._rows.get(life)
+        row = self.rows.get(life)
         if row is not None:
             return row.member
         if life.node == self.mine.life.node:
@@ -178,7 +178,7 @@ class Roster:
     def others(self) -> list[Row]:
         """The living ones but this node, in the order of their lives: the same wherever the same are known."""
         if self._order is None:
-            self._order = sorted((row for row in self._rows.values() if row is not self.mine), key=lambda row: row.life)
+            self._order = sorted((row for row in self.rows.values() if row is not self.mine), key=lambda row: row.life)
         return self._order
 
     @property
@@ -191,26 +191,26 @@ class Roster:
     @property
     def beat_times(self) -> int:
         """Times `beat_ms` between two beats of a member, and times `silence_ms` until it is asked after."""
-        return beat_times(len(self._rows))
+        return beat_times(len(self.rows))
 
     @property
     def is_crowd(self) -> bool:
         """Whether there are so many that a member does not tell each what its beats tell all, if half a second later:
         when many start at once, most of what they do would be to connect all with all.
         """
-        return len(self._rows) > CROWD_COUNT
+        return len(self.rows) > CROWD_COUNT
 
     @property
     def joined_max(self) -> int:
         """The highest join number of those that are living."""
-        return max(row.joined for row in self._rows.values())
+        return max(row.joined for row in self.rows.values())
 
     @property
     def view(self) -> int:
         """Hash of the lives that are here, and of their numbers."""
         if self._view is None:
             hashed = blake2b(digest_size=8)
-            for (node, boot, life), row in sorted(self._rows.items(), key=lambda item: item[0]):
+            for (node, boot, life), row in sorted(self.rows.items(), key=lambda item: item[0]):
                 hashed.update(node + boot.to_bytes(8) + life.to_bytes(8) + row.joined.to_bytes(8))
             self._view = int.from_bytes(hashed.digest())
         return self._view
@@ -243,8 +243,8 @@ class Roster:
         self.specs.clear()
         self.rematch()
         tables: dict[int, dict[str, TaskSpec]] = {}
-        counts = Counter(row.tasks for row in self._rows.values())
-        for row in sorted(self._rows.values(), key=lambda row: (row is not self.mine, row.joined, row.life)):
+        counts = Counter(row.tasks for row in self.rows.values())
+        for row in sorted(self.rows.values(), key=lambda row: (row is not self.mine, row.joined, row.life)):
             tables.setdefault(row.tasks, row.specs)
         for specs in tables.values():
             for spec in specs.values():
@@ -269,7 +269,7 @@ class Roster:
             if task in self.pauses.tasks:
                 self.matched.add(work)  # nobody runs it
                 continue
-            able = [row for row in self._rows.values() if task in row.specs]
+            able = [row for row in self.rows.values() if task in row.specs]
             meant = [row for row in able if row.specs[task].function in ("", function) and not row.lacks_workers]
             if function and able and not meant:
                 self.renamed.append(work)
@@ -280,7 +280,7 @@ class Roster:
     def rematch(self) -> None:
         """Who may run what is to be found out anew."""
         self.matched.clear()
-        for row in self._rows.values():
+        for row in self.rows.values():
             row.runs.clear()
 
     def is_outlived(self, life: Life) -> bool:
@@ -289,18 +289,11 @@ class Roster:
 
     def behind_ms(self, life: Life) -> int | None:
         """What that member's clock lacks, or lacked, to this node's; None: its beats were not heard."""
-        row = self._rows.get(life)
+        row = self.rows.get(life)
         if row is not None:
             return row.behind_ms
         gone = self.gone.get(life)
         return None if gone is None else gone.behind_ms
-
-    def signs(self, life: Life) -> tuple[object, ...] | None:
-        """What a beat of that member may change for others than those who watch its health; None: it is none."""
-        row = self._rows.get(life)
-        if row is None:
-            return None
-        return (row.standing, row.lagging, row.slots, row.tasks, row.age_ms > 5_000, row.full, row.leaves)
 
     def name_of(self, life: Life) -> str:
         """As people see it."""
@@ -309,11 +302,11 @@ class Roster:
 
     def add(self, told: Rumour, now_ms: int) -> Row | None:
         """A new member; None: there is no room for it."""
-        if len(self._rows) >= MEMBERS_MAX_COUNT:
+        if len(self.rows) >= MEMBERS_MAX_COUNT:
             return None
         life = told.member.life
         row = Row(told.member, count=told.count, joined=told.joined, heard_at_ms=now_ms)
-        self._rows[life] = row
+        self.rows[life] = row
         self._lives[life.node] = life
         self._view = self._order = self._peers = None
         self.arrived.append(row)
@@ -332,7 +325,7 @@ class Roster:
 
     def remove(self, row: Row, standing: Standing, now_ms: int, *, sure: bool = False) -> None:
         """It is dead, or has left. `sure`: see `Rumour`."""
-        del self._rows[row.life]
+        del self.rows[row.life]
         del self._lives[row.life.node]
         self._view = self._order = self._peers = None
         gone = Gone(row.member, standing, row.count, row.joined, now_ms, row.behind_ms, sure)
@@ -354,10 +347,10 @@ class Roster:
         """This node goes on under its next life."""
         mine = self.mine
         node, boot, life = mine.life
-        del self._rows[mine.life]
+        del self.rows[mine.life]
         mine.member = replace(mine.member, life=Life(node, boot, life + 1))
         mine.count = 0
-        self._rows = {mine.life: mine, **self._rows}
+        self.rows = {mine.life: mine, **self.rows}
         self._lives[node] = mine.life
         self._view = self._order = self._peers = None
 
@@ -365,11 +358,11 @@ class Roster:
         """Raises:
         Bug: rows and lives disagree, or a bound is broken.
         """
-        if {life.node: life for life in self._rows} != self._lives or len(self._lives) != len(self._rows):
-            raise Bug(f"lives {list(self._lives.values())}, rows {list(self._rows)}")
-        if any(life in self._rows for life in self.gone):
+        if {life.node: life for life in self.rows} != self._lives or len(self._lives) != len(self.rows):
+            raise Bug(f"lives {list(self._lives.values())}, rows {list(self.rows)}")
+        if any(life in self.rows for life in self.gone):
             raise Bug("a member is here and gone")
-        if len(self._rows) > MEMBERS_MAX_COUNT or len(self.gone) > MEMBERS_MAX_COUNT:
+        if len(self.rows) > MEMBERS_MAX_COUNT or len(self.gone) > MEMBERS_MAX_COUNT:
             raise Bug("the roster is too large")
 
 

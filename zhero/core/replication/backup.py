@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import field
 
+from ...errors import Bug
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
@@ -76,6 +77,7 @@ class Replicas:
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
+        self._agenda = outbox.agenda
         self._copies: dict[ShardId, Replica] = {}
         self._owed: dict[ShardId, None] = {}  # receipts to say
         self._misfits: dict[ShardId, _Misfit] = {}
@@ -97,7 +99,17 @@ class Replicas:
     def leave(self) -> None:
         """This node will soon be gone: tell the homes of its copies."""
         self._leaves = True
-        self._owed.update(dict.fromkeys(shard_id for shard_id, replica in self._copies.items() if replica.is_whole))
+        self._owe_all()
+
+    def _owe(self, shard_id: ShardId) -> None:
+        """Its home is to get a receipt."""
+        self._owed[shard_id] = None
+        self._agenda.receipts = True
+
+    def _owe_all(self) -> None:
+        for shard_id, replica in self._copies.items():
+            if replica.is_whole:
+                self._owe(shard_id)
 
     def are_needed(self, roster: Roster) -> bool:
         """Whether a home that lives relies on a copy here."""
@@ -111,7 +123,7 @@ class Replicas:
     @disk_is_full.setter
     def disk_is_full(self, is_full: bool) -> None:
         self._disk_is_full = is_full
-        self._owed.update(dict.fromkeys(shard_id for shard_id, replica in self._copies.items() if replica.is_whole))
+        self._owe_all()
 
     @property
     def journal_is_late(self) -> bool:
@@ -121,7 +133,7 @@ class Replicas:
     @journal_is_late.setter
     def journal_is_late(self, is_late: bool) -> None:
         self._journal_is_late = is_late
-        self._owed.update(dict.fromkeys(shard_id for shard_id, replica in self._copies.items() if replica.is_whole))
+        self._owe_all()
 
     def keep_no_more(self) -> None:
         """There is no journal any more."""
@@ -186,6 +198,7 @@ class Replicas:
 
     def _drop_misfit(self, sender: Life, message: Copied | Entries, error: Exception, now_ms: int) -> None:
         self.drop(message.shard_id)
+        self._agenda.cluster = True
         self._outbox.tell(misbehaved(sender, message, error))
         misfit = self._misfits.setdefault(message.shard_id, _Misfit())
         misfit.tell_at_ms = now_ms + min(MISFIT_MAX_MS, MISFIT_MS << min(misfit.times, 20))
@@ -206,14 +219,14 @@ class Replicas:
         if self.keeps_entries:
             replica.pieces.append(message.chunk)
         if replica.is_whole and (self._journal_is_late or not self.keeps_entries):
-            self._owed[message.shard_id] = None
+            self._owe(message.shard_id)
 
     def on_entries(self, sender: Life, message: Entries, now_ms: int) -> None:
         if message.shard_id.home != sender:
             return
         replica, misfit = self._changing(message.shard_id), self._misfits.get(message.shard_id)
         if replica is None and (misfit is None or not misfit.is_open):
-            self._owed[message.shard_id] = None  # else it would wait for receipts for ever
+            self._owe(message.shard_id)  # else it would wait for receipts for ever
         if replica is None or not replica.is_whole:
             return
         try:
@@ -232,8 +245,9 @@ class Replicas:
         replica.number += len(message.entries)
         if self.keeps_entries:
             replica.kept_entries += message.entries
+            self._agenda.journal = True
         if self._says_memory:
-            self._owed[message.shard_id] = None
+            self._owe(message.shard_id)
 
     def put(self, shard_id: ShardId, replica: Replica) -> None:
         """It was recovered."""
@@ -244,7 +258,7 @@ class Replicas:
         replica.written = number
         shard_id = next((it for it, kept in self._copies.items() if kept is replica), None)
         if shard_id is not None:
-            self._owed[shard_id] = None
+            self._owe(shard_id)
 
     def on_followers(self, sender: Life, message: Followers) -> None:
         replica = self._copies.get(message.shard_id)
@@ -268,7 +282,15 @@ class Replicas:
             else:
                 continue
             self._outbox.post(shard_id.home, Received(shard_id, number, self._leaves))
-        self._owed.clear()
+        self._owed = {}
+        self._agenda.receipts = False
+
+    def check(self) -> None:
+        """Raises:
+        Bug: a receipt is owed, and would not be said.
+        """
+        if self._owed and not self._agenda.receipts:
+            raise Bug("receipts are owed, and not on the agenda")
 
     def forget(self, roster: Roster, now_ms: int) -> None:
         """What whose time is over, by the clocks of their homes. A home whose entries did not fit hears so."""

@@ -73,19 +73,17 @@ class Replication:
         self._homeless = homeless
         self._told_degraded = 0
         self._degraded_since_ms: int | None = None
-        self._look_at_ms: int | None = None
+        self._chosen_at_ms = 0
         self.closed = False  # the node has left
-        self.is_at_rest = False  # who follows is chosen, has all, and nobody has to hear of it
 
     def on_received(self, sender: Life, message: Received, now_ms: int) -> None:
-        row = self._roster.get(sender)
-        if row is not None:
-            row.leaves = row.leaves or message.leaves
+        if message.leaves and (row := self._roster.get(sender)) is not None:
+            row.leaves = self._outbox.agenda.cluster = True
         log = self._shards.get(message.shard_id)
         follower = None if log is None else log.followers.get(sender)
         if log is not None and follower is not None and message.number == NO_COPY:
             del log.followers[sender]  # it has taken this home for gone, for a while
-            self.is_at_rest = False
+            self._outbox.agenda.cluster = True
             self._tell_followers(log)
             return
         if follower is not None:
@@ -112,7 +110,7 @@ class Replication:
             Whether anything went on.
         """
         went_on = False
-        self._look_at_ms = None
+        self._chosen_at_ms = now_ms
         if self.closed:
             return False
         for log in list(self._shards):
@@ -122,28 +120,11 @@ class Replication:
             self.flush(log, now_ms)
             self._load(log, now_ms)
             self._tell_remembered(log)
-            self._look_later(log, now_ms)
-            went_on = log.release() or went_on
-        return went_on
-
-    def go_on(self, now_ms: int) -> bool:
-        """The same where only jobs and receipts have come since all was at rest: nobody new has to be chosen."""
-        went_on = False
-        for log in self._shards.logs:
-            if log.asked_count != len(log.shard.copies_asked):  # a job that wants more copies than those before
-                self.is_at_rest = False
-                return self.settle(now_ms)
-        self._look_at_ms = None
-        for log in self._shards.logs:
-            if log.pending:
-                self.flush(log, now_ms)
-            if log.followers:
-                self._look_later(log, now_ms)
             went_on = log.release() or went_on
         return went_on
 
     def _choose(self, log: ShardLog, now_ms: int) -> None:
-        log.asked_count = len(log.shard.copies_asked)
+        log.copies_chosen = set(log.shard.copies_asked)
         followers = log.followers
         gone = [life for life in followers if life not in self._roster]
         for life in gone:
@@ -390,8 +371,12 @@ class Replication:
             self._told_degraded, self._degraded_since_ms = degraded, None
         elif self._degraded_since_ms is None:
             self._degraded_since_ms = now_ms
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether who follows is chosen, has all, and nobody has to hear of it."""
         is_told = not self._told_degraded and self._degraded_since_ms is None
-        self.is_at_rest = is_told and not self.closed and all(map(self._is_steady, self._shards))
+        return is_told and not self.closed and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
         """Whether as many follow as are to, each has all, and none is to be replaced."""
@@ -403,21 +388,18 @@ class Replication:
         lacks = bool(self._roster.others) and len(followers) < self._limits.backups
         return not (lacks or self._followers_with(log, _leaves) or self._followers_with(log, _is_full))
 
-    def _look_later(self, log: ShardLog, now_ms: int) -> None:
-        """A follower that owes a receipt will count as slow; one that lacks pieces gets the next one."""
-        for follower in log.followers.values():
-            at_ms = follower.waits_since_ms + SLOW_MS
-            if follower.waits_since_ms and now_ms < at_ms and (self._look_at_ms is None or at_ms < self._look_at_ms):
-                self._look_at_ms = at_ms
-            if follower.loading is not None:
-                self._look_at_ms = earliest(self._look_at_ms, follower.loading.at_ms)
-
     def deadline_ms(self) -> int | None:
         """When a follower gets the next piece, or counts as slow, or missing copies are worth a word."""
-        if self._degraded_since_ms is None:
-            return self._look_at_ms
-        warn_at_ms = self._degraded_since_ms + TELL_MS
-        return warn_at_ms if self._look_at_ms is None else min(warn_at_ms, self._look_at_ms)
+        at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + TELL_MS
+        for log in self._shards.logs:
+            if self.closed or log.home != self._roster.mine.life:
+                continue
+            for follower in log.followers.values():
+                if follower.waits_since_ms and follower.waits_since_ms + SLOW_MS > self._chosen_at_ms:
+                    at_ms = earliest(at_ms, follower.waits_since_ms + SLOW_MS)
+                if follower.loading is not None:
+                    at_ms = earliest(at_ms, follower.loading.at_ms)
+        return at_ms
 
     def check(self) -> None:
         """Raises:

@@ -74,8 +74,8 @@ class ShardLog:
             "_id",
             "_open",
             "_open_bytes",
-            "_waits",
-            "asked_count",
+            "waits",
+            "copies_chosen",
             "followers",
             "frozen",
             "held_back",
@@ -94,7 +94,7 @@ class ShardLog:
         self._id = ShardId(self.name, self.home, term)
         self.followers: dict[Life, Follower] = {}
         self.others_count = 0  # members that could keep a copy
-        self.asked_count = 0  # numbers of copies that somebody had asked for when followers were last chosen
+        self.copies_chosen: set[int] = set()  # what somebody had asked for when followers were last chosen
         self.frozen = False
         self.held_back: dict[JobId, tuple[Life, Finished]] = {}  # of jobs that are lent to these members
         self.is_strict = shard.limits.majority
@@ -106,7 +106,7 @@ class ShardLog:
         self.journal_is_late = False  # so nothing waits for it
         self._open: Put | None = None  # the last entry, if other puts may join it
         self._open_bytes = 0  # its params, counted when the first one joins; 0: not yet
-        self._waits: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # copies -> what waits for them
+        self.waits: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # copies -> what waits for them
         shard.withholds = True
 
     @property
@@ -206,27 +206,27 @@ class ShardLog:
             act()
         else:
             self.shard.copies_asked.add(copies)
-            self._waits.setdefault(copies, deque()).append((self.shard.last, act))
+            self.waits.setdefault(copies, deque()).append((self.shard.last, act))
 
     def is_committed(self, copies: int) -> bool:
         """Whether all that has been decided so far has so many copies, and nobody waits for as many."""
-        return not self._waits.get(copies) and self.committed(copies) >= self.shard.last
+        return not self.waits.get(copies) and self.committed(copies) >= self.shard.last
 
     def release(self) -> bool:
         """Let go on what has its copies by now. Returns: whether anything did."""
         went_on = bool(self.shard.withheld.lines) and self.shard.release(self.committed)
-        for copies in list(self._waits) if self._waits else ():
-            waits, number = self._waits[copies], self.committed(copies)
+        for copies in list(self.waits) if self.waits else ():
+            waits, number = self.waits[copies], self.committed(copies)
             while waits and waits[0][0] <= number:
                 waits.popleft()[1]()
                 went_on = True
             if not waits:
-                del self._waits[copies]
+                del self.waits[copies]
         return went_on
 
     def let_go(self) -> None:
         """Another home holds all of it: nothing waits any more."""
-        for waits in self._waits.values():
+        for waits in self.waits.values():
             while waits:
                 waits.popleft()[1]()
 

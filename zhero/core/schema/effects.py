@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
+from .agenda import Agenda
 from .facts import Fact
 from .journal import Step
 from .messages import Frame, Message
@@ -112,12 +113,13 @@ class Outbox:
     """Effects of one input, in order; starts, and what is said to one process, are merged.
 
     What is to be said waits in `loose` and `posted` until `Link.pack` makes frames of it. Bound: what one input can
-    cause.
+    cause. What protocols want of the engine, and not of the world, is on the `agenda`.
     """
 
-    __slots__ = ("_effects", "_starts", "listening", "loose", "posted")
+    __slots__ = ("_effects", "_starts", "agenda", "listening", "loose", "posted")
 
     def __init__(self) -> None:
+        self.agenda = Agenda()
         self.listening = True  # whether facts about jobs that go well are worth their making
         self.loose: dict[Life, list[Message]] = {}
         self.posted: dict[Life, list[tuple[Message, int]]] = {}  # with about how many bytes each takes

@@ -1,0 +1,74 @@
+"""Only those settle who have said that they have something to do, and no less is done than if all were asked."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from zhero.core.engine import Engine
+from zhero.core.failover.placement import Placement
+from zhero.core.schema.agenda import Agenda
+from zhero.core.schema.messages import Entries, Grant, Received, Reported
+from zhero.core.schema.requests import AwaitResult, CountJobs, Ended
+from zhero.errors import Bug
+
+from .cluster import formed
+
+
+def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str]]:
+    """Who runs what, and how often each thing is said."""
+    cluster = formed(*names, disks=disks)
+    cluster.frames.clear()
+    jobs = []
+    for name in names:
+        for pause_ms in (50, 1, 1, 1, 1, 1, 1, 50, 50, 50):
+            jobs += cluster.peers[name].put("t")
+            cluster.run(pause_ms)
+        jobs += cluster.peers[name].put("t", 9)
+        cluster.run(50)
+        jobs += cluster.peers[name].put("t", 2, delay_ms=20)
+        cluster.run(100)
+    assert not cluster.repeats(jobs)
+    runs = [(it.peer, it.run.job) for it in cluster.runs_of(jobs)]
+    assert len(runs) == len(jobs)
+    said = {kind.__name__: len(cluster.said(kind)) for kind in (Entries, Grant, Received, Reported)}
+    return runs, Counter(said)
+
+
+@pytest.mark.parametrize("disks", [False, True])
+@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+def test_jobs_go_the_same_way_as_if_all_were_asked(names, disks, monkeypatch):
+    quick = played(*names, disks=disks)
+    monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
+    assert played(*names, disks=disks) == quick
+
+
+@pytest.mark.parametrize("disks", [False, True])
+@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+def test_failover_is_not_asked_for_jobs_results_and_beats(names, disks, monkeypatch):
+    cluster = formed(*names, disks=disks)
+    first, last = cluster.peers["a"], cluster.peers[names[-1]]
+    first.put("t")  # the first one says how many copies jobs want
+    cluster.run(50)
+    asked = []
+    monkeypatch.setattr(Placement, "settle", lambda self, now_ms: asked.append(now_ms))
+    (job,) = first.put("t")
+    assert isinstance(last.hear(AwaitResult(job)), Ended)
+    cluster.run(2_000)
+    assert not asked
+    first.hear(CountJobs())
+    assert asked
+
+
+@pytest.mark.parametrize("item", ["receipts", "loans", "journal"])
+def test_whoever_has_work_and_does_not_say_so_is_found_out(item, monkeypatch):
+    cluster = formed("a", "b", disks=True)
+    monkeypatch.setattr(Agenda, item, property(lambda self: False, lambda self, value: None))
+
+    def work():
+        cluster.peers["a"].put("t", 4)
+        cluster.run(50)
+
+    with pytest.raises(Bug, match=r"agenda|unwritten"):
+        work()
