@@ -2,11 +2,12 @@
 
 `dataclasses.dataclass` writes and compiles the source of several methods for each class, which was most of what an
 import of this package took. All but one are the same for all classes, for they go over the fields, whatever they are:
-so they stand here once. `__init__` is made by the standard library when the first instance is, as a process never
-needs most of them.
+so they stand here once. `__init__` is compiled when the first instance is made, as a process never needs most of them,
+and the standard library describes the fields when somebody asks for them. Neither waits for the other.
 
 For checkers of types this is `dataclasses.dataclass` itself, and so it is for `fields`, `replace` and `is_dataclass`.
-Like there only a frozen instance has a hash. Not for classes that have a base, or `__post_init__`.
+Like there only a frozen instance has a hash. Not for classes that have a base, `__post_init__`, or fields that are
+not plain parameters of `__init__` (`init=False`, `kw_only`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ else:
     import dataclasses
 
     _FIELDS = "__dataclass_fields__"
+    _UNSET = object()  # the default of a parameter whose value a factory makes
 
     def dataclass(*, slots, frozen=False, repr=True):
         """Makes a class a dataclass."""
@@ -53,22 +55,53 @@ else:
             self._frozen = frozen
 
         def __get__(self, instance, owner):
-            self._complete()
-            return getattr(self.kind, _FIELDS)
+            kind = self.kind
+            # Without a docstring it would be given one, made of its signature at great cost.
+            body = {"__annotations__": kind.__annotations__, "__module__": kind.__module__, "__doc__": kind.__name__}
+            twin = type(kind.__name__, (), {**body, **self._defaults})
+            fields = getattr(dataclasses.dataclass(twin, init=False, eq=False, repr=False), _FIELDS)
+            setattr(kind, _FIELDS, fields)
+            return fields
 
         def init(self):
             def __init__(instance, /, *args, **kwargs):
-                self._complete()
-                instance.__init__(*args, **kwargs)
+                self.kind.__init__ = compiled = _compile_init(self.kind, self._defaults, self._frozen)
+                compiled(instance, *args, **kwargs)
 
             return __init__
 
-        def _complete(self):
-            kind = self.kind
-            body = {"__annotations__": kind.__annotations__, "__module__": kind.__module__, **self._defaults}
-            made = dataclasses.dataclass(eq=False, repr=False, frozen=self._frozen)(type(kind.__name__, (), body))
-            kind.__init__ = made.__init__
-            setattr(kind, _FIELDS, getattr(made, _FIELDS))
+    def _compile_init(kind, declared, frozen):
+        """The `__init__` of a class; `declared`: name -> its default, or its `field(...)`.
+
+        Cost: grows with the source, so defaults and annotations are attached afterwards.
+        """
+        scope = {"__name__": kind.__module__, "__unset": _UNSET}
+        lines, defaults = [], []
+        for name in kind.__slots__:
+            value, default = name, declared.get(name, dataclasses.MISSING)
+            if isinstance(default, dataclasses.Field):
+                assert default.init
+                assert default.kw_only is not True
+                if default.default_factory is dataclasses.MISSING:
+                    default = default.default
+                else:
+                    scope[f"__new_{name}"] = default.default_factory
+                    value, default = f"__new_{name}() if {name} is __unset else {name}", _UNSET
+            if default is not dataclasses.MISSING:
+                defaults.append(default)
+            elif defaults:
+                raise TypeError(f"non-default argument {name!r} follows default argument")
+            if frozen:  # the slot itself does not refuse, and is quicker than `object.__setattr__`
+                scope[f"__set_{name}"] = getattr(kind, name).__set__
+                lines.append(f"__set_{name}(self, {value})")
+            else:
+                lines.append(f"self.{name} = {value}")
+        exec(f"def __init__(self, {', '.join(kind.__slots__)}): {'; '.join(lines) or 'pass'}", scope)
+        init = scope["__init__"]
+        init.__qualname__ = f"{kind.__qualname__}.__init__"
+        init.__defaults__ = tuple(defaults) or None
+        init.__annotations__ = {**kind.__annotations__, "return": None}
+        return init
 
     def _equality(told):
         def __eq__(self, other):

@@ -1,0 +1,74 @@
+"""Dataclasses that are completed when they are used behave like those of the standard library."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import pickle
+from dataclasses import field
+from typing import Any
+
+import pytest
+
+from zhero.core.lazy_dataclass import dataclass
+from zhero.core.schema.values import TaskSpec
+
+
+@pytest.fixture(params=[dataclass, dataclasses.dataclass], ids=["lazy", "standard"])
+def decorate(request: pytest.FixtureRequest) -> Any:
+    return request.param
+
+
+def parcel(decorate: Any, *, frozen: bool) -> Any:
+    """A class that has not been used yet."""
+
+    class Parcel:
+        to: str
+        sender: str = field(repr=False)
+        grams: int = 1
+        note: str = field(default="", repr=False)
+        items: list[str] = field(default_factory=list[str])
+
+    return decorate(slots=True, frozen=frozen)(Parcel)
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+@pytest.mark.parametrize("is_described_first", [False, True])
+def test_fields_get_what_is_given_or_their_defaults(decorate: Any, frozen: bool, is_described_first: bool) -> None:
+    kind = parcel(decorate, frozen=frozen)
+    if is_described_first:
+        assert len(dataclasses.fields(kind)) == 5
+    first, second = kind("ann", sender="bob"), kind("ann", "bob")
+    assert first == second
+    assert first.items is not second.items
+    assert dataclasses.astuple(first) == ("ann", "bob", 1, "", [])
+    assert dataclasses.replace(first, grams=2, items=["tea"]) == kind("ann", "bob", 2, "", ["tea"])
+    assert str(inspect.signature(kind).parameters["grams"]) == "grams: 'int' = 1"
+
+
+def test_a_wrong_call_names_the_class(decorate: Any) -> None:
+    with pytest.raises(TypeError, match=r"Parcel.__init__\(\) missing 1 required positional argument: 'sender'"):
+        parcel(decorate, frozen=False)("ann")
+
+
+def test_a_frozen_one_is_not_changed(decorate: Any) -> None:
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        parcel(decorate, frozen=True)("ann", "bob").to = "eve"
+
+
+def test_there_may_be_no_fields(decorate: Any) -> None:
+    kind = decorate(slots=True)(type("Empty", (), {}))
+    assert kind() == kind()
+
+
+def test_a_field_without_a_default_may_not_follow_one_that_has_one(decorate: Any) -> None:
+    class Wrong:
+        grams: int = 1
+        to: str
+
+    with pytest.raises(TypeError, match="non-default argument 'to'"):
+        decorate(slots=True)(Wrong)(1, "ann")
+
+
+def test_an_instance_can_be_pickled() -> None:
+    assert pickle.loads(pickle.dumps(TaskSpec("hello"))) == TaskSpec("hello")
