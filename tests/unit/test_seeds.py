@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from zhero.cluster import addresses
 from zhero.cluster import seeds as module
 from zhero.cluster.directory import Entry
 from zhero.cluster.meeting import Meeting
@@ -77,7 +78,7 @@ def test_of_many_neighbours_only_some_are_tried_and_those_that_answered_not_soon
     tried: list[str] = []
     alive = "tcp://127.0.0.1:3"
 
-    async def all_vacant(endpoints: Sequence[str], within_s: float) -> list[bool]:
+    async def all_vacant(endpoints: Sequence[str], within_s: float, enough: Sequence[str]) -> list[bool]:
         tried.extend(endpoints)
         return [endpoint != alive for endpoint in endpoints]
 
@@ -105,6 +106,25 @@ def test_who_was_there_before_is_an_elder(own_runtime_dir: Path) -> None:
     mine = seeds(directory, boot=6)
     asyncio.run(mine.look(()))
     assert not mine.has_elder, "it is gone"
+
+
+@pytest.mark.parametrize("is_elder", [True, False])
+def test_the_first_look_ends_when_an_elder_has_answered_and_the_next_one_tries_the_rest(
+    is_elder: bool, own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow, alive = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
+
+    async def is_vacant(endpoint: str, within_s: float) -> bool:
+        for _ in range(100 if endpoint == slow else 0):  # turns of the loop
+            await asyncio.sleep(0)
+        return endpoint == slow
+
+    monkeypatch.setattr(addresses, "is_vacant", is_vacant)
+    monkeypatch.setattr(addresses, "STRAGGLERS_S", 0)
+    mine = seeds(write(own_runtime_dir, entry(1, slow), entry(2, alive)), boot=6 if is_elder else 4)
+    assert asyncio.run(mine.look(())) == ([slow, alive] if is_elder else [alive])
+    assert mine.has_elder is is_elder
+    assert asyncio.run(mine.look(())) == [alive]
 
 
 def test_a_neighbour_on_every_address_is_reached_at_the_nearest(own_runtime_dir: Path) -> None:

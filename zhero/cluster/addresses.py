@@ -14,10 +14,11 @@ for it; so one counts as taken only when somebody speaks, and is tried again whe
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import socket
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
@@ -31,6 +32,8 @@ REFUSED_AGAIN_S = 1.0
 """After a connect that another host has refused, or a firewall."""
 AGAIN_S = 0.01
 """Between two connects, where the first one was taken and reset."""
+STRAGGLERS_S = 2 * AGAIN_S
+"""Enough for a port of this host to refuse, also at the second connect."""
 FAR_AWAY = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Addresses of documentation, which lie beyond every router: what leads there is the way out of this host."""
 NAMED_MAX_COUNT = 100
@@ -230,6 +233,22 @@ async def _refuses(endpoint: str) -> bool:
         await asyncio.sleep(AGAIN_S)
 
 
-async def all_vacant(endpoints: Sequence[str], within_s: float) -> list[bool]:
-    """`is_vacant` of each, all at once."""
-    return list(await asyncio.gather(*(is_vacant(endpoint, within_s) for endpoint in endpoints)))
+async def all_vacant(endpoints: Sequence[str], within_s: float, enough: Collection[str] = ()) -> list[bool | None]:
+    """`is_vacant` of each, all at once; None: it was not waited for.
+
+    Args:
+        enough: once one of these is found not to be vacant, the others get no more than `STRAGGLERS_S`.
+    """
+    found: list[bool | None] = [None] * len(endpoints)
+    limit = asyncio.timeout(None)
+
+    async def look(index: int, endpoint: str) -> None:
+        found[index] = await is_vacant(endpoint, within_s)
+        if not found[index] and endpoint in enough and limit.when() is None:
+            limit.reschedule(asyncio.get_running_loop().time() + STRAGGLERS_S)
+
+    with contextlib.suppress(TimeoutError):
+        async with limit, asyncio.TaskGroup() as group:
+            for index, endpoint in enumerate(endpoints):
+                group.create_task(look(index, endpoint))
+    return found

@@ -3,7 +3,8 @@
 Either what a person has said (`join`), where a name may stand for many addresses (the headless service of a cluster
 manager) and for others each time; or, with nothing said, the neighbours in the runtime directory. There an entry that
 belongs to no known member is tried, and removed if the connect is refused: it was left behind by a kill. Of many only
-the oldest are seeds, and some others.
+the oldest are seeds, and some others. A node waits for its first look, so that one ends as soon as an older neighbour
+has answered; those that are silent until then stay seeds, and are tried at the next look.
 
 Both are looked at again: soon after the start, when many may start at once, then every `LOOK_EVERY_S` seconds.
 """
@@ -53,6 +54,7 @@ class Seeds:
         self._stood_for: dict[str, list[str]] = {}  # seed -> what it stood for last
         self._sound: dict[tuple[NodeId, int], float] = {}  # node and boot -> when it did not refuse; bound: the entries
         self._warned: set[str] = set()  # bound: `join`
+        self._has_looked = False
         self.has_elder = False  # a neighbour was there at the last look that was started before this node
 
     async def look(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
@@ -82,19 +84,24 @@ class Seeds:
         now = time.monotonic()
         self._sound = {key: at for key, at in self._sound.items() if key in others and now - at < SOUND_S}
         strangers = [entry for key, entry in others.items() if key not in known and key not in self._sound]
+        enough = [] if self._has_looked else [entry.endpoint for entry in strangers if self._is_elder(entry)]
+        self._has_looked = True
         for first in range(0, len(strangers), TRIED_AT_ONCE):
             batch = strangers[first : first + TRIED_AT_ONCE]
-            vacant = await all_vacant([entry.endpoint for entry in batch], NEARBY_S)
+            vacant = await all_vacant([entry.endpoint for entry in batch], NEARBY_S, enough)
             for entry, is_gone in zip(batch, vacant, strict=True):
                 if is_gone:
                     self._meeting.remove_stale(entry)
                     del others[entry.node, entry.boot]
-                else:
+                elif is_gone is not None:
                     self._sound[entry.node, entry.boot] = now
             if not all(vacant):
                 break
-        self.has_elder = any((it.boot, it.node) < (self._boot, self._node) for it in others.values())
+        self.has_elder = any(map(self._is_elder, others.values()))
         return [nearby(entry.endpoint) for entry in self._chosen(others.values(), known)]
+
+    def _is_elder(self, entry: Entry) -> bool:
+        return (entry.boot, entry.node) < (self._boot, self._node)
 
     def _chosen(self, entries: Iterable[Entry], known: Collection[tuple[NodeId, int]]) -> list[Entry]:
         """The oldest, at whom all others knock as well, so that one of them lets all in; and some by chance."""

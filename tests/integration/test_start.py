@@ -1,0 +1,41 @@
+"""What a node does not wait for before its first job."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+
+import pytest
+
+import zhero
+from zhero.cluster import seeds
+from zhero.cluster.directory import Entry
+from zhero.cluster.meeting import Meeting
+from zhero.core.schema.values import NodeId
+
+PATIENCE_S = 30.0
+LONG_S = 10 * PATIENCE_S
+
+
+@pytest.mark.parametrize("has_journal", [False, True])
+def test_a_worker_begins_while_a_known_neighbour_does_not_answer(
+    has_journal: bool, own_runtime_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(seeds, "NEARBY_S", LONG_S)
+
+    @zhero.task
+    async def hello() -> str:
+        return "done"
+
+    async def main(silent: str) -> None:
+        async with asyncio.timeout(PATIENCE_S), zhero.Node([hello], cluster="shop", workers=0):
+            job = await hello.enqueue()
+            Meeting("shop", own_runtime_dir).announce(Entry(NodeId(bytes(16)), 1, "stopped", silent, 1, "0", 1))
+            await asyncio.sleep(0.005)  # which node is older is told by milliseconds
+            data_dir = tmp_path if has_journal else "none"
+            async with zhero.Node([hello], cluster="shop", solo_after=LONG_S, data_dir=data_dir):
+                assert await job.result() == "done"
+
+    with socket.create_server(("127.0.0.1", 0)) as stopped:  # as of a process that is: the system takes connects
+        asyncio.run(main(f"tcp://127.0.0.1:{stopped.getsockname()[1]}"))
