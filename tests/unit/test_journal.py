@@ -826,6 +826,8 @@ def test_the_room_that_is_kept_stays_over_a_restart(tmp_path: Path) -> None:
     with opened(tmp_path):
         assert (reserve.stat().st_ino, reserve.read_bytes()) == first
     assert len(zlib.compress(first[1], 1)) > RESERVE_BYTES * 0.99  # or a disk that compresses would keep no room
+    blocks = {first[1][start : start + 512] for start in range(0, RESERVE_BYTES, 512)}
+    assert len(blocks) * 512 == len(first[1]) == RESERVE_BYTES  # nor would one that deduplicates
     reserve.write_bytes(bytes(RESERVE_BYTES))
     with opened(tmp_path):
         assert any(reserve.read_bytes())

@@ -16,6 +16,9 @@ from .data_dir import private
 RESERVE_BYTES = 4 * 1024 * 1024
 PROBE_BYTES = 1024 * 1024
 """More than what a write may have lacked: file systems hand out room in lumps."""
+_RANDOM_BYTES = 1024 * 1024 + 1
+"""What is written repeats after so many, as random bytes take ten times as long to make as to write. It is more than
+file systems compress in one piece, and odd, so that no two blocks are alike for those that deduplicate."""
 _NO_ROOM = {errno.ENOSPC, errno.EDQUOT}
 
 
@@ -67,5 +70,7 @@ class Reserve:
 
     def _write(self, file: Path, size: int) -> None:
         """Random bytes, as others take no room where the file system compresses."""
+        noise = os.urandom(min(size, _RANDOM_BYTES))
         with open(file, "wb", opener=private) as stream:
-            stream.write(os.urandom(size))
+            for start in range(0, size, len(noise)):
+                stream.write(noise[: size - start])
