@@ -4,7 +4,8 @@ Each figure is one process: the clock starts before it is made, and stops when t
 Row `first job`: `import zhero`, a node, one job enqueued; the baseline imports asyncio and runs the coroutine. Row
 `import zhero`: the byte is written when the import is done; the baseline imports nothing but os, which every Python has
 loaded anyway. Modules are compiled in the round that warms up, into a folder of its own: as they are where zhero has
-been used once.
+been used once. Row `first job, journal`: the node makes a new journal; the baseline imports pyzmq, msgpack and sqlite3
+as well, so it is the least that such a node could take.
 
     python -m bench.startup [--quick] [--json] [--repeats n] [--seconds s]
 """
@@ -54,6 +55,13 @@ import asyncio
 {JOB}
 asyncio.run(first(to="ann@example.com", number=1))
 """
+JOURNAL = f"""
+import os, sys
+os.environ["ZHERO_DATA_DIR"] = os.path.join(sys.argv[1], "journal")
+{NODE}"""
+DEPENDENCIES = f"""
+import msgpack, sqlite3, zmq
+{BARE_LOOP}"""
 IMPORT = """
 import os
 import zhero
@@ -93,10 +101,11 @@ async def started(name: str, program: str, cache: Path, report: Report) -> Seque
 
 
 async def measure_all(plan: Plan, cache: Path, report: Report) -> None:
-    """Both, each beside its baseline."""
+    """Each row beside its baseline."""
     for name, program, against, bare in (
         ("first job", NODE, "bare loop", BARE_LOOP),
         ("import zhero", IMPORT, "bare python", BARE),
+        ("first job, journal", JOURNAL, "dependencies", DEPENDENCIES),
     ):
         measure = column(name, against, "ms")
         report.measures.append(measure)

@@ -58,7 +58,7 @@ DELAYED = [
     ("load 5,000", "read the files"),
     ("memory, loaded", "enqueued"),
 ]
-STARTUP = [("first job", "bare loop"), ("import zhero", "bare python")]
+STARTUP = [("first job", "bare loop"), ("import zhero", "bare python"), ("first job, journal", "dependencies")]
 BASELINE = [("one process", "function alone"), ("two processes", "one process"), ("bytes alone", "two processes")]
 THROUGHPUT = [
     (f"{nodes}: {what}", against)
@@ -197,7 +197,7 @@ def test_people_get_a_table() -> None:
     ended = bench("startup", "--repeats", "1")
     assert (ended.returncode, ended.stderr) == (0, "")
     assert "first job" in ended.stdout
-    assert "counted: 8 of 8" in ended.stdout
+    assert "counted: 12 of 12" in ended.stdout
 
 
 def test_each_kill_is_counted_and_a_part_can_be_had_alone() -> None:
