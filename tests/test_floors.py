@@ -16,7 +16,7 @@ import pytest
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
 FLOORS = """
-errors _version logger core.lazy_dataclass
+errors _version logger spelling core.lazy_dataclass
 core.limits
 core.schema
 core.jobs core.membership

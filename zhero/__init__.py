@@ -10,6 +10,8 @@ async with zhero.Node(tasks=[send_email]) as node:
     text = await job.result(timeout=5)
 """
 
+# No public name is loaded lazily: a deploy may replace these files under a process that runs, and a module that came
+# later would be of another version.
 from ._version import __version__
 from .client import Client
 from .core.schema.values import Progress, Queue

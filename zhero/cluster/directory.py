@@ -18,7 +18,6 @@ read, is too large or makes no sense is skipped: it must not keep a node from st
 
 from __future__ import annotations
 
-import getpass
 import json
 import os
 import re
@@ -77,7 +76,12 @@ def meeting_places(override: str | Path | None = None) -> tuple[Path, ...]:
     chosen = override or os.environ.get("ZHERO_RUNTIME_DIR")
     if chosen:
         return (Path(chosen).expanduser().absolute(),)
-    user = getpass.getuser() if sys.platform == "win32" else str(os.geteuid())
+    if sys.platform == "win32":
+        import getpass
+
+        user = getpass.getuser()
+    else:
+        user = str(os.geteuid())
     sessions = os.environ.get("XDG_RUNTIME_DIR"), *(it.format(user) for it in FIXED[:1])
     own = [Path(it) / "zhero" for it in sessions if it and _is_own(it)]
     return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user}" for folder in _temporary())]))

@@ -19,7 +19,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-import sysconfig
 from hashlib import blake2b
 from pathlib import Path
 
@@ -205,6 +204,8 @@ def _program_folder() -> Path | None:
 
 def _is_shared(folder: Path) -> bool:
     """Whether the commands or libraries in that folder serve many programs."""
+    import sysconfig  # here, as only a program that is started in "/" needs it
+
     paths = [Path(os.path.realpath(sysconfig.get_path(name))) for name in ("purelib", "platlib", "stdlib", "scripts")]
     commands = (paths.pop(), Path("/usr/bin"), Path("/usr/local/bin"), Path(os.path.expanduser("~/.local/bin")))
     return folder in commands or any(folder.is_relative_to(path) for path in paths)

@@ -9,7 +9,6 @@ Nothing is imported here: where an application has a model its library is there,
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import inspect
 import sys
 import typing
@@ -18,6 +17,7 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, cast
 
+from ..spelling import nearest
 from .adapter import Adapter, Misfit, dumped, loaded, named
 from .values import supported_type
 
@@ -88,8 +88,8 @@ class RecordAdapter:
         given = cast("Mapping[str, object]", value)
         for key in given:
             if key not in self._attributes:
-                near = difflib.get_close_matches(str(key), list(self._attributes), 1)
-                raise Misfit(f"{name} has no field {key!r}{f'; did you mean {near[0]!r}?' if near else ''}")
+                near = nearest(str(key), self._attributes)
+                raise Misfit(f"{name} has no field {key!r}{f'; did you mean {near!r}?' if near else ''}")
         missing = next((key for key in self._required if key not in given), None)
         if missing is not None:
             raise Misfit(f"{name} needs the field {missing!r}")

@@ -11,11 +11,11 @@ only the one that owns the schedules works the calendar out.
 
 from __future__ import annotations
 
-import difflib
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
 
 from ..errors import TaskInvalid
+from ..spelling import nearest
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -78,8 +78,8 @@ def zone_name(value: object) -> str:
         known = {it.lower(): it for it in available_timezones()}
         if not known:
             raise ValueError(_LACKS_ZONES) from None
-        near = difflib.get_close_matches(name.lower(), known, 1)
-        hint = f"; did you mean {known[near[0]]!r}?" if near else ', such as "Europe/Berlin"'
+        near = nearest(name.lower(), known)
+        hint = f"; did you mean {known[near]!r}?" if near else ', such as "Europe/Berlin"'
         raise ValueError(f"there is no time zone of that name{hint}") from None
     return name
 

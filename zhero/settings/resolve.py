@@ -24,7 +24,6 @@ too, with the nearest known one: a misspelt setting must not be silently the def
 
 from __future__ import annotations
 
-import difflib
 import math
 import os
 import socket
@@ -43,6 +42,7 @@ from ..cluster.text_files import decoded
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import HEIR_WAIT_MS, NAME_MAX_LENGTH, STUCK_AFTER_MS, Limits
 from ..errors import ConfigError
+from ..spelling import nearest
 from ..views.redaction import without_keys
 from .fields import FROM_TEXT, READERS, SLOTS, Wrong, is_service_link
 from .process_kind import is_reloader, is_test
@@ -468,6 +468,6 @@ def _refuse_unknown(found: Iterable[str], known: Iterable[str], what: str, where
     known = list(known)
     for name in found:
         if name not in known:
-            nearest = difflib.get_close_matches(name, known, n=1)
-            hint = f"did you mean {nearest[0]}?" if nearest else f"there are {', '.join(known)}"
+            near = nearest(name, known)
+            hint = f"did you mean {near}?" if near else f"there are {', '.join(known)}"
             raise ConfigError(f"unknown {what} {name}{where}: {hint}")

@@ -16,7 +16,6 @@ The readers raise `ValueError` with what would be right; whoever knows the task,
 
 from __future__ import annotations
 
-import difflib
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -38,6 +37,7 @@ from ..errors import TaskInvalid
 from ..logger import LOG
 from ..runtime import cron
 from ..runtime.execution.handlers import Backoff
+from ..spelling import nearest
 from . import limits, middleware, unique
 from .middleware import Around
 
@@ -409,8 +409,8 @@ def respelt(fields: Mapping[str, object], known: Iterable[str], word: str) -> di
     for given, value in cast("Mapping[object, object]", fields).items():
         plain = plain_spelling(given) if isinstance(given, str) else ""
         if plain not in known:
-            near = [_MEANT[plain]] if plain in _MEANT else difflib.get_close_matches(plain, known, 1)
-            hint = f"did you mean {near[0]}?" if near else f"known are {', '.join(known)}"
+            near = _MEANT.get(plain) or nearest(plain, known)
+            hint = f"did you mean {near}?" if near else f"known are {', '.join(known)}"
             raise ValueError(f"unknown {word} {given!r}; {hint}")
         if plain in found:
             raise ValueError(f"{plain} is given twice, as {given!r} too")
@@ -423,8 +423,7 @@ def misspelt(word: str) -> str | None:
     plain = plain_spelling(word)
     if plain in NAMES:
         return plain if plain != word else None
-    near = difflib.get_close_matches(plain, [it for it in NAMES if it not in _LIKE_PLAIN_WORDS], 1, _NEAR_ENOUGH)
-    return near[0] if near else None
+    return nearest(plain, [it for it in NAMES if it not in _LIKE_PLAIN_WORDS], _NEAR_ENOUGH)
 
 
 def read(field: str, value: object, place: str) -> Any:

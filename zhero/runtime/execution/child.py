@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import ctypes
 import importlib
 import importlib.util
 import inspect
@@ -239,6 +238,8 @@ class _Voice:
 
 def _die_with(parent: int) -> None:
     if sys.platform == "linux":
+        import ctypes  # here, as only a child needs it, when it starts
+
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:  # it was gone before we asked
         os._exit(1)

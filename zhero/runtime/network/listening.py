@@ -24,12 +24,12 @@ Source: Linux's Documentation/networking/filter.rst; accept(2).
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import socket
 import struct
 import sys
+from array import array
 
 RESERVE_COUNT = 16
 """Descriptors that a node keeps for itself."""
@@ -68,8 +68,9 @@ class Listening:
     def pause(self) -> None:
         """Let nobody in from now on; who waits is sent away."""
         if sys.platform == "linux":
-            kept = ctypes.create_string_buffer(_DROP_ALL)
-            program = struct.pack("HL", 1, ctypes.addressof(kept))
+            kept = array("B", _DROP_ALL)
+            address, _ = kept.buffer_info()
+            program = struct.pack("HL", 1, address)
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, program)
             except OSError:  # a system that has no filters

@@ -1,0 +1,52 @@
+"""Which modules a plain node loads: each process pays for them at its start, so one more is a decision, made here."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+NEEDED = """
+asyncio zmq zmq.utils.z85 msgpack
+array base64 bisect dataclasses datetime decimal difflib fcntl hashlib importlib.util ipaddress json pathlib queue
+random resource unicodedata uuid
+"""
+"""What a node may load of others, with all that these load in their turn."""
+NEEDED_BY_JOURNAL = "sqlite3 zlib"
+OWN = """
+_version client cluster codec core errors hub logger node planning runtime serving settings spelling tasks views
+"""
+
+PROGRAM = """
+import json, sys
+for name in sys.argv[2:]:
+    __import__(name)
+before = set(sys.modules)
+import asyncio, zhero
+
+@zhero.task
+async def hello(to: str) -> None: ...
+
+async def main():
+    async with zhero.Node([hello], data_dir=sys.argv[1]):
+        started = set(sys.modules)
+        await (await hello.enqueue(to="ann")).result()
+        for name in zhero.__all__:
+            getattr(zhero, name)
+    print(json.dumps([sorted(started - before), sorted(set(sys.modules) - started)]))
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("has_journal", [False, True])
+def test_a_node_loads_these_modules_and_none_once_it_runs(has_journal: bool, tmp_path: Path) -> None:
+    given = f"auto {NEEDED} {NEEDED_BY_JOURNAL}" if has_journal else f"none {NEEDED}"
+    command = [sys.executable, "-c", PROGRAM, *given.split()]
+    at_start, later = json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=30))
+    assert [name for name in at_start if not name.startswith("zhero.")] == ["zhero"]
+    assert {name.split(".")[1] for name in at_start if name != "zhero"} == set(OWN.split())
+    assert later == []  # a deploy may have replaced the files by then, or no descriptor may be left
