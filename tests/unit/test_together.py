@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import fields, replace
+from typing import Any
 
 import pytest
 
 from zhero.core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
 from zhero.core.schema.values import JobId
-from zhero.runtime.batching import JOBS_MAX_COUNT, PARAMS_MAX_BYTES, Batch, Together, Waiter
+from zhero.runtime.batching import ALONE, JOBS_MAX_COUNT, PARAMS_MAX_BYTES, SHARED, Batch, Together, Waiter, likeness
 
 
 def call(job: int, task: str = "t", params: bytes = b"\x80", priority: int | None = None) -> Enqueue:
@@ -22,7 +23,7 @@ def joined(*calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = No
     together = Together(again or (lambda call, waiter: None))
     waiters: list[Waiter] = [asyncio.get_running_loop().create_future() for _ in calls]
     for one, waiter in zip(calls, waiters, strict=True):
-        together.join(one, waiter)
+        together.join(likeness(one), one, waiter)
     assert together
     batches = together.take()
     assert not together
@@ -96,5 +97,27 @@ def test_who_is_not_accepted_in_time_is_told_of_its_own_job() -> None:
         assert [waiter.result() for waiter in waiters] == [
             Refused(Refusal.NOT_ACCEPTED, f"{job:032x}") for job in (1, 2)
         ]
+
+    asyncio.run(main())
+
+
+def test_every_field_of_an_enqueue_is_shared_or_keeps_it_alone() -> None:
+    """A new field belongs into one of the two lists: else a batch would say of all jobs what its first call said."""
+    assert sorted(it.name for it in fields(Enqueue)) == sorted(["jobs", *SHARED, *ALONE])
+
+
+@pytest.mark.parametrize("field", [*SHARED, *ALONE])
+def test_a_call_that_says_something_else_does_not_join(field: str) -> None:
+    said: dict[str, Any] = {field: "something"}
+    other = likeness(replace(call(2), **said))
+    assert likeness(call(1)) not in (None, other)
+    assert (other is None) == (field in ALONE)
+
+
+def test_the_call_of_the_first_stays_as_it_was() -> None:
+    async def main() -> None:
+        first = call(1)
+        joined(first, call(2))
+        assert first == call(1)
 
     asyncio.run(main())

@@ -5,48 +5,65 @@ those that come in the same turn of the loop and are alike (one task, and the sa
 together, as one batch. Each caller is answered for its own job: a batch that is refused is put again job by job, so as
 many are taken as can be, and each hears what is wrong with its own. Any other call is made after those before it.
 
+`likeness` is the rule of who may join. What a task's definition makes of its jobs is not known here, so the answer
+tells it: a job that counts as another one (`unique`) is answered with that one's id, and a batch of a periodic task is
+refused.
+
 State: what waits for the end of this turn. Bounds: `JOBS_MAX_COUNT` and `PARAMS_MAX_BYTES` a batch.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import replace
+from operator import attrgetter
 
 from ..core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
-from ..core.schema.values import Carried
 
 JOBS_MAX_COUNT = 1_000
 PARAMS_MAX_BYTES = 64 * 1024
 
 Waiter = asyncio.Future[Answer]
 
+SHARED = ("task", "priority", "announce", "function", "carried")
+"""Fields of `Enqueue` that mean the same for each job of a call: calls that agree in them may be one."""
+ALONE = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "steps", "gives")
+"""All others but `jobs`: a call that says one of them is made alone."""
+
+_shared, _alone = attrgetter(*SHARED), attrgetter(*ALONE)
+
+
+def likeness(call: Enqueue) -> Hashable | None:
+    """What is equal of calls that may be one batch; None: this one joins none."""
+    return None if len(call.jobs) != 1 or any(_alone(call)) else _shared(call)
+
 
 class Batch:
     """One call for many callers: to whoever answers it, it is like one who waits.
 
     Args:
+        first, waiter: the call that it begins with, and who waits for that.
         again: puts the call of one caller alone.
     """
 
-    def __init__(self, first: Enqueue, again: Callable[[Enqueue, Waiter], None]) -> None:
-        self.call = Enqueue(
-            first.task, [], first.priority, first.announce, function=first.function, carried=first.carried
-        )
+    def __init__(self, first: Enqueue, waiter: Waiter, again: Callable[[Enqueue, Waiter], None]) -> None:
+        self.call = first
         self._again = again
-        self._waiters: list[Waiter] = []
-        self._bytes = 0
+        self._waiters = [waiter]
+        self._bytes = len(first.jobs[0][1])
 
-    def has_room(self, call: Enqueue) -> bool:
-        """Whether one more may join."""
-        return len(self._waiters) < JOBS_MAX_COUNT and self._bytes + len(call.jobs[0][1]) <= PARAMS_MAX_BYTES
-
-    def join(self, call: Enqueue, waiter: Waiter) -> None:
-        """One more job, and who waits for it."""
+    def join(self, call: Enqueue, waiter: Waiter) -> bool:
+        """One more job, and who waits for it. Returns: False if there is no room."""
+        size_bytes, count = self._bytes + len(call.jobs[0][1]), len(self._waiters)
+        if count >= JOBS_MAX_COUNT or size_bytes > PARAMS_MAX_BYTES:
+            return False
+        if count == 1:  # until now it is the first caller's own
+            self.call = replace(self.call, jobs=[*self.call.jobs])
         self.call.jobs += call.jobs
         self._waiters.append(waiter)
-        self._bytes += len(call.jobs[0][1])
+        self._bytes = size_bytes
+        return True
 
     def done(self) -> bool:
         """Whether nobody waits any more."""
@@ -54,13 +71,15 @@ class Batch:
 
     def set_result(self, answer: Answer) -> None:
         """Tell each what became of its own job."""
+        if isinstance(answer, Accepted):
+            for (asked, _), job, waiter in zip(self.call.jobs, answer.jobs, self._waiters, strict=True):
+                if not waiter.done():
+                    waiter.set_result(Accepted([job], answer.existed and job != asked))
+            return
         waiting = [it for it in zip(self.call.jobs, self._waiters, strict=True) if not it[1].done()]
         if len(self._waiters) == 1:
             for _, waiter in waiting:
                 waiter.set_result(answer)
-        elif isinstance(answer, Accepted):
-            for (job, _), waiter in waiting:
-                waiter.set_result(Accepted([job]))
         elif isinstance(answer, Refused) and answer.why is Refusal.NOT_ACCEPTED:
             for (job, _), waiter in waiting:
                 waiter.set_result(Refused(answer.why, f"{job:032x}"))
@@ -82,19 +101,19 @@ class Together:
     def __init__(self, again: Callable[[Enqueue, Waiter], None]) -> None:
         self._again = again
         self._batches: list[Batch] = []
-        self._open: dict[tuple[str, int | None, bool | None, str, Carried], Batch] = {}
+        self._open: dict[Hashable, Batch] = {}
 
     def __bool__(self) -> bool:
         return bool(self._batches)
 
-    def join(self, call: Enqueue, waiter: Waiter) -> None:
-        """Of one job, for at once, with an id of this node's."""
-        key = call.task, call.priority, call.announce, call.function, call.carried
-        batch = self._open.get(key)
-        if batch is None or not batch.has_room(call):
-            batch = self._open[key] = Batch(call, self._again)
-            self._batches.append(batch)
-        batch.join(call, waiter)
+    def join(self, alike: Hashable, call: Enqueue, waiter: Waiter) -> bool:
+        """A call with that `likeness`. Returns: whether a batch begins with it."""
+        batch = self._open.get(alike)
+        if batch is not None and batch.join(call, waiter):
+            return False
+        batch = self._open[alike] = Batch(call, waiter, self._again)
+        self._batches.append(batch)
+        return True
 
     def take(self) -> list[Batch]:
         """All that have come, in the order of their first jobs."""

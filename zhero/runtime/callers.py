@@ -16,7 +16,7 @@ from collections.abc import Callable
 from ..core.schema.effects import Reply
 from ..core.schema.requests import Answer, Call, Enqueue
 from ..errors import NotRunning
-from .batching import Batch, Together, Waiter
+from .batching import Batch, Together, Waiter, likeness
 from .mailbox import Mailbox
 
 CALLS_PER_TURN = 100
@@ -91,12 +91,14 @@ class Callers:
         """
         if not self._running:
             raise self._not_running()
-        jobs_count = len(call.jobs) if isinstance(call, Enqueue) else 0
-        if isinstance(call, Enqueue) and jobs_count == 1 and self._accepting and not (call.delay_ms or call.keyed):
-            future: Waiter = self._loop.create_future()
-            self._together.join(call, future)
-            self._wake()
-            return await future
+        jobs_count = 0
+        if type(call) is Enqueue:
+            if self._accepting and (alike := likeness(call)) is not None:
+                future: Waiter = self._loop.create_future()
+                if self._together.join(alike, call, future):
+                    self._wake()
+                return await future
+            jobs_count = len(call.jobs)
         if self._together:
             self._put_together()
         self._ref = self._calling = ref = self._ref + 1

@@ -1,0 +1,97 @@
+"""Enqueues that are made at once, and so may become one call: each does what it would do alone.
+
+The node has a journal, so the first enqueue waits for the disk while the others come.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.hub import Hub
+
+pytestmark = pytest.mark.anyio
+PATIENCE_S = 10.0
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@zhero.task
+async def echo(value: int) -> int:
+    return value
+
+
+@zhero.task(unique=zhero.Unique(per=60))
+async def once(value: int) -> int:
+    return value
+
+
+@zhero.task(unique=zhero.Unique(per=60, then="raise"))
+async def strictly_once(value: int) -> int:
+    return value
+
+
+@zhero.task(frequency=3_600_000)
+async def tick() -> None:
+    pass
+
+
+@pytest.fixture(params=["node", "client"])
+async def hub(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Hub]:
+    tasks = [echo, once, strictly_once, tick]
+    async with zhero.Node(tasks, data_dir=tmp_path / "data", durability="power", workers=1) as node:
+        if request.param == "node":
+            yield node
+        else:
+            async with zhero.Client() as client:
+                yield client
+
+
+async def at_once(hub: Hub, *enqueues: Awaitable[Any]) -> list[Any]:
+    """What each returns or raises, while another enqueue waits."""
+    async with asyncio.timeout(PATIENCE_S):
+        return [*await asyncio.gather(echo.on(hub).enqueue(0), *enqueues, return_exceptions=True)][1:]
+
+
+@pytest.mark.parametrize("task", [once, echo.options(unique=zhero.Unique(per=60))], ids=["of the task", "of the call"])
+async def test_jobs_that_count_as_the_same_are_one(hub: Hub, task: Any) -> None:
+    jobs = await at_once(hub, *(task.on(hub).enqueue(value) for value in (1, 2, 1)))
+    assert [job.existed for job in jobs] == [False, False, True]
+    assert jobs[0].id == jobs[2].id
+    assert [await job.result(PATIENCE_S) for job in jobs] == [1, 2, 1]
+
+
+async def test_only_the_second_of_two_that_count_as_the_same_is_refused(hub: Hub) -> None:
+    first, second, other = await at_once(hub, *(strictly_once.on(hub).enqueue(value) for value in (1, 1, 2)))
+    assert isinstance(second, zhero.AlreadyQueued)
+    assert second.job_id == first.id
+    assert await other.result(PATIENCE_S) == 2
+
+
+async def test_flows_keep_their_steps(hub: Hub) -> None:
+    flows = [zhero.Flow("echo"), zhero.Flow("echo")]
+    for value, flow in enumerate(flows):
+        flow.add(echo, value)
+    jobs = await at_once(hub, *(flow.on(hub).enqueue() for flow in flows))
+    assert [await job.result(PATIENCE_S) for job in jobs] == [0, 1]
+
+
+async def test_a_periodic_task_is_started_by_the_first(hub: Hub) -> None:
+    await hub.stop_task("tick")
+    first, second = await at_once(hub, hub.enqueue("tick"), hub.enqueue("tick"))
+    assert isinstance(first, zhero.Job)
+    assert isinstance(second, zhero.AlreadyQueued)
+
+
+async def test_params_that_do_not_fit_are_refused_alone(hub: Hub) -> None:
+    one, wrong, other = await at_once(hub, *(hub.enqueue("echo", {key: 7}) for key in ("value", "valeu", "value")))
+    assert isinstance(wrong, zhero.ParamsInvalid)
+    assert [await job.result(PATIENCE_S) for job in (one, other)] == [7, 7]
