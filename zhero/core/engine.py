@@ -665,7 +665,10 @@ class Engine:
     def _settle_jobs(self, now_ms: int) -> None:
         """Lend, report and copy, until nothing goes on any more."""
         agenda, shards, dispatcher = self._agenda, self._shards, self._dispatcher
+        is_lone = False
         if not agenda.cluster:  # else it is not known yet who counts as a copy
+            if shards.own.shard.withheld.lines and not agenda.lending:
+                is_lone = dispatcher.hand_off(now_ms)
             for log in shards.logs:
                 if log.waits or log.shard.withheld.lines:
                     log.release()  # first: what can be lent by now is lent in one go with the rest
@@ -678,7 +681,7 @@ class Engine:
                 shard = log.shard
                 if shard.steps.news or shard.steps.late:
                     self._flows.settle(log, now_ms)
-                if shard.has_line or shard.withheld.lines:
+                if shard.has_line or (shard.withheld.lines and not is_lone):
                     agenda.lending = True
             if agenda.lending and not dispatcher.doubtful:
                 self._fanout.settle(now_ms)

@@ -1,33 +1,25 @@
 """Who runs what: ready jobs go to the members that have room for them.
 
 The home decides, by itself: each job that it lends goes to the member whose turn it is, of those that have the task,
-room, and a loop that turns. A turn moves a member on by 1 / slots, so shares follow slots whatever the order in which
-results come back; a member that had no room keeps its turn. Room is a window, not a count of tokens: what a member
-holds of this home is known here, and how much it may hold is what it last said (`loans.py`), so saying it twice changes
-nothing. An idle member that has been told of waiting jobs asks for some, one slot at a time; that is all the stealing
-there is, for a job stays at its home until somebody has a slot for it.
-
-A node is quicker with its own jobs than with those it sends, so of a burst of short ones it would run nearly all. While
-a member that has no room answers quickly (`QUICK_MS`) no other runs ahead of it by more than `LEAD_COUNT` jobs for each
-of its slots; one that is busy for longer is not waited for, and what it has missed is forgiven.
+room, and a loop that turns (`turns.py`). Room is a window, not a count of tokens: what a member holds of this home is
+known here, and how much it may hold is what it last said (`loans.py`), so saying it twice changes nothing. An idle
+member that has been told of waiting jobs asks for some, one slot at a time; that is all the stealing there is, for a
+job stays at its home until somebody has a slot for it.
 
 The shards of a home take turns, so a job that has just become due never waits behind a flood of others; order within
 a shard is that of `ready.py`. The first run of a job begins when its copies exist; a later one, and each of a job that
 may run at most once or of a cluster in which only a majority works, when copies know that it was lent. Where there is
 one copy to wait for, and it is the turn of whoever keeps it, the job goes there together with its copy: a way there and
-back sooner.
+back sooner. A job that is ready alone has nobody to stand in line with, and is handed off directly (`hand_off`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from functools import partial
 
 from ...errors import Bug
 from ..jobs.limited import ReadParam
-from ..jobs.shard import Shard
-from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
 from ..membership.roster import Roster, Row
 from ..replication.log import ShardLog, Shards
@@ -36,36 +28,16 @@ from ..schema.entries import Done, Lent, Returned
 from ..schema.facts import FunctionMissing
 from ..schema.messages import CheckLoans, Grant, GrantedLot, NoWork, WindowUpdate, WorkAvailable
 from ..schema.records import HEAD, Claim
-from ..schema.values import JobId, Life, Outcome, ShardId, Status, Work, earliest
+from ..schema.values import JobId, Life, Outcome, Run, ShardId, Status, Work, earliest
 from .loans import Loans
+from .lots import in_grants, lots_of
+from .turns import QUICK_MS, STRIDE, Accounts
 
-STRIDE = 1_000_000
-"""How far a lend moves the turn of a member with one slot."""
-QUICK_MS = 50
-"""A member that was lent to, or answered, within so long is waited for."""
-LEAD_COUNT = 4
 TURN_SHARE = 32
 """Where several have room, one is lent such a part of its own at a time: only windows of short jobs are so wide."""
 GRANT_MAX_COUNT = 1_000
 CHECK_MS = 5_000
 """How often loans that were there the last time are asked after."""
-GRANT_BYTES = 128 * 1024
-
-
-@dataclass(slots=True)
-class _Account:
-    """What this home knows of one member. `window`: None: as many as its slots.
-
-    `asked`: it was told that jobs wait here; `offered`: it has room and waits for an answer. `last_first`: which shard
-    it is served from first the next time.
-    """
-
-    turn: int
-    window: int | None = None
-    asked: bool = False
-    offered: bool = False
-    quick_until_ms: int = 0
-    last_first: bool = False
 
 
 class Dispatcher:
@@ -94,7 +66,7 @@ class Dispatcher:
         self._loans = loans
         self._outbox = outbox
         self._agenda = outbox.agenda
-        self._accounts: dict[Life, _Account] = {}
+        self._accounts = Accounts()
         self._grants: dict[tuple[Life, str], tuple[ShardLog, list[GrantedLot]]] = {}
         self._holds_back_until_ms: int | None = None
         self.closed = False  # nothing is lent any more
@@ -109,22 +81,15 @@ class Dispatcher:
 
     # --- what members say -----------------------------------------------------------------------------------------
 
-    def _account(self, life: Life) -> _Account:
-        account = self._accounts.get(life)
-        if account is None:
-            turn = min((it.turn for it in self._accounts.values()), default=0)
-            account = self._accounts[life] = _Account(turn)
-        return account
-
     def on_window_update(self, sender: Life, message: WindowUpdate) -> None:
-        account = self._account(sender)
+        account = self._accounts[sender]
         account.window, account.asked = message.window, False
         account.offered = message.window is not None
         self._agenda.lending = True
 
     def on_window(self, sender: Life, window: int | None, now_ms: int) -> None:
         """It has said how much it may hold, with a report or what it gave back."""
-        account = self._account(sender)
+        account = self._accounts[sender]
         account.window = window
         account.quick_until_ms = now_ms + QUICK_MS
 
@@ -137,6 +102,54 @@ class Dispatcher:
         self._accounts.clear()
 
     # --- lending --------------------------------------------------------------------------------------------------
+
+    def hand_off(self, now_ms: int) -> bool:
+        """Lend the one job that is ready as `settle` would, but past the lines; only while the cluster is steady.
+
+        Returns:
+            Whether there was such a job: then there is nothing else to lend before it has come into line.
+        """
+        roster, log, delayed = self._roster, self._shards.own, self._shards.delayed
+        lone = log.shard.lone()
+        if lone is None or (delayed is not None and delayed.shard.has_ready):
+            return False
+        copies, group = lone
+        work = group.header.work
+        if work not in roster.matched:
+            return False
+        is_committed = log.committed(copies) >= group.number
+        backup = None if is_committed else log.only_backup(copies)
+        row = self._whose_turn(work, now_ms) if is_committed or backup is not None else None
+        if row is None or not (is_committed or row.life == backup):
+            return self._holds_back_until_ms is None
+        del log.shard.withheld.lines[copies]
+        self._lend_lone(log, row, group.jobs[0], now_ms)
+        return True
+
+    def _whose_turn(self, work: Work, now_ms: int) -> Row | None:
+        """Who is to run one such job; None: nobody at the moment."""
+        if not self._roster.others:
+            mine = self._roster.mine
+            return mine if work in mine.runs and self._room(mine) > 0 else None
+        rooms = self._rooms({work})
+        if not rooms:
+            return None
+        life = self._accounts.next(rooms)
+        return None if self._must_wait(life, rooms, now_ms) else self._roster.rows[life]
+
+    def _lend_lone(self, log: ShardLog, row: Row, job: JobId, now_ms: int) -> None:
+        shard, account = log.shard, self._accounts[row.life]
+        log.append(Lent([job], row.life))
+        claim, params = shard.claims[job], shard.claimed[job][HEAD:]
+        account.turn += STRIDE // (row.slots or 1)
+        account.quick_until_ms = now_ms + QUICK_MS
+        if row is self._roster.mine:
+            self._loans.take(log.id, [Run(job, claim.header, params, 1, 1, shard.epoch, claim.enqueued_at_ms)])
+            return
+        self._hand_on(log, now_ms)
+        lot = GrantedLot([(job, params)], claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms)
+        self._outbox.post(row.life, Grant(log.id, [lot], False), 325 + len(params))
+        account.offered = False
 
     def settle(self, now_ms: int) -> None:
         """Lend all that there is room for."""
@@ -194,7 +207,7 @@ class Dispatcher:
 
     def _room(self, row: Row) -> int:
         if row is self._roster.mine:
-            return self._loans.own_room - self._to_begin.get(row.life, 0)
+            return self._loans.own_room - (self._to_begin.get(row.life, 0) if self._to_begin else 0)
         if row.lagging or not row.slots:
             return 0
         account = self._accounts.get(row.life)
@@ -203,8 +216,9 @@ class Dispatcher:
 
     def _lent_to(self, life: Life) -> int:
         count = 0
-        for log in self._shards:
-            count += log.shard.lent.get(life, 0)
+        for log in self._shards.logs:
+            if life in log.shard.lent:
+                count += log.shard.lent[life]
         return count
 
     def _lend_all(self, waiting: set[Work], now_ms: int) -> None:
@@ -217,9 +231,9 @@ class Dispatcher:
                 if not any(log.shard.has_ready for log in logs):
                     break
             return
-        rows, rooms = self._rooms(waiting)
+        rows, rooms = self._roster.rows, self._rooms(waiting)
         while rooms:
-            life = self._next(rooms)
+            life = self._accounts.next(rooms)
             if self._must_wait(life, rooms, now_ms):
                 del rooms[life]
                 continue
@@ -236,7 +250,7 @@ class Dispatcher:
 
         The grant follows the entry on the same link: whoever hears it has the copy, and begins at once.
         """
-        for log in self._shards:
+        for log in self._shards.logs:
             for copies in log.shard.withheld.copies() if not log.frozen else ():
                 backup = log.only_backup(copies)
                 if backup is not None and self._lend_with_copy(log, copies, backup, now_ms):
@@ -245,9 +259,9 @@ class Dispatcher:
     def _lend_with_copy(self, log: ShardLog, copies: int, backup: Life, now_ms: int) -> bool:
         wanted = log.shard.withheld.tasks(copies)
         self._roster.match(wanted)
-        rows, rooms = self._rooms(wanted)
+        rows, rooms = self._roster.rows, self._rooms(wanted)
         lent = False
-        while backup in rooms and self._next(rooms) == backup and not self._must_wait(backup, rooms, now_ms):
+        while backup in rooms and self._accounts.next(rooms) == backup and not self._must_wait(backup, rooms, now_ms):
             row, count = rows[backup], self._at_once(backup, rooms)
             jobs = log.shard.take_withheld(count, copies, row.runs)
             if not jobs:
@@ -259,22 +273,14 @@ class Dispatcher:
                 break  # there are no more
         return lent
 
-    def _rooms(self, wanted: set[Work]) -> tuple[dict[Life, Row], dict[Life, int]]:
-        """Who may run any of that, and how much room those have that have any."""
-        rows: dict[Life, Row] = {}
+    def _rooms(self, wanted: set[Work]) -> dict[Life, int]:
+        """Who may run any of that and has room, and how much."""
         rooms: dict[Life, int] = {}
-        for row in self._roster:
-            if not wanted.isdisjoint(row.runs):
-                rows[row.member.life] = row
-                room = self._room(row)
-                if room > 0:
-                    rooms[row.member.life] = room
-        self._forgive()
-        return rows, rooms
-
-    def _next(self, rooms: dict[Life, int]) -> Life:
-        """Whose turn it is, of those that have room."""
-        return min(rooms, key=lambda it: (self._account(it).turn, it))
+        for life, row in self._roster.rows.items():
+            if not wanted.isdisjoint(row.runs) and (room := self._room(row)) > 0:
+                rooms[life] = room
+        self._accounts.forgive()
+        return rooms
 
     def _at_once(self, life: Life, rooms: dict[Life, int]) -> int:
         """How many are lent to it in one turn."""
@@ -282,34 +288,24 @@ class Dispatcher:
 
     def _count(self, row: Row, count: int, rooms: dict[Life, int]) -> None:
         """So many have been lent to it."""
-        self._account(row.life).turn += count * STRIDE // max(1, row.slots)
+        self._accounts[row.life].turn += count * STRIDE // max(1, row.slots)
         rooms[row.life] -= count
         if rooms[row.life] <= 0:
             del rooms[row.life]
 
     def _must_wait(self, life: Life, rooms: dict[Life, int], now_ms: int) -> bool:
         """Whether that one is so far ahead of another that answers quickly that it lets it catch up first."""
-        turn, waits = self._account(life).turn, False
-        for other, account in self._accounts.items():
-            if other in rooms or account.quick_until_ms <= now_ms:
-                continue
+        waits = False
+        for other in self._accounts.left_behind(life, rooms, now_ms):
             row = self._roster.get(other)
-            if row is None or row.lagging:
-                continue
-            if turn - account.turn > LEAD_COUNT * STRIDE and self._lent_to(other):
+            if row is not None and not row.lagging and self._lent_to(other):
                 waits = True
-                self._holds_back_until_ms = min(self._holds_back_until_ms or (1 << 62), account.quick_until_ms)
+                self._holds_back_until_ms = earliest(self._holds_back_until_ms, self._accounts[other].quick_until_ms)
         return waits
-
-    def _forgive(self) -> None:
-        """Whoever had no room for long does not get all that it has missed."""
-        most = max((it.turn for it in self._accounts.values()), default=0)
-        for account in self._accounts.values():
-            account.turn = max(account.turn, most - 2 * LEAD_COUNT * STRIDE)
 
     def _lend_some(self, logs: list[ShardLog], row: Row, count: int, now_ms: int) -> int:
         """Lend that member up to so many jobs; the shards take turns."""
-        account = self._account(row.life)  # each member has its own turns, or two could fall into step
+        account = self._accounts[row.life]  # each member has its own turns, or two could fall into step
         if account.last_first:
             logs = logs[::-1]
         lent = 0
@@ -355,7 +351,7 @@ class Dispatcher:
             before = claim
             at_once.append(job)
         self._begin(log, life, at_once)
-        self._account(life).quick_until_ms = now_ms + QUICK_MS
+        self._accounts[life].quick_until_ms = now_ms + QUICK_MS
 
     def _begin_when_held(self, log: ShardLog, job: JobId, to: Life, number: int) -> None:
         self._agenda.lending = True
@@ -402,7 +398,7 @@ class Dispatcher:
     def _begin(self, log: ShardLog, to: Life, jobs: list[JobId]) -> None:
         if not jobs:
             return
-        lots = _lots(log.shard, jobs)
+        lots = lots_of(log.shard, jobs)
         if to == self._roster.mine.life:
             self._loans.take(log.id, [run for lot in lots for run in lot.runs()])
         else:
@@ -416,10 +412,10 @@ class Dispatcher:
         for (life, _), (log, lots) in grants.items():
             row = self._roster.get(life)
             more = row is not None and not waiting.isdisjoint(row.runs)
-            for part, size in _parts(lots):
+            for part, size in in_grants(lots):
                 self._outbox.post(life, Grant(log.id, part, more), size)
         for row in self._roster.others:
-            account = self._accounts.get(row.member.life)
+            account = self._accounts.get(row.life)
             if account is None:
                 continue
             if account.offered:
@@ -455,7 +451,7 @@ class Dispatcher:
         self._check_at_ms = now_ms + CHECK_MS
         before, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
-        for log in self._shards:
+        for log in self._shards.logs:
             if log.frozen or not log.shard.lent:
                 continue
             old: dict[Life, list[JobId]] = {}
@@ -477,7 +473,7 @@ class Dispatcher:
         if not self._lacks_loans:
             return
         mine = self._roster.mine.life
-        for log in self._shards:
+        for log in self._shards.logs:
             lent = [record.job for record in log.shard.records.values() if record.executor == mine]
             lost = [job for job in lent if job not in self._unsaid and not self._loans.holds(job, log.id)]
             refused = [] if log.frozen else self._loans.take_refused(lost)
@@ -491,7 +487,7 @@ class Dispatcher:
             opens = [log.shard.opens_at_ms() for log in self._shards if not log.frozen]
             holds_back_until_ms = earliest(holds_back_until_ms, *opens)
         if self._roster.others or self._lacks_loans:
-            for log in self._shards:
+            for log in self._shards.logs:
                 if log.shard.lent and not log.frozen:
                     return earliest(holds_back_until_ms, self._check_at_ms)
         return holds_back_until_ms
@@ -511,51 +507,3 @@ class Dispatcher:
         """
         if self._grants:
             raise Bug("grants are left unsaid")
-
-
-def _lots(shard: Shard, jobs: list[JobId]) -> list[GrantedLot]:
-    """The runs of these, in their order; those that follow one another and are alike are one lot."""
-    lots: list[GrantedLot] = []
-    claims, claimed, rounds = shard.claims, shard.claimed, shard.rounds
-    alike: object = None
-    batch: list[tuple[JobId, bytes]] = []
-    for job in jobs:
-        claim = claims.get(job)
-        if claim is not None:
-            if claim is not alike:
-                alike, batch = claim, []
-                lots.append(GrantedLot(batch, claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms))
-            batch.append((job, claimed[job][HEAD:]))
-            continue
-        record = shard.record_of(job)
-        number = shard.round_of(record) if rounds else 0
-        its = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.saved
-        if its != alike:
-            alike, batch = its, []
-            tries = record.tries + 1
-            lots.append(
-                GrantedLot(
-                    *(batch, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
-                    record.saved,
-                )
-            )
-        batch.append((job, record.params))
-    return lots
-
-
-def _parts(lots: list[GrantedLot]) -> list[tuple[list[GrantedLot], int]]:
-    """Lots in messages of a bearable size, each with about how many bytes it takes."""
-    size = 100 + sum(
-        [
-            200 + lot.header.carried_bytes + len(lot.saved) + sum([25 + len(params) for _, params in lot.jobs])
-            for lot in lots
-        ]
-    )
-    if size <= GRANT_BYTES or (len(lots) == 1 and len(lots[0].jobs) == 1):
-        return [(lots, size)]
-    if len(lots) == 1:
-        jobs = lots[0].jobs
-        half = len(jobs) // 2
-        return _parts([replace(lots[0], jobs=jobs[:half])]) + _parts([replace(lots[0], jobs=jobs[half:])])
-    half = len(lots) // 2
-    return _parts(lots[:half]) + _parts(lots[half:])

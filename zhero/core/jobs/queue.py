@@ -264,6 +264,18 @@ class Queue(Store):
             self._push(it.header, jobs, it.target, it.front)
         return bool(groups)
 
+    def lone(self) -> tuple[int, Group] | None:
+        """If one job alone is ready, not in line yet, and nothing about it is special: its copies and its group."""
+        if self.has_line or self._holds is not None:
+            return None
+        match [*self.withheld.lines.items()]:
+            case [(copies, [group])] if len(group.jobs) == 1:
+                header, job = group.header, group.jobs[0]
+                is_special = header.scope == "all" or header.once or header.limits or job in self.rounds
+                return (copies, group) if job in self.ready and not is_special else None
+            case _:
+                return None
+
     def take_withheld(self, count: int, copies: int, runnable: Collection[Work]) -> list[JobId]:
         """Up to `count` of those that wait for so many copies, and were never claimed, in order: lend them at once.
 
