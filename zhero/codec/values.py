@@ -43,6 +43,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import partial
+from itertools import chain
 from operator import call
 from typing import Any
 from uuid import UUID
@@ -72,6 +73,7 @@ _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1  # what msgpack has a type for
 _INT, _TUPLE, _SET, _FROZENSET, _DATETIME, _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID = range(1, 11)
 
 _type_of: Callable[[object], type[object]] = type  # so that checkers know what `type` of an `Any` is
+_values_of: Callable[[Any], Iterable[object]] = dict[object, object].values
 
 _PLAIN = frozenset(
     (type(None), bool, int, float, str, bytes, datetime, date, time, timedelta, Decimal, UUID),
@@ -93,7 +95,16 @@ def encode(value: object, name: str) -> bytes:
     Raises:
         ParamsInvalid: it holds what can't be sent; the message names the path to it.
     """
-    return encode_all([value], name)[0]
+    try:
+        data: bytes = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
+    except Exception as error:  # a foreign tzinfo may raise anything
+        why = _explain(value, name)
+        if why:  # says all; what lies below is up to a thousand frames of the packer
+            raise ParamsInvalid(why) from None
+        raise ParamsInvalid(f"{name} can't be sent: {error}") from error
+    if data.translate(None, _STRANGE) != data and not _is_supported(value):
+        raise ParamsInvalid(_explain(value, name))
+    return data
 
 
 def encode_all(values: Iterable[object], name: str) -> list[bytes]:
@@ -102,21 +113,17 @@ def encode_all(values: Iterable[object], name: str) -> list[bytes]:
     Raises:
         ParamsInvalid: as `encode`, for the first that can't be sent.
     """
+    given = [*values]
     pack: Callable[[object], bytes] = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack
-    return [_encoded(value, name, pack) for value in values]
-
-
-def _encoded(value: object, name: str, pack: Callable[[object], bytes]) -> bytes:
     try:
-        data = pack(value)
-    except Exception as error:  # a foreign tzinfo may raise anything
-        why = _explain(value, name)
-        if why:  # says all; what lies below is up to a thousand frames of the packer
-            raise ParamsInvalid(why) from None
-        raise ParamsInvalid(f"{name} can't be sent: {error}") from error
-    if len(data.translate(None, _STRANGE)) != len(data) and not _is_supported(value):
-        raise ParamsInvalid(_explain(value, name))
-    return data
+        encoded = [*map(pack, given)]
+    except Exception:  # which one it was, and why, is found below
+        pass
+    else:
+        pairs = () if _are_flat(given) else zip(given, encoded, strict=True)
+        if _is_supported([value for value, data in pairs if data.translate(None, _STRANGE) != data]):
+            return encoded
+    return [encode(value, name) for value in given]
 
 
 def decode(data: bytes) -> Any:
@@ -126,6 +133,8 @@ def decode(data: bytes) -> Any:
         ParamsInvalid: the bytes are not what `encode` makes.
     """
     try:
+        if len(data) <= _SMALL_BYTES:  # nearly all, and each job has two
+            return unpackb(data, ext_hook=_UNPACK[0], strict_map_key=False, timestamp=3)
         return _decoded(data, 0)
     except Exception as error:  # whatever bytes may cause: too short, no text, no date, an unhashable key
         raise ParamsInvalid(f"these bytes are no encoded value: {error or type(error).__name__}") from error
@@ -341,22 +350,31 @@ _STRANGE = bytes(range(0xC4, 0xC7)) + _EXTENDED
 or memoryview for bytes and lets an `ExtType` of the caller's pass, whatever `strict_types` says."""
 
 
+def _are_flat(values: list[Any]) -> bool:
+    """Whether all are dicts of plain values under texts, as most params are. Cost: no call of Python for any."""
+    return (
+        {*map(_type_of, values)} == {dict}
+        and _PLAIN.issuperset(map(_type_of, chain.from_iterable(map(_values_of, values))))
+        and {*map(_type_of, chain.from_iterable(values))} <= {str}
+    )
+
+
 def _is_supported(value: object) -> bool:
     """Whether a value that the packer has taken, so is finite, holds only what comes back as it was."""
     waiting: list[Any] = [value]
-    while waiting:
-        one = waiting.pop()
+    for one in waiting:  # it grows meanwhile
         if _type_of(one) in _PLAIN:
             continue
-        one = _based(one)
+        if _type_of(one) not in _BASED:
+            one = _based(one)
         kind = _type_of(one)
-        if kind in _HASHED and _fault_of_hashes(one):
+        if kind in _HASHED and len(one) > SAME_HASH_MAX and _fault_of_hashes(one):
             return False
         if kind is dict:
-            waiting.extend(one)
-            waiting.extend(one.values())
+            waiting += one
+            waiting += one.values()
         elif kind is list or kind in _PACK_NESTED:
-            waiting.extend(one)
+            waiting += one
         elif kind not in _PLAIN:
             return False
     return True
