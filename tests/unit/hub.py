@@ -25,7 +25,7 @@ class FakeHub(Channel):
         self.pending: list[concurrent.futures.Future[Answer]] = []
         self.said: list[tuple[str, str]] = []
         self.waits = 0
-        self._numbers = itertools.count(1)
+        self.ids = map(JobId, itertools.count(1))
 
     @property
     def enqueued(self) -> list[Enqueue]:
@@ -59,9 +59,6 @@ class FakeHub(Channel):
             return Accepted([job for job, _ in call.jobs])
         assert isinstance(call, AwaitResult), call
         return None
-
-    def take_ids(self, count: int) -> list[JobId]:
-        return [JobId(next(self._numbers)) for _ in range(count)]
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:

@@ -84,13 +84,11 @@ class FakeClient(Client):
         super().__init__("fake")
         self.asked: list[Call] = []
         self._answer_to = node
+        self.ids = iter(IdSource(1).take, None)
 
     async def ask(self, call: Call) -> Answer:
         self.asked.append(call)
         return self._answer_to(call)
-
-    def take_ids(self, count: int) -> list[JobId]:
-        return IdSource(1).take_many(count)
 
 
 def parse(*argv: str) -> argparse.Namespace:

@@ -7,8 +7,10 @@ import concurrent.futures
 import logging
 import threading
 from collections.abc import Awaitable, Callable
+from dataclasses import fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -59,6 +61,7 @@ from zhero.errors import (
     TaskNotFound,
     ZheroError,
 )
+from zhero.runtime.execution.handlers import RUNNING
 from zhero.tasks.decorator import task
 from zhero.tasks.job import NO_OPTIONS, Job, build_enqueue, enqueue_all, enqueue_soon
 from zhero.tasks.origin import Draft
@@ -310,8 +313,11 @@ def test_a_wait_that_is_too_long_is_a_timeout_and_leaves_the_job_alone(hub: Fake
     assert hub.waits == 0
 
 
-def test_a_job_that_waits_for_another_gives_its_slot_back_meanwhile(hub: FakeHub) -> None:
+@pytest.mark.parametrize("is_job", [True, False])
+def test_only_a_job_that_waits_for_another_gives_its_slot_back_meanwhile(hub: FakeHub, is_job: bool) -> None:
     async def main() -> list[int]:
+        if is_job:
+            RUNNING.set(Mock())
         seen = [hub.waits]
         waiting = asyncio.create_task(job_of(hub).result())
         while not hub.calls:
@@ -321,7 +327,7 @@ def test_a_job_that_waits_for_another_gives_its_slot_back_meanwhile(hub: FakeHub
         await asyncio.wait([waiting])
         return [*seen, hub.waits]
 
-    assert asyncio.run(main()) == [0, 1, 0]
+    assert asyncio.run(main()) == [0, is_job, 0]
 
 
 def test_an_answer_of_another_kind_is_a_bug(hub: FakeHub) -> None:
@@ -620,3 +626,22 @@ def test_cancelling_a_draft_cancels_the_job_enqueued_last(hub: FakeHub) -> None:
 
     assert asyncio.run(main()) is True
     assert hub.calls[-1] == Cancel(JobId(2))
+
+
+@pytest.mark.parametrize("field", [it.name for it in fields(NO_OPTIONS)])
+def test_no_field_is_forgotten_where_options_are_made_of_others(field: str) -> None:
+    said: dict[str, Any] = {field: "something"}
+    before = replace(NO_OPTIONS, **said)
+    assert before.given(priority=1) == replace(before, priority=1)
+    assert before.given(announce=True) == replace(before, announce=True)
+    assert before.of_task == (before if field in ("function", "around") else NO_OPTIONS)
+
+
+@pytest.mark.parametrize("wrong", [{"x": bytearray(1)}, {"x": [bytearray(1)]}, {memoryview(b"x"): 1}, {"x": object()}])
+@pytest.mark.parametrize("last", [{"x": 1}, {"y": object()}])
+def test_a_batch_is_refused_as_its_first_wrong_job_would_be_alone(hub: FakeHub, wrong: Any, last: Any) -> None:
+    with pytest.raises(ParamsInvalid) as alone:
+        asyncio.run(enqueue_all(hub, "mail", [wrong]))
+    with pytest.raises(ParamsInvalid) as together:
+        asyncio.run(enqueue_all(hub, "mail", [{"x": b"fine"}, wrong, last]))
+    assert str(together.value) == str(alone.value)

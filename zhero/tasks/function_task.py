@@ -22,7 +22,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import MethodType
-from typing import Any, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from ..errors import TaskInvalid
 from . import options
@@ -105,15 +105,11 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         """
         return cast("C_co", self._inline(*args, **kwargs))
 
-    # The base reads the types off `run`, here they are parameters of the class: checkers can't see that it is the same.
-    async def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:  # type: ignore[override]
-        return await self._enqueue(args, kwargs)
-
-    async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]:
-        return await super().enqueue_many(batch)
-
-    def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:  # type: ignore[override]
-        return self._enqueue_soon(args, kwargs)
+    if TYPE_CHECKING:
+        # The base reads the types off `run`, here they are parameters of the class: checkers can't see it is the same.
+        async def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
+        async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]: ...
+        def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
 
     def _put_inline_run(self) -> None:
         """Its `run` is inline already."""
@@ -180,6 +176,9 @@ class _NoObject(Signature):
         raise TaskInvalid(self._why)
 
     def params_of(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> NoReturn:
+        raise TaskInvalid(self._why)
+
+    def all_sent(self, task: str, batch: Sequence[Mapping[str, Any]]) -> NoReturn:
         raise TaskInvalid(self._why)
 
     def caller(self, function: Callable[..., Any], api: Any) -> NoReturn:

@@ -15,17 +15,17 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import itertools
 import os
-import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar, cast, overload
 
-from ..codec.values import decode, encode_all
+from ..codec.values import decode, encode, encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, Limits
 from ..core.schema.requests import (
@@ -44,6 +44,7 @@ from ..core.schema.requests import (
 from ..core.schema.values import IdSource, JobId, Status, UniqueRule, job_text, keyed_id, shown_id
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
 from ..logger import LOG
+from ..runtime.execution.handlers import RUNNING
 from ..views.models import JobView
 from ..views.outcomes import Outcomes, failure_of
 from ..views.refusals import error_of
@@ -66,6 +67,8 @@ class Channel(ABC):
     """The largest encoded params of one job."""
     around: tuple[Middleware, ...] = ()
     """What is around each enqueue, whatever its task."""
+    ids: Iterator[JobId]
+    """For new jobs; from any thread, never the same twice."""
 
     def __init__(self) -> None:
         self.renew_ids()
@@ -86,13 +89,12 @@ class Channel(ABC):
 
     def renew_ids(self) -> None:
         """Make ids of jobs from a new random origin: what a process had before it was forked, its children have too."""
-        self._ids = IdSource(int.from_bytes(os.urandom(8)))
-        self._ids_lock = threading.Lock()
+        first = IdSource(int.from_bytes(os.urandom(8))).take()
+        self.ids = cast("Iterator[JobId]", itertools.count(first))  # a step of it is atomic, so it needs no lock
 
     def take_ids(self, count: int) -> list[JobId]:
-        """Ids for so many new jobs; from any thread, never the same twice."""
-        with self._ids_lock:
-            return self._ids.take_many(count)
+        """So many of `ids`."""
+        return [*itertools.islice(self.ids, count)]
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
         """Around a wait for another job: the slot of the job that waits is another's meanwhile."""
@@ -155,7 +157,17 @@ class JobOptions:
     @property
     def of_task(self) -> JobOptions:
         """What holds for each job of the task, whatever `options` said."""
-        return JobOptions(function=self.function, around=self.around)
+        said = (
+            self.run_in_ms,
+            self.run_at_ms,
+            self.priority,
+            self.key,
+            self.announce,
+            self.typed,
+            self.job,
+            self.unique,
+        )
+        return self if said.count(None) == len(said) else JobOptions(function=self.function, around=self.around)
 
     def given(
         self,
@@ -178,14 +190,16 @@ class JobOptions:
         Raises:
             ParamsInvalid: naming the option.
         """
-        read: dict[str, Any] = {
-            "run_in_ms": _read("run_in", options.wait_ms, run_in),
-            "run_at_ms": _read("run_at", options.instant_ms, run_at),
-            "priority": _read("priority", options.priority, priority),
-            "key": _read("id", _key, id),
-            "announce": _read("announce", options.flag, announce),
-        }
-        made = replace(self, **{field: value for field, value in read.items() if value is not None})
+        if run_in is None and run_at is None and priority is None and id is None and announce is None:
+            return self
+        made = JobOptions(  # not `replace`, which would cost as much as the rest of an enqueue
+            self.run_in_ms if run_in is None else _read("run_in", options.wait_ms, run_in),
+            self.run_at_ms if run_at is None else _read("run_at", options.instant_ms, run_at),
+            self.priority if priority is None else _read("priority", options.priority, priority),
+            self.key if id is None else _read("id", _key, id),
+            self.announce if announce is None else _read("announce", options.flag, announce),
+            *(self.function, self.typed, self.job, self.unique, self.around),
+        )
         if made.run_in_ms is not None and made.run_at_ms is not None:
             raise ParamsInvalid("run_in and run_at are both given: when is the job to run?")
         return made
@@ -208,8 +222,6 @@ NO_OPTIONS = JobOptions()
 
 
 def _read(field: str, reader: Callable[[object], Any], value: object) -> Any:
-    if value is None:
-        return None
     try:
         return reader(value)
     except ValueError as error:
@@ -235,7 +247,13 @@ def encode_params(channel: Channel, task: str, params: Mapping[str, Any]) -> byt
     Raises:
         ParamsInvalid: one can't be sent, or all together are too large.
     """
-    return _encode_batch(channel, task, [params])[0]
+    try:
+        data = encode(params, "params")
+    except ParamsInvalid as error:
+        raise ParamsInvalid(f"task {task}: {error}") from error
+    if len(data) > channel.payload_max_bytes:
+        raise _too_large(channel, task, data)
+    return data
 
 
 def _encode_batch(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]]) -> list[bytes]:
@@ -244,17 +262,20 @@ def _encode_batch(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]
     except ParamsInvalid as error:
         raise ParamsInvalid(f"task {task}: {error}") from error
     most_bytes = channel.payload_max_bytes
-    for data in encoded:
-        if len(data) > most_bytes:
-            raise ParamsInvalid(
-                f"task {task}: the params are {len(data)} bytes when encoded, more than the {most_bytes} "
-                "allowed (max_payload): store what is large, and pass its place"
-            )
+    if max(map(len, encoded), default=0) > most_bytes:
+        raise _too_large(channel, task, next(data for data in encoded if len(data) > most_bytes))
     return encoded
 
 
+def _too_large(channel: Channel, task: str, data: bytes) -> ParamsInvalid:
+    return ParamsInvalid(
+        f"task {task}: the params are {len(data)} bytes when encoded, more than the {channel.payload_max_bytes} "
+        "allowed (max_payload): store what is large, and pass its place"
+    )
+
+
 def build_enqueue(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]], job_options: JobOptions) -> Enqueue:
-    """The call that enqueues one job for each of these params.
+    """The call that enqueues one job for each of these params, of which there is one at least.
 
     Raises:
         ParamsInvalid: params can't be sent, there are too many, or one id is to name several jobs.
@@ -262,19 +283,23 @@ def build_enqueue(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]
     if len(batch) > BATCH_MAX_COUNT:
         allowed = f"{len(batch)} jobs at once, {BATCH_MAX_COUNT} are allowed"
         raise ParamsInvalid(f"task {task}: {allowed}: make several calls")
-    return _call_of(channel, task, _encode_batch(channel, task, batch), job_options)
+    first, *others = _encode_batch(channel, task, batch)
+    if others and job_options.key is not None:
+        raise ParamsInvalid(
+            f"task {task}: the id {job_options.key!r} names one job, and {len(batch)} are to be enqueued"
+        )
+    call = _call_of(channel, task, first, job_options)
+    call.jobs += zip(channel.take_ids(len(others)), others, strict=True)
+    return call
 
 
-def _call_of(channel: Channel, task: str, batch: list[bytes], job_options: JobOptions) -> Enqueue:
+def _call_of(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Enqueue:
     key = job_options.key
-    if key is not None and len(batch) != 1:
-        raise ParamsInvalid(f"task {task}: the id {key!r} names one job, and {len(batch)} are to be enqueued")
-    taken = None if job_options.job is None else [job_options.job]
-    ids = taken or (channel.take_ids(len(batch)) if key is None else [keyed_id(task, key)])
+    job = job_options.job or (next(channel.ids) if key is None else keyed_id(task, key))
     is_at_once = job_options.run_at_ms is None and not job_options.run_in_ms
     return Enqueue(
         task,
-        list(zip(ids, batch, strict=True)),
+        [(job, data)],
         job_options.priority,
         job_options.announce,
         0 if is_at_once else job_options.delay_ms(channel.wall_ms()),
@@ -301,11 +326,11 @@ async def enqueue_all(
     """
     if not batch:
         return []
+    if len(batch) == 1:
+        return [await enqueue_encoded(channel, task, encode_params(channel, task, *batch), job_options)]
     call = build_enqueue(channel, task, batch, job_options)
     accepted = await ask_to_enqueue(channel, call, job_options)
-    if call.keyed:
-        return [Job.accepted(channel, call, accepted)]
-    jobs = [Job[Any](channel, task, job) for job in accepted.jobs]
+    jobs: list[Job[Any]] = [Job(channel, task, job) for job in accepted.jobs]
     if accepted.existed:
         for made, (asked, _) in zip(jobs, call.jobs, strict=True):
             made.existed = made.id != job_text(asked)
@@ -324,8 +349,13 @@ async def enqueue_typed(
 
 async def enqueue_encoded(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
     """The same for one job whose params are encoded already."""
-    call = _call_of(channel, task, [data], job_options)
-    return Job.accepted(channel, call, await ask_to_enqueue(channel, call, job_options))
+    call = _call_of(channel, task, data, job_options)
+    has_around = channel.around or job_options.around
+    answer = await (ask_to_enqueue(channel, call, job_options) if has_around else channel.ask(call))
+    job = call.jobs[0][0]
+    if type(answer) is Accepted and not answer.existed and answer.jobs == [job]:  # as it was asked for
+        return Job(channel, task, job, None, call.key)
+    return Job.accepted(channel, call, _accepted(answer, call))
 
 
 def enqueue_soon(
@@ -336,9 +366,10 @@ def enqueue_soon(
     Raises:
         ParamsInvalid: before anything is queued. What is refused later is raised by `Job.wait_accepted` and logged.
     """
-    call = build_enqueue(channel, task, [params], job_options)
-    around = (*channel.around, *job_options.around)
-    with enqueuing(call, around) if around else nullcontext():
+    call = _call_of(channel, task, encode_params(channel, task, params), job_options)
+    if not (channel.around or job_options.around):
+        return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
+    with enqueuing(call, (*channel.around, *job_options.around)):
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
 
 
@@ -430,7 +461,9 @@ class Job(Generic[R_co]):
             TimeoutError: it has not ended in time. The job goes on.
             Exception: for a job of `enqueue_soon` also as `wait_accepted`.
         """
-        return cast("R_co", self._value_of(await self._ended(timeout)))
+        if timeout is None and self._pending is None and RUNNING.get(None) is None:  # no timer, no slot to give back
+            return self._value_of(await self._channel.ask(AwaitResult(self._id)))
+        return self._value_of(await self._ended(timeout))
 
     @overload
     async def outcomes(self: Job[Outcomes[R]], timeout: float | None = None) -> Outcomes[R]: ...
@@ -550,7 +583,7 @@ class Job(Generic[R_co]):
                     raise
                 future.cancel()
                 raise self._too_late(timeout) from None
-        return cast("R_co", self._value_of(self._as_ended(answer)))
+        return self._value_of(answer)
 
     async def _ended(self, timeout: float | None) -> Ended:
         async with self._channel.waiting():
@@ -568,12 +601,19 @@ class Job(Generic[R_co]):
     async def _until_ended(self) -> Ended:
         if self._pending is not None:
             await self._until_accepted()
-        return self._as_ended(await self._channel.ask(AwaitResult(self._id)))
+        answer = await self._channel.ask(AwaitResult(self._id))
+        if not isinstance(answer, Ended):
+            raise _unexpected(answer)
+        return answer
 
     async def _until_accepted(self) -> None:
-        if self._pending is not None:
-            # A caller who gives up waiting must not take the job back.
-            self._take_answer(await asyncio.shield(asyncio.wrap_future(self._pending)))
+        pending = self._pending
+        if pending is None:
+            return
+        if pending.done() and not pending.cancelled():
+            self._take_answer(pending.result())
+        else:  # a caller who gives up waiting must not take the job back
+            self._take_answer(await asyncio.shield(asyncio.wrap_future(pending)))
 
     async def _until_held(self) -> None:
         """The same for questions that make sense also of a job that is held and not accepted."""
@@ -604,18 +644,16 @@ class Job(Generic[R_co]):
         if error is not None:
             LOG.error("! not accepted %s id=%s why=%s", self.task, self.id, error)
 
-    def _as_ended(self, answer: Answer) -> Ended:
-        if not isinstance(answer, Ended):
-            raise _unexpected(answer)
-        return answer
-
-    def _value_of(self, ended: Ended) -> Any:
+    def _value_of(self, ended: Answer) -> R_co:
+        if type(ended) is not Ended:
+            raise _unexpected(ended)
         if ended.parts is not None:
-            return Outcomes.of(ended.parts, self.id, self.task, self.load)
+            return cast("R_co", Outcomes.of(ended.parts, self.id, self.task, self.load))
         if ended.outcome.status is not Status.SUCCEEDED or ended.outcome.failure is not None:
             raise failure_of(ended.outcome, self.id, self.task)
-        result = decode(ended.outcome.result)
-        return result if self.load is None else self.load(result)
+        sent = decode(ended.outcome.result)
+        result: R_co = sent if self.load is None else self.load(sent)
+        return result
 
     def _too_late(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"{self!r} has not ended within {timeout} s; it goes on")

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -41,6 +42,17 @@ class Runnable(Protocol):
 
 
 _DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id")
+_MAPPING = (dict, Mapping)  # the first is told apart much sooner
+
+
+@functools.lru_cache(maxsize=128)
+def _respelt(*fields: str) -> tuple[str, ...]:
+    """These names in our spelling; a program writes a few lists of them, again and again.
+
+    Raises:
+        ValueError: as `options.respelt`.
+    """
+    return tuple(options.respelt(dict.fromkeys(fields), _DRAFT_FIELDS, "field of a job"))
 
 
 class Draft:
@@ -62,12 +74,12 @@ class Draft:
     __slots__ = ("_data", "_hub", "_job", "_options", "_task")
 
     def __init__(self, hub: Channel, find: Callable[[str], Runnable | None], fields: Mapping[str, object]) -> None:
-        if not isinstance(fields, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+        if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             hint = "; to make a task of a function, put @zhero.task above it" if callable(fields) else ""
             what = type(fields).__name__
             raise ParamsInvalid(f"a job is made of a dict with its name and params, not of a {what}{hint}")
         try:
-            given = options.respelt(fields, _DRAFT_FIELDS, "field of a job")
+            given: dict[str, Any] = dict(zip(_respelt(*fields), fields.values(), strict=True))
         except ValueError as error:
             raise ParamsInvalid(str(error)) from None
         name, params = given.pop("name", None), given.pop("params", None)
@@ -76,15 +88,19 @@ class Draft:
         task = find(name)
         if task is None:
             raise error_of(Refused(Refusal.UNKNOWN_TASK, name))
-        if not isinstance(params, Mapping | None):
+        if params is not None and not isinstance(params, _MAPPING):
             raise ParamsInvalid(f"task {name}: its params are a {type(params).__name__}: give a dict")
         values = task.plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task
-        self._options = task.job_options.of_task.given(**cast("dict[str, Any]", given))
-        self._options.delay_ms(hub.wall_ms())
-        with task.hiding(values):
+        self._options = task.job_options.of_task.given(**given)
+        if self._options.run_at_ms is not None:
+            self._options.delay_ms(hub.wall_ms())
+        try:
             self._data = encode_params(hub, name, values)
+        except ParamsInvalid:
+            with task.hiding(values):
+                raise
         self._job: Job[Any] | None = None
 
     def __repr__(self) -> str:

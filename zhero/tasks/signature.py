@@ -125,7 +125,8 @@ class Signature:
         Raises:
             ParamsInvalid: they do not fit the function.
         """
-        params = self.bound(task, args, kwargs)
+        fits = not args and self._required <= kwargs.keys() <= self._names
+        params = kwargs if fits else self.bound(task, args, kwargs)
         return params if self.adapter.is_plain else self.adapter.dumped(task, params)
 
     def bound(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -140,16 +141,16 @@ class Signature:
                 raise ParamsInvalid(f"task {task}: give its params as keyword arguments, or as one dict")
             params = dict(cast("Mapping[str, Any]", args[0]))
         else:
-            count = len(self._positional)
-            if len(args) > count and not self._rest:
-                raise ParamsInvalid(f"task {task}: takes {count} params by position, got {len(args)}")
             params = dict(zip(self._positional, args, strict=False))
+            count = len(self._positional)
             if len(args) > count:
+                if not self._rest:
+                    raise ParamsInvalid(f"task {task}: takes {count} params by position, got {len(args)}")
                 params[self._rest] = list(args[count:])
-            twice = next((key for key in kwargs if key in params), None)
-            if twice is not None:
-                raise ParamsInvalid(f"task {task}: {twice!r} is given twice")
-            params.update(kwargs)
+            for key in kwargs:
+                if key in params:
+                    raise ParamsInvalid(f"task {task}: {key!r} is given twice")
+            params |= kwargs
         self.check(task, params)
         return params
 
@@ -192,7 +193,7 @@ class Signature:
         Raises:
             ParamsInvalid: naming the task and the key that is missing, unexpected or no text.
         """
-        if type(params) is dict and params.keys() <= self._names and params.keys() >= self._required:
+        if type(params) is dict and self._required <= params.keys() <= self._names:
             return
         for key in cast("Mapping[object, Any]", params):
             if key in self._names:
@@ -206,6 +207,22 @@ class Signature:
         for name in self._required:
             if name not in params:
                 raise ParamsInvalid(f"task {task}: param {name!r} is missing")
+
+    def all_sent(self, task: str, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """What is sent of the params of many jobs.
+
+        Raises:
+            ParamsInvalid: as `params_of`, for the first that does not fit.
+        """
+        if self.adapter.is_plain:
+            for keys in dict.fromkeys(map(tuple, batch)):  # mostly all have the same
+                self.check(task, dict.fromkeys(keys))
+            return [*batch]
+        sent: list[Mapping[str, Any]] = []
+        for params in batch:
+            self.check(task, params)
+            sent.append(self.adapter.dumped(task, dict(params)))
+        return sent
 
     def caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """The function as one of the params as they were sent, with the node bound where it takes one."""

@@ -34,13 +34,13 @@ from ..core.schema.values import Scope, TaskSpec, UniqueRule
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..logger import LOG
 from ..runtime.cron import parted
-from ..runtime.execution.handlers import Backoff, Handler, Source, current_or_none
+from ..runtime.execution.handlers import RUNNING, Backoff, Handler, Source
 from ..views.redaction import HIDDEN, Veil
 from . import options
 from .failures import judged
 from .function_names import function_name
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
-from .job import NO_OPTIONS, Channel, Job, JobOptions, enqueue_all, enqueue_soon
+from .job import NO_OPTIONS, Channel, Job, JobOptions, encode_params, enqueue_all, enqueue_encoded, enqueue_soon
 from .limits import Limit, with_params
 from .middleware import Around, around_enqueues, surrounded
 from .options import Definition, Delivery, Executor
@@ -55,6 +55,7 @@ C_co = TypeVar("C_co", covariant=True)
 Async = Coroutine[Any, Any, R]
 
 _log = LOG
+_CHOOSE = "task.on(node).enqueue(...)"
 
 _MADE = frozenset({"_definition", "_signature", "_function", "_home", "_mode", "_hub", "run"})
 """Attributes of each instance that `Task.__new__` makes, or that stay in this process."""
@@ -73,9 +74,9 @@ def node_for(what: str, instead: str) -> Channel:
     Raises:
         NotBound: there is none, or there are several.
     """
-    context = current_or_none()
-    if context is not None and context.node is not None:
-        return cast("Channel", context.node)
+    running = RUNNING.get(None)
+    if running is not None and running.node is not None:
+        return cast("Channel", running.node)
     if len(running_nodes) == 1:
         return running_nodes[0]
     if running_nodes:
@@ -240,7 +241,15 @@ class Task:
             TaskNotFound, AlreadyQueued, QueueFull, NotRunning: nothing was enqueued.
             NotAccepted: it is held, but its copies did not exist in time; it may run.
         """
-        return await self._enqueue(args, kwargs)
+        name = self.name
+        params = self._signature.params_of(name, args, kwargs)
+        node = self._hub or node_for(f"task {name}", _CHOOSE)
+        try:
+            job = await enqueue_encoded(node, name, encode_params(node, name, params), self._job_options)
+        except ParamsInvalid:
+            with self.hiding(params):  # not around each enqueue, of which it would be a large part
+                raise
+        return job if self._signature.adapter.is_result_plain else self.typed([job])[0]
 
     async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[Any]]:
         """Hand many jobs to the cluster, in one message: all or none.
@@ -252,12 +261,12 @@ class Task:
             ParamsInvalid: also if they are too much for one message.
             NotBound, TaskNotFound, AlreadyQueued, QueueFull, NotRunning, NotAccepted: as `enqueue`.
         """
-        for params in batch:
+        for params in () if {*map(type, batch)} == {dict} else batch:
             if not isinstance(params, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
                 raise ParamsInvalid(
                     f"task {self.name}: enqueue_many takes a dict of params for each job, not a {type(params).__name__}"
                 )
-        sent = [self.plain_params(params) for params in batch]
+        sent = self.plain_batch(batch)
         with self.hiding(*sent):
             return self.typed(await enqueue_all(self._node(), self.name, sent, self._job_options))
 
@@ -275,7 +284,13 @@ class Task:
         Raises:
             ParamsInvalid, NotBound: as `enqueue`. What is refused later is raised by `Job.wait_accepted`, and logged.
         """
-        return self._enqueue_soon(args, kwargs)
+        params = self._signature.params_of(self.name, args, kwargs)
+        try:
+            job = enqueue_soon(self._node(), self.name, params, self._job_options)
+        except ParamsInvalid:
+            with self.hiding(params):
+                raise
+        return job if self._signature.adapter.is_result_plain else self.typed([job])[0]
 
     def options(
         self,
@@ -359,6 +374,10 @@ class Task:
         self._signature.check(self.name, params)
         adapter = self._signature.adapter
         return params if adapter.is_plain else adapter.dumped(self.name, dict(params))
+
+    def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """The same for many jobs."""
+        return self._signature.all_sent(self.name, batch)
 
     def bound_params(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """The params of a call by their names, as they were given.
@@ -552,7 +571,7 @@ class Task:
 
     def _twin(self) -> Self:
         twin = object.__new__(type(self))
-        twin.__dict__.update(self.__dict__)
+        twin.__dict__ = self.__dict__.copy()
         return twin
 
     def _inline(self, *args: Any, **kwargs: Any) -> Any:
@@ -569,21 +588,6 @@ class Task:
             except ParamsInvalid as error:
                 raise ParamsInvalid(f"task {self.name}: {error}") from error
         return self.call(copy, api)
-
-    async def _enqueue(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Job[Any]:
-        params = self._signature.params_of(self.name, args, kwargs)
-        try:  # not `with self.hiding`: a tenth of what an enqueue costs
-            (job,) = await enqueue_all(self._node(), self.name, [params], self._job_options)
-        except ParamsInvalid as error:
-            if not self._definition.spec.sensitive:
-                raise
-            raise self._hidden(error, params) from None
-        return job if self._signature.adapter.is_result_plain else self.typed([job])[0]
-
-    def _enqueue_soon(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Job[Any]:
-        params = self._signature.params_of(self.name, args, kwargs)
-        with self.hiding(params):
-            return self.typed([enqueue_soon(self._node(), self.name, params, self._job_options)])[0]
 
     @contextlib.contextmanager
     def hiding(self, *batch: Mapping[str, Any]) -> Generator[None]:
@@ -602,7 +606,7 @@ class Task:
         return ParamsInvalid(Veil(values, sensitive).over(str(error)))
 
     def _node(self) -> Channel:
-        return self._hub or node_for(f"task {self.name}", "task.on(node).enqueue(...)")
+        return self._hub or node_for(f"task {self.name}", _CHOOSE)
 
     def _source(self) -> Source:
         """Where a child process finds this task: by the name it has in its module, if it has one."""
