@@ -180,7 +180,7 @@ BROKEN: dict[str, Patch] = {
     "attempts are not counted": wrap(Shard, "_lend", forget_to_number),
     "an id that is known makes a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
     "what is refused is accepted": wrap(Admission, "put", accept_without_keeping),
-    "nobody is told of an end": wrap(Waiters, "_tell_waiters", lambda tell, query, job, outcome, parts: None),
+    "nobody is told of an end": wrap(Waiters, "on_ended", lambda tell, query, job, outcome, parts: None),
     "a wrong outcome is told": wrap(
         Waiters, "_ended", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
     ),

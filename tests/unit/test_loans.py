@@ -264,6 +264,7 @@ def test_a_loan_that_nobody_was_told_of_yet_is_not_asked_after(
     with monkeypatch.context() as view:
         if doubts:
             view.setattr(Membership, "is_doubtful", property(lambda it: it is home.engine._membership))
+            home.engine._agenda.cluster = True  # as a real doubt says
             home.do(home.engine.tick)
         for persist in unwritten:
             home._persist(persist)

@@ -141,6 +141,7 @@ class Engine:
             self._on_joined,
             self._on_reborn,
             lambda now_ms: self._task_tables.on_changed(now_ms),
+            lambda: self._loans.held_count,
             limits,
         )
         majority = self._majority = self._membership.majority
@@ -158,7 +159,7 @@ class Engine:
             key_of,
             self._replication.knows_all,
         )
-        self._loans = Loans(roster, majority, outbox, lambda shard_id: shards.deciding(shard_id) is not None)
+        self._loans = Loans(roster, majority, outbox, shards)
         self._schedule = Schedule(shards, roster.specs, outbox, self._loans.rounds, calendar, roster.pauses.tasks)
         self._dispatcher = Dispatcher(
             roster, shards, majority, self._loans, outbox, self._replication.flush, read_param
@@ -520,7 +521,8 @@ class Engine:
         """The executor has ended these, one way or another. A report of a run that is over already is ignored."""
         self._notice(now_ms)
         own, unknown = self._loans.on_finished(reports)
-        self._reports.on_own(own, now_ms)
+        if own:
+            self._reports.on_own(own, now_ms)
         for report in unknown:
             self._outbox.tell(VerdictIgnored(report.job, report.attempt))
         return self._put_off() if more else self.settle(now_ms)
@@ -703,7 +705,6 @@ class Engine:
                     goes_on |= log.release()
         if agenda.loans:
             self._loans.settle(self._loans.has_line and dispatcher.own_waits)
-        self._roster.mine.busy = self._loans.held_count
         if self._schedule.skipped:
             self._tell_of_skipped()
 
@@ -731,6 +732,7 @@ class Engine:
             and self._membership.is_member
             and self._replication.is_steady
             and not (self._membership.is_doubtful or self._dispatcher.doubtful or self._shards.own.frozen)
+            and not self._replicas.disk_is_full
             and self._reports.deadline_ms() is None
         )
 

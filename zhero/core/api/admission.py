@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from operator import itemgetter
 
 from ..jobs.batches import in_parts
 from ..jobs.history import TOMB_MS
@@ -31,11 +32,12 @@ from ..schema.entries import Put
 from ..schema.facts import JobMerged, JobQueued
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.validation import is_valid_unique
-from ..schema.values import FLOWS, NO_JOB, Header, JobId, TaskSpec, UniqueRule, after, size_of
+from ..schema.values import FLOWS, NO_JOB, Header, JobId, TaskSpec, UniqueRule, after, params_bytes, size_of
 from .flows import puts_of_flow, size_of_params, why_no_flow
 from .unique import KeyOf, merge, none
 
 GIVEN_MAX_COUNT = 4
+_ID = itemgetter(0)
 
 
 class Admission:
@@ -99,10 +101,10 @@ class Admission:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if not 0 < len(call.jobs) <= limits.batch_max_count:
             return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs at once, limit {limits.batch_max_count}")
-        if not 0 <= call.delay_ms <= SPAN_MAX_MS or abs(call.priority or 0) > PRIORITY_MAX:
+        if not 0 <= call.delay_ms <= SPAN_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
             return Refused(Refusal.PARAMS_INVALID, "delay or priority is out of bounds")
         most_bytes = limits.payload_max_bytes
-        if len(call.key) > KEY_MAX_LENGTH or (call.key and len(call.jobs) != 1):
+        if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
             return Refused(Refusal.PARAMS_INVALID, "an id names one job, and has a bound")
         if call.carried and size_of(call.carried) > CARRIED_MAX_BYTES:
             return Refused(Refusal.TOO_LARGE, f"headers of more than {CARRIED_MAX_BYTES} bytes")
@@ -128,27 +130,27 @@ class Admission:
             The answer, for when copies exist, and how many jobs are new.
         """
         new = self._unknown(call.jobs)
-        if new and call.steps:
+        if not new:
+            return Accepted([*map(_ID, call.jobs)], call.keyed), 0
+        if call.steps:
             return self._put_flow(log, call, now_ms)
-        if new:
-            spec = self._specs.get(call.task)
-            rule = call.unique or (None if spec is None else spec.unique)
-            if rule is not None and not (call.keyed or call.only):  # what has an id of its own is told apart by that
-                return self._put_unique(log, call, rule, new, now_ms)
-            size = sum(map(len, new.values()))
-            refused = self.no_room(len(new), size + len(new) * size_of(call.carried), log)
-            if refused is not None:
-                return refused, 0
-            header = self._header(call)
-            due_at_ms = after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
-            keyed = call.keyed or header.once  # whoever was away brings it again, maybe much later
-            parts = in_parts(list(new.items()), size)
-            for part in parts:
-                log.append(Put(header, part, now_ms, due_at_ms, keyed, part is not parts[-1]))
-            if self._outbox.listening:
-                for job in new:
-                    self._outbox.tell(JobQueued(job, call.task, header.announce, call.delay_ms, header.key))
-        return Accepted([job for job, _ in call.jobs], call.keyed and not new), len(new)
+        rule = call.unique or self._specs[call.task].unique
+        if rule is not None and not (call.keyed or call.only):  # what has an id of its own is told apart by that
+            return self._put_unique(log, call, rule, dict(new), now_ms)
+        count, size = len(new), params_bytes(new)
+        refused = self.no_room(count, size + (count * size_of(call.carried) if call.carried else 0), log)
+        if refused is not None:
+            return refused, 0
+        header = self._header(call)
+        due_at_ms = after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
+        keyed = call.keyed or header.once  # whoever was away brings it again, maybe much later
+        parts = [new] if count == 1 else in_parts(new, size)
+        for part in parts:
+            log.append(Put(header, part, now_ms, due_at_ms, keyed, part is not parts[-1]))
+        if self._outbox.listening:
+            for job, _ in new:
+                self._outbox.tell(JobQueued(job, call.task, header.announce, call.delay_ms, header.key))
+        return Accepted([*map(_ID, call.jobs)]), count
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """The flow and all its steps, in one batch: copies have it as a whole or not at all."""
@@ -197,7 +199,8 @@ class Admission:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if self.closed:
             return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
-        if self._disk_is_full():
+        is_steady = not self._outbox.agenda.cluster  # then neither a disk nor a backup is full
+        if not is_steady and self._disk_is_full():
             return Refused(
                 Refusal.DISK_FULL, f"the disk under the journal of node {self._name} is full, or a quota there"
             )
@@ -205,40 +208,31 @@ class Admission:
             return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max} jobs (max_jobs)")
         if _is_over(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
             return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max_bytes} bytes of params (max_bytes)")
-        backup = self._full_backup(log) if log is not None else ""
+        backup = "" if is_steady or log is None else self._full_backup(log)
         if backup:
             text = f"{backup} keeps the copies, no other member has room for them, and it is more than {FULL} % full"
             return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or the disk under its journal)")
         return None
 
-    def _unknown(self, jobs: list[tuple[JobId, bytes]]) -> dict[JobId, bytes]:
-        """Those whose ids are new here; of twins the first."""
-        if len(jobs) == 1:
-            ((job, params),) = jobs
-            for log in self._shards:
-                if job in log.shard or job in log.shard.memory:
-                    return {}
-            elsewhere = self._elsewhere()
-            is_known = elsewhere and any(job in shard or job in shard.memory for shard in elsewhere)
-            return {} if is_known else {job: params}
+    def _unknown(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
+        """Those whose ids are new here, in a list of their own; of twins the first."""
+        if len(jobs) == 1 and not (self._given or self._outbox.agenda.cluster):  # no shard goes or comes
+            for log in self._shards.logs:
+                if jobs[0][0] in log.shard or jobs[0][0] in log.shard.memory:
+                    return []
+            return jobs[:]
         new = dict(jobs)
         if len(new) < len(jobs):
             for job, params in reversed(jobs):
                 new[job] = params
         for job in self._known(new):
             new.pop(job, None)
-        return new
+        return jobs[:] if len(new) == len(jobs) else list(new.items())
 
     def _known(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
-        """Which of these are live here or have been, perhaps more than once each."""
-        return [job for shard in self._slices() for job in shard.known(jobs)]
-
-    def _slices(self) -> list[Shard]:
-        """What this node is home of, was not long ago, or will be."""
-        return [log.shard for log in self._shards] + self._elsewhere()
-
-    def _elsewhere(self) -> list[Shard]:
-        return [*[shard for _, shard in self._given], *self._coming()]
+        """Which of these are live, or have been, in what this node is home of, was not long ago, or will be."""
+        shards = [*[log.shard for log in self._shards], *[shard for _, shard in self._given], *self._coming()]
+        return [job for shard in shards for job in shard.known(jobs)]
 
     def _header(self, call: Enqueue) -> Header:
         alike = (call.task, call.priority, call.announce, call.function)

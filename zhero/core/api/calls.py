@@ -122,7 +122,7 @@ class Calls:
             Cancel: self._ask_home,
             Retry: self._ask_home,
             Discard: self._ask_home,
-            AwaitResult: self._ask_home,
+            AwaitResult: self._ask_for_result,
             Save: self._ask_home,
             StopTask: self._ask_owner,
             StartTask: self._ask_owner,
@@ -268,7 +268,7 @@ class Calls:
             self.answer(asker, answer)
             return
         self._accepting[asker] = (now_ms + self._limits.accept_timeout_ms, answer)
-        log.when_committed(copies, partial(self._accepted, asker, answer))
+        log.wait(copies, partial(self._accepted, asker, answer))
 
     def _accepted(self, asker: Asker, answer: Accepted) -> None:
         waits = self._accepting.get(asker)
@@ -384,8 +384,9 @@ class Calls:
 
     def answer(self, asker: Asker, answer: Answer) -> None:
         """Tell whoever asked, if it is still there."""
-        answer = self.routing.honest(asker, answer)
-        if not isinstance(asker, Peer) or asker.life in self._roster:
+        if type(answer) is Refused:
+            answer = self.routing.honest(asker, answer)
+        if type(asker) is not Peer or asker.life in self._roster:
             self._outbox.answer(asker, answer)
 
     def _planned(self) -> int:
@@ -461,10 +462,10 @@ class Calls:
     def _put(self, log: ShardLog, asker: Asker, call: Enqueue, now_ms: int) -> bool:
         """Returns: whether anything is new."""
         answer, count = self._admission.put(log, call, now_ms)
-        self._waiters.counters(call.task)["enqueued"] += 1 if count and call.steps else count
+        self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
-            self._waiters.counters(step.task)["enqueued"] += 1
-        if isinstance(answer, Accepted):
+            self._waiters.by_task[step.task]["enqueued"] += 1
+        if type(answer) is Accepted:
             spec = self._roster.specs.get(call.task)
             copies = self._limits.backups if spec is None or spec.backups is None else spec.backups
             self._accept(log, asker, answer, copies, now_ms)
@@ -488,6 +489,16 @@ class Calls:
 
     def _ask_home(self, asker: Asker, call: Cancel | Retry | Discard | AwaitResult | Save, now_ms: int) -> None:
         self.routing.ask(asker, call, now_ms, to_owner=False)
+
+    def _ask_for_result(self, asker: Asker, call: AwaitResult, now_ms: int) -> None:
+        """Most of the time it is of a job that this process has just enqueued, whose home nobody has to look for."""
+        job, own = call.job, self._shards.own
+        shard = own.shard
+        is_fresh = (job in shard.ready or job in shard.claims) and job not in shard.memory
+        if is_fresh and type(asker) is int and not own.frozen:
+            self._waiters.wait(asker, job, cancel=False)
+        else:
+            self._ask_home(asker, call, now_ms)
 
     def _ask_owner(self, asker: Asker, call: Call, now_ms: int) -> None:
         self.routing.ask(asker, call, now_ms, to_owner=True)

@@ -112,7 +112,8 @@ class Routing:
 
     def ask(self, asker: Asker, call: Call, now_ms: int, *, to_owner: bool) -> None:
         """Have it answered: by the owner, or by whoever is home of the job."""
-        self.give_up(asker)
+        if not isinstance(asker, int):  # a client may repeat itself
+            self.give_up(asker)
         self._put(_Errand(asker, call, to_owner, now_ms), now_ms)
 
     def _put(self, errand: _Errand, now_ms: int) -> None:

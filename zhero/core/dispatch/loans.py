@@ -21,13 +21,14 @@ Bounds: as many loans as the executor wants to hold, and those that wait for an 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
 from ..membership.roster import Roster
+from ..replication.log import Shards
 from ..schema.effects import Outbox
 from ..schema.messages import (
     Began,
@@ -76,13 +77,13 @@ class Loans:
     """The jobs that this node's executor has.
 
     Args:
-        decides: whether this node is the home of that shard, and acts as such now.
+        shards: of which this node is the home.
     """
 
-    def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, decides: Callable[[ShardId], bool]) -> None:
+    def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, shards: Shards) -> None:
         self._roster = roster
         self._majority = majority
-        self._decides = decides
+        self._deciding = shards.deciding
         self._outbox = outbox
         self._agenda = outbox.agenda
         self._held: dict[JobId, Loan] = {}
@@ -116,7 +117,7 @@ class Loans:
         if self.closed or not self._majority.holds:
             return 0
         offered = sum(self._offered.values()) if self._offered else 0
-        return self._roster.mine.capacity - self.held_count - offered
+        return self._roster.mine.capacity - len(self._held) - len(self._waits) - offered
 
     @property
     def has_line(self) -> bool:
@@ -235,7 +236,11 @@ class Loans:
                 room -= 1
                 if job in unsettled:
                     del unsettled[job]
-                self._hold(Loan(shard_id, run), begun)
+                if job in held or run.number:
+                    self._hold(Loan(shard_id, run), begun)
+                else:
+                    held[job] = Loan(shard_id, run)
+                    begun.append(run)
             else:
                 back.append(job)
         self._count(sender, free - room)
@@ -341,13 +346,15 @@ class Loans:
                 continue
             if loan.begun_as:
                 report = replace(report, attempt=loan.run.attempt)
-            self._end(report.job)
+            del held[report.job]
+            if self._waits and report.job in self._waits:
+                self._begin_next(report.job)
             if loan.shard_id is None:
                 unknown.append(report)
                 continue
             if loan.shard_id is not before:
                 before, told = loan.shard_id, []
-                decides = self._decides(before)
+                decides = self._deciding(before) is not None
                 ended.append((before, told, decides))
             told.append(report)
             if not decides:
@@ -366,12 +373,6 @@ class Loans:
                 del self._unsettled[job]
         return own, unknown
 
-    def _end(self, job: JobId) -> None:
-        """The executor does not have it any more."""
-        del self._held[job]
-        if job in self._waits:
-            self._begin_next(job)
-
     def _begin_next(self, job: JobId) -> None:
         """The earlier run of that job is over; the next one begins as soon as anything may."""
         if self._majority.holds:
@@ -380,11 +381,9 @@ class Loans:
 
     def _count(self, home: Life, more: int) -> None:
         """That home has lent so many more, or fewer."""
-        held = self._counts.get(home, 0) + more
+        held = self._counts.pop(home, 0) + more
         if held:
             self._counts[home] = held
-        else:
-            self._counts.pop(home, None)
 
     def _uncount(self, loan: Loan) -> None:
         if loan.shard_id is not None:
@@ -541,7 +540,7 @@ class Loans:
 
     def take_late(self) -> dict[ShardId, list[Finished]]:
         """Runs that had ended when their shard became this node's. One that is given on at once takes them along."""
-        shard_ids, self._late = {it for it in self._late if self._decides(it)}, set()
+        shard_ids, self._late = {it for it in self._late if self._deciding(it) is not None}, set()
         late: dict[ShardId, list[Finished]] = {}
         for job, loan in list(self._unsettled.items()) if shard_ids else ():
             if loan.shard_id is not None and loan.shard_id in shard_ids and loan.report is not None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from ..jobs.shard import Shard
 from ..schema.messages import GrantedLot
 from ..schema.records import HEAD
-from ..schema.values import JobId
+from ..schema.values import JobId, params_bytes
 
 GRANT_BYTES = 128 * 1024
 """A grant of several jobs has about so many at most."""
@@ -46,10 +46,7 @@ def lots_of(shard: Shard, jobs: list[JobId]) -> list[GrantedLot]:
 def in_grants(lots: list[GrantedLot]) -> list[tuple[list[GrantedLot], int]]:
     """Lots in messages of a bearable size, each with about how many bytes it takes."""
     size = 100 + sum(
-        [
-            200 + lot.header.carried_bytes + len(lot.saved) + sum([25 + len(params) for _, params in lot.jobs])
-            for lot in lots
-        ]
+        [200 + lot.header.carried_bytes + len(lot.saved) + 25 * len(lot.jobs) + params_bytes(lot.jobs) for lot in lots]
     )
     if size <= GRANT_BYTES or (len(lots) == 1 and len(lots[0].jobs) == 1):
         return [(lots, size)]

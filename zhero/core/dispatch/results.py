@@ -119,7 +119,7 @@ class Results:
             return
         reports, grown_at_ms = message.reports, self._roster.grown_at_ms
         if grown_at_ms is not None and now_ms < grown_at_ms + EARLY_MS:
-            early = [it for it in reports if not _is_known(log.shard, it.job)]
+            early = [it for it in reports if it.job not in log.shard.claims and not _is_known(log.shard, it.job)]
             if early:
                 self._early.append((sender, replace(message, reports=early)))
                 self._early_until_ms = grown_at_ms + EARLY_MS
@@ -202,7 +202,8 @@ class Results:
                 self._outbox.tell(DeadLetterDropped(displaced.job, displaced.header.task))
             if ending.parts is None and not is_gathered:  # of an "all" job its parts are counted
                 self._waiters.count_ended(record.header.task, ending.outcome.status, 1)
-            self._answer(log, record.job, record.executor, ending.outcome, ending.parts)
+            if self._waiters.waits_for(record.job):
+                self._answer(log, record.job, record.executor, ending.outcome, ending.parts)
             self._fanout.on_ended(log, ending)
             if log is self._shards.delayed:
                 self._schedule.on_ended(ending, now_ms)
@@ -241,13 +242,12 @@ class Results:
 
         It keeps what it has reported until that is settled, and goes by it if it takes the job over.
         """
-        if not self._waiters.waits_for(job):
-            return
         has_succeeded = outcome.status is Status.SUCCEEDED and parts is None  # other ends may be the home's own doing
-        if has_succeeded and executor is not None and executor == log.only_backup(self._backups):
-            self._waiters.on_ended(job, outcome, None)
+        has_run_it = has_succeeded and executor in log.followers and executor == log.only_backup(self._backups)
+        if has_run_it or log.is_committed(self._backups):
+            self._waiters.on_ended(job, outcome, parts)
         else:
-            log.when_committed(self._backups, partial(self._waiters.on_ended, job, outcome, parts))
+            log.wait(self._backups, partial(self._waiters.on_ended, job, outcome, parts))
 
 
 def _is_known(shard: Shard, job: JobId) -> bool:

@@ -8,7 +8,6 @@ executor keeps what it has reported until copies know of it too (`Settled`).
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
@@ -48,20 +47,11 @@ class Verdicts:
         self._count_started(started)
 
     def _count_started(self, records: list[Record]) -> None:
-        if not records:
-            return
-        self._count([record.header.task for record in records])
-        if self._outbox.listening:
-            for record in records:
-                header = record.header
+        for record in records:
+            header = record.header
+            self._waiters.by_task[header.task]["started"] += 1
+            if self._outbox.listening:
                 self._outbox.tell(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
-
-    def _count(self, tasks: list[str]) -> None:
-        if len(tasks) == 1:
-            self._waiters.counters(tasks[0])["started"] += 1
-            return
-        for task, count in Counter(tasks).items():
-            self._waiters.counters(task)["started"] += count
 
     def on_reports(self, log: ShardLog, executor: Life, reports: Sequence[Finished], now_ms: int) -> None:
         """The executor has ended these, one way or another."""
@@ -69,19 +59,19 @@ class Verdicts:
         claims = {} if self._outbox.listening else shard.claims  # who listens hears of each that it has begun
         done: dict[JobId, Outcome] = {}
         untold: list[Record] = []
-        tasks: list[str] = []  # of those that have no record, and need none
+        by_task, succeeded = self._waiters.by_task, Verdict.DONE
         for report in reports:
             job = report.job
             claim = claims.get(job)
             if (
                 claim is not None
                 and report.attempt == 1
-                and report.verdict is Verdict.DONE
+                and report.verdict is succeeded
                 and (claim.to is executor or claim.to == executor)
                 and job not in done
             ):
                 done[job] = report.outcome
-                tasks.append(claim.header.task)
+                by_task[claim.header.task]["started"] += 1  # it has no record, and needs none
                 continue
             record = shard.record(job)
             if (
@@ -101,9 +91,9 @@ class Verdicts:
                     untold.append(record)
             else:
                 self._act_on(log, record, report, now_ms)
-        if done:
-            self._count(tasks)
+        if untold:
             self._count_started(untold)
+        if done:
             log.append(Done(list(done), list(done.values()), now_ms))
         if executor != self._roster.mine.life:
             settled = Settled(log.id, [report.job for report in reports])
@@ -154,7 +144,7 @@ class Verdicts:
             due_at_ms = after(now_ms, delay_ms)
             paces = log.shard.rest(job, due_at_ms) if report.rests else []
             entry = RetryAt(job, outcome, due_at_ms, verdict is Verdict.RETRY, paces)
-            self._waiters.counters(record.header.task)["retried"] += verdict is Verdict.RETRY
+            self._waiters.by_task[record.header.task]["retried"] += verdict is Verdict.RETRY
             if self._outbox.listening or verdict is Verdict.RETRY:
                 self._outbox.tell(
                     JobRetried(

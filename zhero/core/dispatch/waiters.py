@@ -8,6 +8,7 @@ State: job -> those who wait for its end; counters by task. Bounds: `waiters_max
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 from ...errors import Bug
@@ -31,7 +32,7 @@ class Waiters:
         self._outbox = outbox
         self._waiters: dict[JobId, list[tuple[Asker, bool]]] = {}  # job -> (who, wants to know if cancelled)
         self._waits_for: dict[Asker, JobId] = {}
-        self.by_task: dict[str, dict[str, int]] = {}  # task -> name of a counter -> count
+        self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))  # task -> name -> count
 
     def on_await(self, asker: Asker, job: JobId, *, planned: bool) -> None:
         """Answer with `Ended`, now or when the job ends. `planned`: it is the next round of a schedule."""
@@ -53,7 +54,8 @@ class Waiters:
 
         A client that repeats its request, with the same ref, waits once.
         """
-        self.give_up(asker)
+        if asker in self._waits_for:
+            self.give_up(asker)
         if len(self._waits_for) >= self._limits.waiters_max_count:
             self._outbox.answer(asker, Refused(Refusal.QUEUE_FULL, "too many callers wait for results"))
             return
@@ -70,14 +72,7 @@ class Waiters:
 
     def waited_for(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Those of these of which anybody wants to know how they end: few, of many that end together."""
-        waiters = self._waiters
-        if not waiters or waiters.keys().isdisjoint(jobs):
-            return []
-        return [job for job in jobs if job in waiters]
-
-    def on_ended(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None) -> None:
-        """Copies know of it: tell those who wait."""
-        self._tell_waiters(job, outcome, parts)
+        return [*filter(self._waiters.__contains__, jobs)] if self._waiters else []
 
     def waits_for(self, job: JobId) -> bool:
         """Whether anybody wants to know how that job ends."""
@@ -99,7 +94,7 @@ class Waiters:
 
     def on_skipped(self, job: JobId) -> None:
         """The next round of a schedule will not be."""
-        self._tell_waiters(job, Outcome(Status.CANCELLED), None)
+        self.on_ended(job, Outcome(Status.CANCELLED), None)
 
     def on_given(self, job: JobId) -> None:
         """It will not run here, and how it ended elsewhere, if it did, is not known."""
@@ -107,7 +102,8 @@ class Waiters:
             del self._waits_for[asker]
             self._outbox.answer(asker, Did(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
-    def _tell_waiters(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None) -> None:
+    def on_ended(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None) -> None:
+        """Copies know of it: tell those who wait."""
         for asker, cancel in self._waiters.pop(job, ()):
             del self._waits_for[asker]
             if cancel:
@@ -141,16 +137,9 @@ class Waiters:
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
-    def counters(self, task: str) -> dict[str, int]:
-        """Name -> count of one task, to add to."""
-        counters = self.by_task.get(task)
-        if counters is None:
-            counters = self.by_task[task] = dict.fromkeys(COUNTERS, 0)
-        return counters
-
     def count_ended(self, task: str, status: Status, count: int) -> None:
         """So many jobs of that task have ended so."""
-        counters = self.counters(task)
+        counters = self.by_task[task]
         if status is Status.SUCCEEDED:
             counters["succeeded"] += count
         elif status is Status.CANCELLED:

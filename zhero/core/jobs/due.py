@@ -40,7 +40,10 @@ class DueQueue:
 
     def __len__(self) -> int:
         """Places, stale ones included."""
-        return len(self._latest) + sum([len(places) - at for _, at, places in self._runs])
+        count = len(self._latest)
+        for _, at, places in self._runs:
+            count += len(places) - at
+        return count
 
     def __iter__(self) -> Iterator[tuple[int, JobId]]:
         """Due at ms, job."""

@@ -12,7 +12,7 @@ class Headers:
     """Header <-> number, in the order in which they were first used; it only grows."""
 
     def __init__(self) -> None:
-        self._list: list[Header] = []
+        self.by_number: list[Header] = []
         self._numbers: dict[Header, int] = {}
         self._last: tuple[Header | None, int] = None, 0
 
@@ -22,15 +22,15 @@ class Headers:
         if header is last:  # a hash of it costs more than all the rest of putting one job
             return number
         if header not in self._numbers:
-            self._numbers[header] = len(self._list)
-            self._list.append(header)
+            self._numbers[header] = len(self.by_number)
+            self.by_number.append(header)
         number = self._numbers[header]
         self._last = header, number
         return number
 
     def of(self, held: bytes) -> Header:
         """The header of a queued job, which begins with its number."""
-        return self._list[int.from_bytes(held[:4])]
+        return self.by_number[int.from_bytes(held[:4])]
 
     def numbers_of(self, task: str) -> set[bytes]:
         """How queued jobs of that task begin."""
@@ -38,4 +38,4 @@ class Headers:
 
     def from_number(self, first: int) -> list[Header]:
         """All from that number on."""
-        return self._list[first:]
+        return self.by_number[first:]

@@ -99,8 +99,12 @@ class History:
         Cost: one entry of a dict a job.
         """
         place = _Place(at_ms + ttl_ms, jobs, outcome, ttl_ms)
-        self._outcomes.update(dict.fromkeys(jobs, place))
-        self._lines.setdefault(ttl_ms, deque()).append(place)
+        outcomes = self._outcomes
+        for job in jobs:
+            outcomes[job] = place
+        if ttl_ms not in self._lines:
+            self._lines[ttl_ms] = deque()
+        self._lines[ttl_ms].append(place)
         while (excess := len(self._outcomes) - self._limits.results_max_count) > 0:
             self._make_room(excess)
 
@@ -254,8 +258,7 @@ class History:
         for ttl, line in list(self._lines.items()):
             while line and line[0].forget_at_ms <= now_ms:
                 place = line.popleft()
-                for job in place.jobs[place.left :]:
-                    self._let_go(job, place)
+                self._let_go(place.jobs[place.left :], place)
             if not line:
                 del self._lines[ttl]
         while self._id_line and self._id_line[0][0] <= now_ms:
@@ -277,15 +280,16 @@ class History:
             line.popleft()
             if not line:
                 del lines[ttl]
-        for job in leaving:
-            self._let_go(job, place)
+        self._let_go(leaving, place)
 
-    def _let_go(self, job: JobId, place: _Place) -> None:
-        if self._outcomes.get(job) is place:
-            del self._outcomes[job]
-            self._parts.pop(job, None)
-            if self._spans:
-                self._end_span(job)
+    def _let_go(self, jobs: list[JobId], place: _Place) -> None:
+        outcomes, has_more = self._outcomes, self._parts or self._spans
+        for job in jobs:
+            if outcomes.get(job) is place:
+                del outcomes[job]
+                if has_more:
+                    self._parts.pop(job, None)
+                    self._end_span(job)
 
     def _leave_ids(self) -> None:
         forget_at_ms, job = self._id_line.popleft()

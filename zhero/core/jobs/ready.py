@@ -214,7 +214,7 @@ class ReadyLines:
     def __len__(self) -> int:
         """Ids in line, stale ones included."""
         pinned = sum(map(len, self._pinned.values())) if self._pinned else 0
-        return len(self._shared) + len(self._to_spread) + pinned
+        return self._shared.size + self._to_spread.size + pinned
 
     def __iter__(self) -> Iterator[JobId]:
         for queue in self._queues():

@@ -138,9 +138,10 @@ class Shard(Queue):
         if entry.more:
             self._batch.append(entry)
             return
-        batch, self._batch = self._batch, []
-        for part in batch:
-            self._put_now(part)
+        if self._batch:
+            batch, self._batch = self._batch, []
+            for part in batch:
+                self._put_now(part)
         self._put_now(entry)
 
     def _put_now(self, entry: Put) -> None:
@@ -273,6 +274,14 @@ class Shard(Queue):
                 self._line_up(record.header, [job], None)
 
     def _end(self, entry: Done) -> None:
+        match entry.jobs, entry.outcomes:
+            case [job], [outcome] if job in self.claims:  # the same as for many, at a third of the price
+                claim, size = self.claims.pop(job), len(self.claimed.pop(job)) - HEAD
+                self._close_alike(EndedAlike([job], claim.header, claim.to, outcome, entry.at_ms), size)
+            case _:
+                self._end_many(entry)
+
+    def _end_many(self, entry: Done) -> None:
         claims, claimed, rounds, at_ms = self.claims, self.claimed, self.rounds, entry.at_ms
         alike = EndedAlike([], None, None, SUCCEEDED, at_ms)
         claim: Claim | None = None  # of those that are alike; None: they have records

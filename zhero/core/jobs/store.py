@@ -33,6 +33,8 @@ from .unique import UniqueJobs
 PACES_MAX_COUNT = 10_000
 NAMED_MAX = 1000
 """Names that are over are suffered in so many places, however few jobs are live; else in as many as these."""
+INSTANT_MASK = (1 << 48) - 1
+"""An instant has six bytes in the head of a queued job."""
 _AT_ONCE, _LATEST = bytes(6), b"\xff" * 6
 """When a job is due, as `ready` and `delayed` have it."""
 _RAN = frozenset(Status) - {Status.CANCELLED, Status.LOST}
@@ -145,7 +147,7 @@ class Store:
 
     def known(self, jobs: Collection[JobId]) -> list[JobId]:
         """Those that are live, dead letters, or remembered to have ended. Most of the time none is."""
-        if self._has_none(jobs) and self.memory.has_none(jobs):
+        if len(jobs) > 1 and self._has_none(jobs) and self.memory.has_none(jobs):
             return []
         return [job for job in jobs if job in self or job in self.memory]
 
@@ -385,7 +387,8 @@ class Store:
 
     def _read_head(self, held: bytes) -> tuple[Header, int, int]:
         """Header, enqueued at ms, due at ms."""
-        return self.headers.of(held), int.from_bytes(held[4:10]), int.from_bytes(held[10:HEAD])
+        head = int.from_bytes(held[:HEAD])
+        return self.headers.by_number[head >> 96], head >> 48 & INSTANT_MASK, head & INSTANT_MASK
 
     def _move(self, record: Record, to: State) -> None:
         self._tally[record.state] -= 1
@@ -441,13 +444,14 @@ class Store:
         if self._limited is not None and header.limits:
             for job in jobs:
                 self._limited.leave(job)
-        running = 0
+        count = len(jobs)
         for record in ended.records:
-            running += record.state is State.RUNNING
+            if record.state is State.RUNNING:
+                self._tally[State.RUNNING] -= 1
+                self._tally[State.LENT] += 1
+        self._tally[State.LENT] -= count
         self.bytes -= size
-        self._tally[State.RUNNING] -= running
-        self._tally[State.LENT] -= len(jobs) - running
-        self._give_back(ended.executor, len(jobs))
+        self._give_back(ended.executor, count)
         if self._progress:
             for job in jobs:
                 self._progress.pop(job, None)

@@ -48,7 +48,11 @@ class Uncommitted:
 
     def add(self, copies: int, group: Group) -> None:
         """It waits for so many copies, behind the others that do."""
-        self.lines.setdefault(copies, deque()).append(group)
+        line = self.lines.get(copies)
+        if line is None:
+            self.lines[copies] = deque([group])
+        else:
+            line.append(group)
 
     def are_alike(self) -> bool:
         """Whether all are of one priority."""
@@ -72,7 +76,7 @@ class Uncommitted:
     def let_go(self, held: Callable[[int], int]) -> list[Group]:
         """Take out what has its copies by now. `held`: copies -> number of the last entry that has so many."""
         gone: list[Group] = []
-        for copies in self.copies():
+        for copies in [*self.lines]:
             line, number = self.lines[copies], held(copies)
             while line and line[0].number <= number:
                 gone.append(line.popleft())

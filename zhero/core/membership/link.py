@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import field
+from operator import itemgetter
 
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
@@ -45,6 +46,7 @@ ROOMY_BYTES = 1024 * 1024
 """Who has much to say waits while so much is under way: what others say meanwhile comes behind that."""
 RESEND_MAX_TIMES = 8
 """Times `resend_ms`: the longest wait before the same is said again."""
+_MESSAGE, _SIZE = itemgetter(0), itemgetter(1)
 
 
 @dataclass(slots=True)
@@ -70,6 +72,11 @@ class _Session:
     receipted: int = 0
     ack_at_ms: int | None = None
 
+    def is_said(self, now_ms: int, resend_ms: int) -> None:
+        """The first of what is under way leaves now."""
+        self.said_at_ms = now_ms
+        self.resend_at_ms = now_ms + self.patience_ms(resend_ms) * self.resend_times
+
     def is_receipted(self, now_ms: int) -> None:
         """The first of what is under way has arrived. Two that are busy are not to be busy with repetitions, too."""
         self.trip_ms = max(now_ms - self.since_ms, self.trip_ms * TRIP_KEEPS // 100)
@@ -78,7 +85,7 @@ class _Session:
 
     def patience_ms(self, least_ms: int) -> int:
         """How long to wait for a receipt: `least_ms`, and longer where they take long."""
-        return max(least_ms, min(2 * self.trip_ms, TRIP_MAX_TIMES * least_ms))
+        return least_ms if 2 * self.trip_ms <= least_ms else min(2 * self.trip_ms, TRIP_MAX_TIMES * least_ms)
 
     def has_to_say(self, now_ms: int) -> bool:
         """Whether anything is new or due, or this session has nothing to wait for any more."""
@@ -148,12 +155,12 @@ class Link:
             Its numbered messages that are the next ones; what comes after a gap comes again.
         """
         session = self._sessions[frame.sender]
-        if frame.to is not None:  # what is said to all holds no receipt
+        if session.under_way and frame.to is not None:  # what is said to all holds no receipt
             self._take_receipt(session, frame, now_ms)
         if not frame.numbered or frame.first < 1:
             return []
         start = session.received + 1 - frame.first
-        fresh = frame.numbered[start:] if 0 <= start < len(frame.numbered) else []
+        fresh = frame.numbered[start:] if start >= 0 else []
         session.received += len(fresh)
         self.awake[frame.sender] = None
         if not fresh or session.received - session.receipted >= ACK_COUNT:
@@ -164,7 +171,7 @@ class Link:
 
     def _take_receipt(self, session: _Session, frame: Frame, now_ms: int) -> None:
         ack = frame.ack
-        if ack == session.acked and session.under_way:
+        if ack == session.acked:
             least_ms = self._profile.resend_ms // (1 if frame.numbered else STALE_SHARE)
             at_ms = max(now_ms, session.said_at_ms + session.patience_ms(least_ms))
             if session.resend_at_ms is None or at_ms < session.resend_at_ms:
@@ -182,22 +189,41 @@ class Link:
     def pack(self, now_ms: int) -> None:
         """Make frames of all that was sent and posted, and of the receipts and repetitions that are due."""
         outbox = self._outbox
-        if not outbox.loose and not outbox.posted and not self.awake:
-            return
-        loose, outbox.loose = outbox.loose, {}
-        posted, outbox.posted = outbox.posted, {}
-        for peer, messages in posted.items():
-            session = self._sessions.get(peer)
-            if session is not None:  # else that life is over
-                session.waiting.extend(messages)
+        loose, posted = outbox.loose, outbox.posted
+        outbox.loose, outbox.posted = {}, {}
+        for peer in posted:
+            if peer in self._sessions:  # else that life is over
                 self.awake[peer] = None
-        for peer in list(self.awake):
+        for peer in [*self.awake]:
             session = self._sessions[peer]
+            if peer in posted:
+                if not loose and self._say_at_once(peer, session, posted[peer], now_ms):
+                    continue
+                session.waiting += posted[peer]
             if peer in loose or session.has_to_say(now_ms):
                 self._pack_session(peer, session, loose.pop(peer, []), now_ms)
-        for peer, said in loose.items():
-            session = self._sessions.get(peer)
-            self._say(peer, said, [], 0, session, now_ms)
+        for peer in loose:
+            self._say(peer, loose[peer], [], 0, self._sessions.get(peer))
+
+    def _say_at_once(self, peer: Life, session: _Session, posted: list[tuple[Message, int]], now_ms: int) -> bool:
+        """Most of the time all fits into one frame and into the window, and nothing comes before it. False: not now."""
+        size, before, count = sum(map(_SIZE, posted)), len(session.under_way), len(posted)
+        if (
+            session.waiting
+            or (session.resend_at_ms is not None and now_ms >= session.resend_at_ms)
+            or size > LINK_FRAME_BYTES
+            or count > MESSAGES_MAX_COUNT // 2
+            or before + count > LINK_WINDOW_COUNT
+            or session.under_way_bytes + size > LINK_WINDOW_BYTES
+        ):
+            return False
+        session.under_way += posted
+        session.under_way_bytes += size
+        if not before:
+            session.since_ms = now_ms
+            session.is_said(now_ms, self._profile.resend_ms)
+        self._say(peer, [], [*map(_MESSAGE, posted)], session.acked + before + 1, session)
+        return True
 
     def _pack_session(self, peer: Life, session: _Session, loose: list[Message], now_ms: int) -> None:
         first = session.acked + len(session.under_way) + 1
@@ -205,29 +231,22 @@ class Link:
         if session.resend_at_ms is not None and now_ms >= session.resend_at_ms:
             first, fresh = session.acked + 1, list(session.under_way)
             session.resend_times = min(RESEND_MAX_TIMES, 2 * session.resend_times)
-            session.said_at_ms = now_ms
-            session.resend_at_ms = now_ms + session.patience_ms(self._profile.resend_ms) * session.resend_times
+            session.is_said(now_ms, self._profile.resend_ms)
         elif session.resend_at_ms is None and session.under_way:
-            session.said_at_ms = session.since_ms = now_ms
-            session.resend_at_ms = now_ms + session.patience_ms(self._profile.resend_ms) * session.resend_times
+            session.since_ms = now_ms
+            session.is_said(now_ms, self._profile.resend_ms)
         ack_is_due = session.ack_at_ms is not None and now_ms >= session.ack_at_ms
         if fresh or loose or ack_is_due:
             *parts, last = _parts(fresh) or [[]]
             for part in parts:
-                self._say(peer, [], part, first, session, now_ms)
+                self._say(peer, [], part, first, session)
                 first += len(part)
-            self._say(peer, loose, last, first if last else 0, session, now_ms)  # a farewell comes after all else
+            self._say(peer, loose, last, first if last else 0, session)  # a farewell comes after all else
         if not session.under_way and session.ack_at_ms is None:
             del self.awake[peer]
 
     def _say(
-        self,
-        peer: Life,
-        loose: list[Message],
-        numbered: list[Message],
-        first: int,
-        session: _Session | None,
-        now_ms: int,
+        self, peer: Life, loose: list[Message], numbered: list[Message], first: int, session: _Session | None
     ) -> None:
         ack = 0
         if session is not None:

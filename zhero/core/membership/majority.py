@@ -56,6 +56,7 @@ class Majority:
 
     def __init__(self, roster: Roster, profile: Profile, limits: Limits, outbox: Outbox) -> None:
         self.is_on = limits.majority
+        self.holds = not self.is_on  # whether this node may start, lend, plan, take over and accept
         self._quorum = limits.quorum
         self._roster = roster
         self._outbox = outbox
@@ -72,11 +73,6 @@ class Majority:
         self._now_ms = 0
 
     # --- reading --------------------------------------------------------------------------------------------------
-
-    @property
-    def holds(self) -> bool:
-        """Whether this node may start, lend, plan, take over and accept."""
-        return not self.is_on or self._since_ms is not None
 
     @property
     def is_awaited(self) -> bool:
@@ -146,13 +142,13 @@ class Majority:
         self._seat(now_ms)
         enough = bool(mine.joined) and self.is_enough(self._vouching())
         if enough and self._since_ms is None:
-            self._since_ms = now_ms
+            self._since_ms, self.holds = now_ms, True
             if self._had_one:
                 self._outbox.tell(MajorityFound())
             self._had_one = True
             self._seat(now_ms)
         elif not enough and self._since_ms is not None:
-            self._since_ms = None
+            self._since_ms, self.holds = None, False
             self._outbox.tell(MajorityLost(self.why_not()))
 
     def take_end_of_wait(self) -> bool:

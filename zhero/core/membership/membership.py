@@ -63,6 +63,7 @@ class Membership:
         on_joined: called when it has become a member.
         on_reborn: called when it goes on under its next life, with the one before.
         on_tasks_changed: called when another member has said what it can run.
+        busy: how many jobs this node holds.
     """
 
     def __init__(
@@ -75,8 +76,10 @@ class Membership:
         on_joined: Callable[[int], None],
         on_reborn: Callable[[Life, int], None],
         on_tasks_changed: Callable[[int], None],
+        busy: Callable[[], int],
         limits: Limits,
     ) -> None:
+        self._busy = busy
         self._roster = roster
         self._outbox = outbox
         self._agenda = outbox.agenda
@@ -119,7 +122,8 @@ class Membership:
     def notice(self, now_ms: int) -> int:
         """Before all else in a turn: has this node slept? Returns: for how many ms."""
         late_ms = self._detector.notice(now_ms)
-        self.majority.notice(now_ms)
+        if self.majority.is_on:
+            self.majority.notice(now_ms)
         return late_ms
 
     def on_lost(self, life: Life, now_ms: int) -> None:
@@ -240,7 +244,7 @@ class Membership:
     def beat(self, now_ms: int, slots: int, full: int) -> Frame:
         """What this node publishes; its heart puts the number and the age in."""
         mine = self._roster.mine
-        beat = Heartbeat(0, mine.joined, self._roster.view, mine.tasks, slots, mine.busy, 0, at_ms=now_ms, full=full)
+        beat = Heartbeat(0, mine.joined, self._roster.view, mine.tasks, slots, self._busy(), 0, at_ms=now_ms, full=full)
         beat.protocol = PROTOCOL
         return Frame(mine.life, None, [beat])
 
@@ -350,7 +354,7 @@ class Membership:
             member=row.member,
             owner=row.life == owner,
             slots=row.slots,
-            busy=row.busy,
+            busy=self._busy() if mine else row.busy,
             tasks=sorted(row.specs),
             standing=row.standing,
             joined=row.joined,

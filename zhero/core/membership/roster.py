@@ -41,6 +41,7 @@ class Row:
     """A member.
 
     Attributes:
+        life: that of `member`.
         specs: task name -> its definition there; `tasks`: hash of them, as the member says; 0: not heard yet.
         runs: what it may run, of all that jobs have wanted so far (`Roster.match`).
         capacity: of the own row, unfinished jobs that its executor wants to hold.
@@ -58,6 +59,7 @@ class Row:
     """
 
     member: Member
+    life: Life
     specs: dict[str, TaskSpec] = field(default_factory=dict[str, TaskSpec])
     runs: set[Work] = field(default_factory=set[Work])
     capacity: int = 0
@@ -93,10 +95,6 @@ class Row:
         return self.tasks != 0 and task not in self.specs
 
     @property
-    def life(self) -> Life:
-        return self.member.life
-
-    @property
     def rumour(self) -> Rumour:
         """What this node says of it."""
         return Rumour(self.member, self.standing, self.count, self.joined)
@@ -127,7 +125,7 @@ class Roster:
         """`matches`: see `Pauses`."""
         self.pauses = Pauses(matches)
         # Nothing about it has still to be heard.
-        self.mine = Row(me, tasks=hash_of({}), beats_count=1, protocol=PROTOCOL)
+        self.mine = Row(me, me.life, tasks=hash_of({}), beats_count=1, protocol=PROTOCOL)
         self.gone: dict[Life, Gone] = {}
         self.specs: dict[str, TaskSpec] = {}
         self.mixed: dict[str, int] = {}
@@ -139,7 +137,9 @@ class Roster:
         self.rows = {me.life: self.mine}
         self._lives: dict[NodeId, Life] = {me.life.node: me.life}
         self._view: int | None = None
-        self._order: list[Row] | None = None
+        # The living ones but this node, in the order of their lives: the same wherever the same are known. A change
+        # makes a new list, so whoever goes through one may remove members.
+        self.others: list[Row] = []
         self._peers: list[Row] | None = None
 
     # --- reading --------------------------------------------------------------------------------------------------
@@ -173,13 +173,6 @@ class Roster:
             return replace(self.mine.member, life=life)
         gone = self.gone.get(life)
         return None if gone is None else gone.member
-
-    @property
-    def others(self) -> list[Row]:
-        """The living ones but this node, in the order of their lives: the same wherever the same are known."""
-        if self._order is None:
-            self._order = sorted((row for row in self.rows.values() if row is not self.mine), key=lambda row: row.life)
-        return self._order
 
     @property
     def peers(self) -> list[Row]:
@@ -305,13 +298,17 @@ class Roster:
         if len(self.rows) >= MEMBERS_MAX_COUNT:
             return None
         life = told.member.life
-        row = Row(told.member, count=told.count, joined=told.joined, heard_at_ms=now_ms)
+        row = Row(told.member, life, count=told.count, joined=told.joined, heard_at_ms=now_ms)
         self.rows[life] = row
         self._lives[life.node] = life
-        self._view = self._order = self._peers = None
+        self._on_changed()
         self.arrived.append(row)
         self.grown_at_ms = now_ms
         return row
+
+    def _on_changed(self) -> None:
+        self.others = [self.rows[life] for life in sorted(self.rows) if life != self.mine.life]
+        self._view = self._peers = None
 
     def number(self, row: Row, count: int, joined: int) -> None:
         """That is what it says of itself."""
@@ -327,7 +324,7 @@ class Roster:
         """It is dead, or has left. `sure`: see `Rumour`."""
         del self.rows[row.life]
         del self._lives[row.life.node]
-        self._view = self._order = self._peers = None
+        self._on_changed()
         gone = Gone(row.member, standing, row.count, row.joined, now_ms, row.behind_ms, sure)
         self.departed.append(gone)
         self.bury(gone)
@@ -348,11 +345,12 @@ class Roster:
         mine = self.mine
         node, boot, life = mine.life
         del self.rows[mine.life]
-        mine.member = replace(mine.member, life=Life(node, boot, life + 1))
+        mine.life = Life(node, boot, life + 1)
+        mine.member = replace(mine.member, life=mine.life)
         mine.count = 0
         self.rows = {mine.life: mine, **self.rows}
         self._lives[node] = mine.life
-        self._view = self._order = self._peers = None
+        self._on_changed()
 
     def check(self) -> None:
         """Raises:

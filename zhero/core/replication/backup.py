@@ -22,11 +22,11 @@ from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.roster import Roster
 from ..schema.effects import Outbox
-from ..schema.entries import Entry
+from ..schema.entries import Entry, Put
 from ..schema.messages import NO_COPY, Copied, Entries, Follow, Followers, Received, ReplicaReach, Unfollow
 from ..schema.records import Chunk
 from ..schema.validation import is_number, is_valid_chunk, is_valid_entry, misbehaved
-from ..schema.values import Life, ShardId
+from ..schema.values import Header, Life, ShardId
 from .log import Shards
 
 COPIES_MAX_COUNT = 8
@@ -84,6 +84,7 @@ class Replicas:
         self.keeps_entries = False  # there is a journal, and a receipt says no more than what it has
         self._disk_is_full = self._journal_is_late = False
         self._leaves = False
+        self._valid_header: Header | None = None  # of the last put, and most likely of the next
 
     def __contains__(self, shard_id: ShardId) -> bool:
         return shard_id in self._copies
@@ -224,8 +225,8 @@ class Replicas:
     def on_entries(self, sender: Life, message: Entries, now_ms: int) -> None:
         if message.shard_id.home != sender:
             return
-        replica, misfit = self._changing(message.shard_id), self._misfits.get(message.shard_id)
-        if replica is None and (misfit is None or not misfit.is_open):
+        replica = self._changing(message.shard_id)
+        if replica is None and ((misfit := self._misfits.get(message.shard_id)) is None or not misfit.is_open):
             self._owe(message.shard_id)  # else it would wait for receipts for ever
         if replica is None or not replica.is_whole:
             return
@@ -238,8 +239,11 @@ class Replicas:
         if message.first != replica.number + 1:
             raise ValueError(f"entries from {message.first} on, after {replica.number}")
         for entry in message.entries:
-            if not is_valid_entry(entry):
+            is_seen = type(entry) is Put and entry.header is self._valid_header
+            if not (is_seen or is_valid_entry(entry)):
                 raise ValueError(f"no shard has such a {type(entry).__name__}")
+            if type(entry) is Put:
+                self._valid_header = entry.header
             replica.shard.apply(entry)
         replica.shard.endings.clear()
         replica.number += len(message.entries)
@@ -256,9 +260,10 @@ class Replicas:
     def on_written(self, replica: Replica, number: int) -> None:
         """The journal has that copy up to there."""
         replica.written = number
-        shard_id = next((it for it, kept in self._copies.items() if kept is replica), None)
-        if shard_id is not None:
-            self._owe(shard_id)
+        for shard_id, kept in self._copies.items():
+            if kept is replica:
+                self._owe(shard_id)
+                break
 
     def on_followers(self, sender: Life, message: Followers) -> None:
         replica = self._copies.get(message.shard_id)

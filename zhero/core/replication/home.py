@@ -32,11 +32,11 @@ from ..limits import FULL, LINK_FRAME_BYTES, ROOMY, Limits
 from ..membership.majority import Majority
 from ..membership.roster import Roster, Row
 from ..schema.effects import Outbox
-from ..schema.entries import Done, Entry, Imported, Put
+from ..schema.entries import Done, Entry, Imported, Lent, Put
 from ..schema.facts import Degraded
 from ..schema.messages import NO_COPY, Copied, Entries, Follow, Followers, Received, Unfollow
 from ..schema.records import Chunk
-from ..schema.values import Life, earliest
+from ..schema.values import Life, earliest, params_bytes
 from .log import Follower, Loading, ShardLog, Shards
 
 TELL_MS = 30_000
@@ -88,11 +88,11 @@ class Replication:
             return
         if follower is not None:
             follower.owes_piece = False
-        if log is None or follower is None or not follower.receipt < message.number <= log.last:
+        if log is None or follower is None or not follower.receipt < message.number <= log.shard.last:
             return
         was_whole = follower.receipt >= 0
         follower.receipt = message.number
-        follower.waits_since_ms = 0 if message.number == log.last else now_ms
+        follower.waits_since_ms = 0 if message.number == log.shard.last else now_ms
         if not was_whole:
             self._tell_followers(log)
 
@@ -314,16 +314,24 @@ class Replication:
         entries, log.pending = log.pending, []
         if not log.followers:
             return
-        first = log.last - len(entries) + 1
-        for part, size in _parts(entries):
-            message = Entries(log.id, first, part)
-            for life, follower in log.followers.items():
-                if follower.loading is None:
-                    self._outbox.post(life, message, size)
-                else:
-                    follower.loading.entries.append((message, size))
-            first += len(part)
-        for follower in log.followers.values():
+        first = log.shard.last - len(entries) + 1
+        part: list[Entry] = []
+        size = 0
+        for entry in entries:  # in messages of a bearable size
+            its_size = _about_bytes(entry)
+            if part and size + its_size > LINK_FRAME_BYTES:
+                self._hand_on(log, Entries(log.id, first, part), size, now_ms)
+                first, part, size = first + len(part), [], 0
+            part.append(entry)
+            size += its_size
+        self._hand_on(log, Entries(log.id, first, part), size, now_ms)
+
+    def _hand_on(self, log: ShardLog, message: Entries, size: int, now_ms: int) -> None:
+        for life, follower in log.followers.items():
+            if follower.loading is None:
+                self._outbox.post(life, message, size)
+            else:
+                follower.loading.entries.append((message, size))
             follower.waits_since_ms = follower.waits_since_ms or now_ms
 
     def has_all(self, log: ShardLog, life: Life) -> bool:
@@ -424,26 +432,12 @@ def _host(row: Row) -> str:
     return row.member.endpoint.rpartition(":")[0]
 
 
-def _parts(entries: list[Entry]) -> list[tuple[list[Entry], int]]:
-    """Entries in messages of a bearable size, each with about how many bytes it takes."""
-    parts: list[tuple[list[Entry], int]] = []
-    part: list[Entry] = []
-    size = 0
-    for entry in entries:
-        its_size = _about_bytes(entry)
-        if part and size + its_size > LINK_FRAME_BYTES:
-            parts.append((part, size))
-            part, size = [], 0
-        part.append(entry)
-        size += its_size
-    parts.append((part, size))
-    return parts
-
-
 def _about_bytes(entry: Entry) -> int:
-    if isinstance(entry, Put):
-        return 150 + entry.header.carried_bytes + sum([len(params) + 25 for _, params in entry.jobs])
-    if isinstance(entry, Done):
+    if type(entry) is Put:
+        return 150 + entry.header.carried_bytes + 25 * len(entry.jobs) + params_bytes(entry.jobs)
+    if type(entry) is Lent:
+        return 100 + 20 * len(entry.jobs)
+    if type(entry) is Done:
         outcomes = entry.outcomes
         if len(set(map(id, outcomes))) == 1:  # it is said once, and that is so most of the time
             return 50 + 20 * len(outcomes) + len(outcomes[0].result)

@@ -20,7 +20,7 @@ from ..lazy_dataclass import dataclass
 from ..schema.entries import Entry, Put
 from ..schema.messages import Entries
 from ..schema.records import Chunk
-from ..schema.values import Finished, JobId, Life, Limit, ShardId, ShardName
+from ..schema.values import Finished, JobId, Life, Limit, ShardId, ShardName, params_bytes
 
 JOINED_MAX_COUNT = 1_000
 """Jobs that one entry may have where several puts have become one."""
@@ -70,28 +70,15 @@ class ShardLog:
     """
 
     __slots__ = (
-        *(
-            "_id",
-            "_open",
-            "_open_bytes",
-            "waits",
-            "copies_chosen",
-            "followers",
-            "frozen",
-            "held_back",
-            "home",
-            "is_strict",
-        ),
-        *("journal_is_late", "kept_entries", "name", "others_count", "pending", "shard", "snapshots", "tap", "term"),
+        *("_open", "_open_bytes", "copies_chosen", "followers", "frozen", "held_back", "id", "is_strict"),
+        *("journal_is_late", "kept_entries", "name", "others_count", "pending", "shard", "snapshots", "tap", "waits"),
         "written",
     )
 
     def __init__(self, shard: Shard, term: int = 1) -> None:
         self.shard = shard
-        self.term = term
         self.name: ShardName = shard.name
-        self.home = shard.home  # of the life under which it is known; the shard knows of the next one first
-        self._id = ShardId(self.name, self.home, term)
+        self.id = ShardId(self.name, shard.home, term)
         self.followers: dict[Life, Follower] = {}
         self.others_count = 0  # members that could keep a copy
         self.copies_chosen: set[int] = set()  # what somebody had asked for when followers were last chosen
@@ -110,11 +97,21 @@ class ShardLog:
         shard.withholds = True
 
     @property
-    def id(self) -> ShardId:
-        before = self._id
-        if before.home is not self.home or before.term != self.term:
-            before = self._id = ShardId(self.name, self.home, self.term)
-        return before
+    def home(self) -> Life:
+        """The life under which it is known; the shard knows of the next one first."""
+        return self.id.home
+
+    @home.setter
+    def home(self, home: Life) -> None:
+        self.id = self.id._replace(home=home)
+
+    @property
+    def term(self) -> int:
+        return self.id.term
+
+    @term.setter
+    def term(self, term: int) -> None:
+        self.id = self.id._replace(term=term)
 
     @property
     def last(self) -> int:
@@ -125,7 +122,7 @@ class ShardLog:
         """Decide it: from here on it has happened."""
         for snapshot in self.snapshots:
             snapshot.before(entry)
-        if isinstance(entry, Put) and self._join(entry):
+        if self._open is not None and type(entry) is Put and self._join(self._open, entry):
             return
         self.shard.apply(entry)
         is_followed = bool(self.others_count or self.followers)
@@ -134,20 +131,18 @@ class ShardLog:
         if self.written is not None:
             self.kept_entries.append(entry)
         self._open = None
-        if isinstance(entry, Put) and not entry.more and (is_followed or self.written is not None):
+        if type(entry) is Put and not entry.more and (is_followed or self.written is not None):
             self._open, self._open_bytes = entry, 0
         if self.tap is not None:
             self.tap(self.shard.last, entry)
 
-    def _join(self, entry: Put) -> bool:
+    def _join(self, last: Put, entry: Put) -> bool:
         """Make it a part of the last entry, if that is a put of jobs alike which nobody else has seen yet.
 
         So a hundred callers that enqueue in one turn make one entry.
         """
-        last = self._open
         if (
-            last is None
-            or last.header is not entry.header
+            last.header is not entry.header
             or last.at_ms != entry.at_ms
             or last.due_at_ms != entry.due_at_ms
             or last.keyed is not entry.keyed
@@ -156,8 +151,8 @@ class ShardLog:
         ):
             return False
         if not self._open_bytes:
-            self._open_bytes = _bytes_of(last)
-        self._open_bytes += _bytes_of(entry)
+            self._open_bytes = params_bytes(last.jobs)
+        self._open_bytes += params_bytes(entry.jobs)
         if self._open_bytes > JOINED_MAX_BYTES:
             return False
         self.shard.join(entry)
@@ -176,7 +171,8 @@ class ShardLog:
 
     def committed(self, copies: int) -> int:
         """All entries up to this one have so many copies, or as many as can be; the journal's is one more."""
-        needed, written = min(copies, self.others_count), None if self.journal_is_late else self.written
+        needed = copies if copies < self.others_count else self.others_count
+        written = None if self.journal_is_late else self.written
         if needed <= 0:
             return self.shard.last if written is None else written
         if needed == len(self.followers) == 1:  # asked by every caller
@@ -187,14 +183,14 @@ class ShardLog:
             held = receipts[needed - 1] if len(receipts) >= needed else -1
             if self.is_strict:
                 held = min([held, *(receipt for receipt in receipts if receipt >= 0)])
-        return held if written is None else min(held, written)
+        return held if written is None or held < written else written
 
     def only_backup(self, copies: int) -> Life | None:
         """The one member whose copy is all that an entry waits for, for so many; None: more is, or nothing.
 
         What that member does of its own it need not be waited for: it is as far as that itself.
         """
-        if len(self.followers) != 1 or min(copies, self.others_count) != 1 or self.written is not None:
+        if self.written is not None or len(self.followers) != 1 or min(copies, self.others_count) != 1:
             return None
         ((life, follower),) = self.followers.items()
         is_complete = follower.receipt >= 0 and follower.remembered is None
@@ -205,8 +201,14 @@ class ShardLog:
         if self.is_committed(copies):
             act()
         else:
+            self.wait(copies, act)
+
+    def wait(self, copies: int, act: Callable[[], None]) -> None:
+        """The same for who has just seen that it has not."""
+        if copies not in self.waits:
             self.shard.copies_asked.add(copies)
-            self.waits.setdefault(copies, deque()).append((self.shard.last, act))
+            self.waits[copies] = deque()
+        self.waits[copies].append((self.shard.last, act))
 
     def is_committed(self, copies: int) -> bool:
         """Whether all that has been decided so far has so many copies, and nobody waits for as many."""
@@ -229,10 +231,6 @@ class ShardLog:
         for waits in self.waits.values():
             while waits:
                 waits.popleft()[1]()
-
-
-def _bytes_of(put: Put) -> int:
-    return sum([len(params) for _, params in put.jobs])
 
 
 class Shards:
@@ -319,8 +317,10 @@ class Shards:
 
     def deciding(self, shard_id: ShardId) -> ShardLog | None:
         """That shard, if this node is its home and decides about it now."""
-        mine = self.get(shard_id)
-        return None if mine is None or mine.frozen else mine
+        for mine in self.logs:
+            if mine.id == shard_id:
+                return None if mine.frozen else mine
+        return None
 
     def holding(self, job: JobId) -> ShardLog | None:
         """The shard whose shard has that job, live or as a dead letter."""

@@ -132,11 +132,14 @@ class Outbox:
 
     def post(self, to: Life, message: Message, about_bytes: int = 64) -> None:
         """Say it to a member, once and in order with all else that is posted to it, as long as that life is one."""
-        self.posted.setdefault(to, []).append((message, about_bytes))
+        if to in self.posted:
+            self.posted[to].append((message, about_bytes))
+        else:
+            self.posted[to] = [(message, about_bytes)]
 
     def start(self, runs: list[Run]) -> None:
         """Run these, in this order."""
-        self._starts.extend(runs)
+        self._starts += runs
 
     def stop(self, job: JobId) -> None:
         if self._starts:  # it may be one of these

@@ -137,7 +137,10 @@ class Grant:
     @property
     def runs(self) -> list[Run]:
         """What is to be run, in this order."""
-        return [run for lot in self.lots for run in lot.runs()]
+        runs: list[Run] = []
+        for lot in self.lots:
+            runs += lot.runs()
+        return runs
 
 
 @dataclass(slots=True)

@@ -213,6 +213,8 @@ def is_valid_entry(entry: Entry) -> bool:
     match entry:
         case Put():
             return is_valid_header(entry.header) and _is_name(entry.header.task)
+        case Lent():
+            return not entry.paces or _are_sound_paces(entry.paces)
         case Done() | DeadLettered() | Spread():
             return _is_instant(entry.at_ms)
         case Saved():
@@ -221,8 +223,6 @@ def is_valid_entry(entry: Entry) -> bool:
             return 0 <= entry.due_at_ms <= NUMBER_MAX
         case RetryAt():
             return 0 < entry.due_at_ms <= NUMBER_MAX and _are_sound_paces(entry.paces)
-        case Lent():
-            return not entry.paces or _are_sound_paces(entry.paces)
         case Advanced():
             return is_number(entry.number, entry.at_ms, entry.due_at_ms) and is_valid_header(entry.header)
         case Planned():

@@ -10,8 +10,10 @@ What jobs enqueued alike have in common is one shared `Header`, so that a queued
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum
 from hashlib import blake2b
+from operator import itemgetter
 from typing import Literal, NamedTuple, NewType, cast
 
 from ..lazy_dataclass import dataclass
@@ -237,6 +239,14 @@ def earliest(*instants: int | None) -> int | None:
 def span_until(now_ms: int, at_ms: int) -> int:
     """How far away an instant made by `after` is: the span, without the ms that was added."""
     return max(0, at_ms - now_ms - 1)
+
+
+_PARAMS = itemgetter(1)
+
+
+def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
+    """Bytes of the params of all these."""
+    return sum(map(len, map(_PARAMS, jobs)))
 
 
 def size_of(carried: Carried) -> int:
