@@ -1,7 +1,8 @@
 """How values are written for msgpack, and read and checked again: a `Form` for each type, made of those of its parts.
 
-Which form a type has is for `packing` to say: nothing here looks at a type hint. A form is made once, and its two
-closures then run for every value.
+Which form a type has is for `records` to say: nothing here looks at a type hint. A form is made once, and its two
+closures then run for every value. A call is most of what a value costs: so a record looks at its plain and its empty
+places itself, and what can't change is remembered from one time to the next (`remembering`).
 
 Lists that grow with the number of jobs have forms whose price is per list, as far as that can be:
 
@@ -16,10 +17,11 @@ Whatever the bytes, reading raises nothing but a `WireError`: types, lengths, nu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
+from functools import cache
 from itertools import repeat
-from operator import attrgetter, call, itemgetter
+from operator import attrgetter, call
 from typing import Any, NamedTuple, NoReturn
 
 from ..errors import ZheroError
@@ -30,6 +32,8 @@ RUN_MAX = 32
 _ID_BYTES = 16
 _RUN_BYTES = _ID_BYTES + 1
 _ID_END = 1 << 8 * _ID_BYTES
+_NOTHING: Any = object()
+"""Equals no value."""
 
 type_of: Callable[[object], type[object]] = type  # so that checkers know what `type` of an `Any` is
 _call: Callable[[Callable[[Any], Any], Any], Any] = call  # pyright: ignore[reportAssignmentType] can't solve it
@@ -51,12 +55,14 @@ class Form(NamedTuple):
         unpack: checks, and back.
         folds: a column of a table whose values are all equal may be written once, and is one object then.
         kind: the type of what msgpack gives, where nothing else is checked.
+        blank: a value that both closures leave as it is, so that nobody need call them for it.
     """
 
     pack: Callable[[Any], Any] | None
     unpack: Callable[[Any], Any]
     folds: bool = False
     kind: type | None = None
+    blank: Any = _NOTHING
 
 
 def refuse(where: str, what: str) -> NoReturn:
@@ -123,12 +129,12 @@ def optional(form: Form) -> Form:
         return None if raw is None else unpack_one(raw)
 
     if pack_one is None:
-        return Form(None, unpack, form.folds)
+        return Form(None, unpack, form.folds, blank=None)
 
     def pack(value: Any) -> Any:
         return None if value is None else pack_one(value)
 
-    return Form(pack, unpack, form.folds)
+    return Form(pack, unpack, form.folds, blank=None)
 
 
 # --- what has places ----------------------------------------------------------------------------------------------
@@ -155,105 +161,139 @@ def dict_of(form: Form, where: str) -> Form:
     return Form(pack, unpack)
 
 
-def tuple_of(forms: list[Form], where: str, make: Callable[[Any], Any] = tuple) -> Form:
-    """A tuple or, with its maker, a named one."""
-    unpack_places, count = _unpack_places(forms), len(forms)
+def tuple_of(forms: list[Form], where: str, make: Callable[..., Any] = lambda *values: values) -> Form:
+    """A tuple or, with its class, a named one."""
 
-    def unpack(raw: Any) -> Any:
-        if type_of(raw) is not list or len(raw) != count:
-            refuse(where, f"no array of {count}")
-        return make(unpack_places(raw))
+    def unpack_other(raw: Any) -> NoReturn:
+        refuse(where, f"no array of {len(forms)}")
 
-    pack = None if all(form.pack is None for form in forms) else _pack_places(list, forms)
-    return Form(pack, unpack, all(form.folds for form in forms))
-
-
-def named(forms: list[Form], where: str, make: Callable[[Any], Any]) -> Form:
-    """A named tuple of what can't change, as who says something: most of the time it is the one of the last time."""
-    form = tuple_of(forms, where, make)
-    unpack_new = form.unpack
-    before: tuple[Any, Any] = None, None  # as it came, and what it is
-
-    def unpack(raw: Any) -> Any:
-        nonlocal before
-        known, value = before  # at once: another thread may read, too
-        if raw == known and known is not None:
-            return value
-        known = raw[:] if type_of(raw) is list else None
-        value = unpack_new(raw)
-        before = known, value
-        return value
-
-    return Form(form.pack, unpack, form.folds)
-
-
-def _unpack_places(forms: list[Form]) -> Callable[[list[Any]], list[Any]]:
-    """Checks a whole row, and makes in place what msgpack has no type for.
-
-    The types of plain places are compared all at once: a call for each would be most of what a message costs. Where one
-    is wrong, its own form says so.
-    """
-    unpacks = [form.unpack for form in forms]
-    kinds = [form.kind for form in forms]
-    typed = [place for place, kind in enumerate(kinds) if kind is not None]
-    made = [(place, unpack) for place, unpack in enumerate(unpacks) if place not in typed]
-    if not typed:
-        return lambda row: list(map(_call, unpacks, row))
-    read: Callable[[Any], object] = itemgetter(*typed)
-    wanted = read(kinds)
-
-    def unpack(row: list[Any]) -> list[Any]:
-        if read(list(map(type_of, row))) != wanted:
-            return list(map(_call, unpacks, row))
-        for place, unpack_one in made:
-            row[place] = unpack_one(row[place])
-        return row
-
-    return unpack
+    pack = None if all(form.pack is None for form in forms) else _pack_places(tuple, forms)
+    return Form(pack, _unpack_places(make, forms, unpack_other), all(form.folds for form in forms))
 
 
 def record(kind: Any, forms: list[Form]) -> Form:
     """A dataclass: the array of its fields, each in its form."""
-    make: Callable[..., Any] = kind
-    where: str = kind.__name__
-    frozen = kind.__hash__ is not None
-    required = required_count(kind)
-    unpacks, unpack_places, count = [form.unpack for form in forms], _unpack_places(forms), len(forms)
+    unpacks = [form.unpack for form in forms]
 
-    def unpack(raw: Any) -> Any:
-        if type_of(raw) is not list or len(raw) < required:
-            refuse(where, f"no array of {required} or more")
-        if len(raw) == count:
-            return make(*unpack_places(raw))
-        return make(*map(_call, unpacks, raw))  # ends with the shorter: unknown fields are left, missing ones default
+    def unpack_other(raw: Any) -> Any:
+        if type_of(raw) is not list or len(raw) < required_count(kind):
+            refuse(kind.__name__, f"no array of {required_count(kind)} or more")
+        return kind(*map(_call, unpacks, raw))  # ends with the shorter: unknown fields are left, missing ones default
 
-    return Form(_pack_places(_rows_of([field.name for field in fields(kind)]), forms), unpack, frozen)
+    pack = _pack_places(_rows_of(kind.__match_args__), forms)
+    return Form(pack, _unpack_places(kind, forms, unpack_other), kind.__hash__ is not None)
 
 
+@cache
 def required_count(kind: Any) -> int:
     """How many of a record's fields have no default."""
     return sum(field.default is MISSING and field.default_factory is MISSING for field in fields(kind))
 
 
-def _rows_of(names: list[str]) -> Callable[[Any], list[Any]]:
-    """Makes the list of what a record has in these fields."""
+def _rows_of(names: tuple[str, ...]) -> Callable[[Any], Iterable[Any]]:
+    """Reads what a record has in these fields."""
     if len(names) < 2:
         return lambda value: [getattr(value, name) for name in names]
-    read = attrgetter(*names)
-    return lambda value: list(read(value))
+    return attrgetter(*names)
 
 
-def _pack_places(rows: Callable[[Any], list[Any]], forms: list[Form]) -> Callable[[Any], list[Any]]:
+def _pack_places(read: Callable[[Any], Iterable[Any]], forms: list[Form]) -> Callable[[Any], list[Any]]:
     """Makes a list of a value, and packs in place what msgpack can't take as it is."""
-    packed = [(place, form.pack) for place, form in enumerate(forms) if form.pack is not None]
+    packed = [(place, form.pack, form.blank) for place, form in enumerate(forms) if form.pack is not None]
 
     def pack(value: Any) -> list[Any]:
-        row = rows(value)
-        for place, pack_one in packed:
-            row[place] = pack_one(row[place])
+        row = [*read(value)]
+        for place, pack_one, blank in packed:
+            if row[place] or row[place] != blank:
+                row[place] = pack_one(row[place])
         return row
 
     return pack
+
+
+def _unpack_places(make: Callable[..., Any], forms: list[Form], other: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Checks a row, which stays as it is, and makes a value of it; `other`: is given what is no row of that length."""
+    typed = [(place, form.kind) for place, form in enumerate(forms) if form.kind is not None]
+    made = [(place, form.unpack, form.blank) for place, form in enumerate(forms) if form.kind is None]
+    count = len(forms)
+
+    def unpack(raw: Any) -> Any:
+        if type_of(raw) is not list or len(raw) != count:
+            return other(raw)
+        for place, kind in typed:
+            if type_of(raw[place]) is not kind:
+                forms[place].unpack(raw[place])  # says what is wrong
+        row = raw[:]
+        for place, unpack_one, blank in made:
+            if row[place] != blank:
+                row[place] = unpack_one(row[place])
+        return make(*row)
+
+    return unpack
+
+
+def remembering(form: Form) -> Form:
+    """The same for what can't change, and is most of the time what it was the last time: who speaks, or a header.
+
+    Each memory is one tuple, read and replaced at once, as any thread may be here.
+    """
+    pack_new, unpack_new = form.pack, form.unpack
+    packed = unpacked = _NOTHING, _NOTHING
+
+    def unpack(raw: Any) -> Any:
+        nonlocal unpacked
+        known, value = unpacked
+        if raw != known:
+            value = unpack_new(raw)
+            unpacked = raw, value
+        return value
+
+    if pack_new is None:
+        return Form(None, unpack, form.folds)
+
+    def pack(value: Any) -> Any:
+        nonlocal packed
+        known, row = packed
+        if value is not known:
+            row = pack_new(value)
+            packed = value, row
+        return row
+
+    return Form(pack, unpack, form.folds)
+
+
+def kinds(numbers: Mapping[type, int], form_of: Callable[[type], Form], where: str) -> Form:
+    """A list of records of several kinds: of each its number, then its fields. `form_of`: asked when one is met."""
+    by_number = {number: kind for kind, number in numbers.items()}
+
+    def pack(values: list[Any]) -> list[Any]:
+        rows = values[:]
+        for place, value in enumerate(values):
+            pack_fields = form_of(type_of(value)).pack
+            assert pack_fields is not None
+            rows[place] = [numbers[type_of(value)], *pack_fields(value)]
+        return rows
+
+    def unpack(raw: Any) -> list[Any]:
+        if type_of(raw) is not list:
+            refuse(where, "no array")
+        values: list[Any] = raw[:]
+        for place, row in enumerate(raw):
+            if type_of(row) is not list or not row:
+                refuse(where, "no array that begins with a kind")
+            if type_of(row[0]) is not int or row[0] not in by_number:
+                refuse(where, "unknown kind")
+            values[place] = form_of(by_number[row[0]]).unpack(row[1:])
+        return values
+
+    return Form(pack, unpack, blank=[])
+
+
+def one_of(form: Form) -> Form:
+    """One value as it is in a list of that form."""
+    pack_list, unpack_list = form.pack, form.unpack
+    assert pack_list is not None
+    return Form(lambda value: pack_list([value])[0], lambda raw: unpack_list([raw])[0])
 
 
 # --- lists --------------------------------------------------------------------------------------------------------
@@ -269,12 +309,12 @@ def list_of(form: Form, where: str) -> Form:
         return list(map(unpack_one, raw))
 
     if pack_one is None:
-        return Form(None, unpack)
+        return Form(None, unpack, blank=[])
 
     def pack(value: list[Any]) -> list[Any]:
         return list(map(pack_one, value))
 
-    return Form(pack, unpack)
+    return Form(pack, unpack, blank=[])
 
 
 def as_tuple(form: Form) -> Form:
@@ -328,6 +368,8 @@ def repeats(form: Form, where: str) -> Form:
             refuse(where, "no array")
         if raw and raw[0] is None:
             refuse(where, "nothing comes before a repeat")
+        if raw and raw.count(None) == len(raw) - 1:
+            return [unpack_one(raw[0])] * len(raw)
         made: list[Any] = []
         last = None
         for one in raw:
@@ -351,6 +393,8 @@ def ids(where: str) -> Form:
     """Ids of jobs, as runs."""
 
     def pack(jobs: list[int]) -> bytes:
+        if len(jobs) == 1:
+            return jobs[0].to_bytes(_ID_BYTES) + b"\x00"
         runs: list[bytes] = []
         follow = _follow_one_another(jobs)
         for place in range(0, len(jobs), RUN_MAX):
@@ -362,6 +406,8 @@ def ids(where: str) -> Form:
         return b"".join(runs)
 
     def unpack(raw: Any) -> list[int]:
+        if type_of(raw) is bytes and raw[_ID_BYTES:] == b"\x00":
+            return [int.from_bytes(raw[:_ID_BYTES])]
         if type_of(raw) is not bytes or len(raw) % _RUN_BYTES:
             refuse(where, "no ids")
         jobs: list[int] = []
@@ -394,10 +440,11 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
     def pack(value: list[Any]) -> list[Any]:
         if not value:
             return []
+        count = len(value)
         made: list[Any] = [pack_ids(list(map(read_id, value)))]
         for read, form, folds in others:
             column = list(map(read, value))
-            if folds and column[0] == column[-1] and column.count(column[0]) == len(column):
+            if folds and count > 1 and column[0] == column[-1] and column.count(column[0]) == count:
                 del column[1:]
             made.append(column if form.pack is None else form.pack(column))
         return made
@@ -421,4 +468,26 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
                 values.append(column)
         return list(make(*values))
 
-    return Form(pack, unpack)
+    return Form(pack, unpack, blank=[])
+
+
+def jobs_table(form: Form) -> Form:
+    """A table of ids and params, where that of one job alone takes a tenth of the calls."""
+    pack_many, unpack_many = form.pack, form.unpack
+    assert pack_many is not None
+
+    def pack(value: list[tuple[int, bytes]]) -> Any:
+        match value:
+            case [(job, params)]:
+                return [job.to_bytes(_ID_BYTES) + b"\x00", [params]]
+            case _:
+                return pack_many(value)
+
+    def unpack(raw: Any) -> Any:
+        match raw:
+            case [job, [params]] if type_of(job) is type_of(params) is bytes and job[_ID_BYTES:] == b"\x00":
+                return [(int.from_bytes(job[:_ID_BYTES]), params)]
+            case _:
+                return unpack_many(raw)
+
+    return Form(pack, unpack, blank=[])

@@ -7,7 +7,7 @@
 
 The header can be read whatever the version, so a stranger can be told what is wrong. The tag is a hash of the
 cluster's name: it keeps apart what does not belong together, it is no secret. How each value is written, and how a
-message may grow, is told in `packing`.
+message may grow, is told in `records`.
 
 Whatever the bytes, decoding raises nothing but a `WireError`, and what was declared is bounded by what was received. An
 empty array is one byte and becomes 72, and the garbage collector goes through all of them again and again: so a frame
@@ -24,12 +24,12 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
-from msgpack import packb, unpackb
+from msgpack import unpackb
 
 from ..core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT
 from ..core.schema.messages import Frame
 from .encodings import WireError, WireInvalid, type_of
-from .records import form_of
+from .records import form_of, packed
 
 __all__ = ["VERSION", "WireCluster", "WireError", "WireInvalid", "WireVersion", "cluster_tag", "decode", "encode"]
 
@@ -39,6 +39,7 @@ ARRAYS_MAX_COUNT = 200_000
 
 _MAGIC = b"zh"
 _HEADER = _MAGIC + bytes([VERSION])
+_HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
 _OPENING = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 """First bytes of msgpack's arrays and maps; they stand in texts and ids, too."""
@@ -74,19 +75,15 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
     Raises:
         WireInvalid: the frame is too large, has too many messages, or an integer beyond 64 (of a job id: 128) bits.
     """
-    _check_count(frame.messages)
-    _check_count(frame.numbered)
+    if len(frame.messages) > MESSAGES_MAX_COUNT or len(frame.numbered) > MESSAGES_MAX_COUNT:
+        _check_counts([frame.messages, frame.numbered])
     try:
-        row = [cluster, *_pack_frame(frame)]
-        try:
-            body = packb(row)
-        except UnicodeEncodeError:
-            body = packb(row, unicode_errors="backslashreplace")
+        data = _HEADER + packed([cluster, *_pack_frame(frame)])
     except OverflowError as error:
         raise WireInvalid(f"an integer is out of range: {error}") from error
-    if len(_HEADER) + len(body) > FRAME_MAX_BYTES:
-        raise WireInvalid(f"{len(_HEADER) + len(body)} bytes; a frame has at most {FRAME_MAX_BYTES}")
-    return _HEADER + body
+    if len(data) > FRAME_MAX_BYTES:
+        raise WireInvalid(f"{len(data)} bytes; a frame has at most {FRAME_MAX_BYTES}")
+    return data
 
 
 def decode(data: bytes, cluster: bytes) -> Frame:
@@ -100,32 +97,31 @@ def decode(data: bytes, cluster: bytes) -> Frame:
         WireVersion: another version of the protocol.
         WireCluster: another cluster.
     """
-    if len(data) > FRAME_MAX_BYTES:
-        raise WireInvalid(f"{len(data)} bytes; a frame has at most {FRAME_MAX_BYTES}")
-    if len(data) < len(_HEADER) or not data.startswith(_MAGIC):
-        raise WireInvalid("no frame of zhero")
-    version = data[len(_MAGIC)]
-    if version != VERSION:
-        raise WireVersion(version)
+    size = len(data)
+    if size > FRAME_MAX_BYTES:
+        raise WireInvalid(f"{size} bytes; a frame has at most {FRAME_MAX_BYTES}")
+    if data[:_HEADER_BYTES] != _HEADER:
+        if size < _HEADER_BYTES or not data.startswith(_MAGIC):
+            raise WireInvalid("no frame of zhero")
+        raise WireVersion(data[len(_MAGIC)])
     try:
-        row = _unpack(data[len(_HEADER) :])
+        row = unpackb(data[_HEADER_BYTES:]) if size <= ARRAYS_MAX_COUNT else _unpack_large(data[_HEADER_BYTES:])
     except Exception as error:  # whatever bytes may cause: too short, too deep, no text, no time
         raise WireInvalid(f"no msgpack: {error or type(error).__name__}") from error
     if type_of(row) is not list or not row:
         raise WireInvalid("Frame: no array")
     tag, *rest = row
-    if type_of(tag) is not bytes or len(tag) != _TAG_BYTES:
-        raise WireInvalid("Frame: no cluster tag")
     if tag != cluster:
+        if type_of(tag) is not bytes or len(tag) != _TAG_BYTES:
+            raise WireInvalid("Frame: no cluster tag")
         raise WireCluster("a frame of another cluster")
-    for place in (2, 3):  # before the work of unpacking them
-        if len(rest) > place and type_of(rest[place]) is list:
-            _check_count(rest[place])
+    if size > MESSAGES_MAX_COUNT:  # each takes a byte at least
+        _check_counts(rest[2:4])  # before the work of unpacking them
     return _unpack_frame(rest)
 
 
-def _unpack(body: bytes) -> Any:
-    if len(body) <= ARRAYS_MAX_COUNT or len(body) - len(body.translate(None, _OPENING)) <= ARRAYS_MAX_COUNT:
+def _unpack_large(body: bytes) -> Any:
+    if len(body) - len(body.translate(None, _OPENING)) <= ARRAYS_MAX_COUNT:
         return unpackb(body)
     left = ARRAYS_MAX_COUNT
 
@@ -139,21 +135,16 @@ def _unpack(body: bytes) -> Any:
     return unpackb(body, list_hook=count, object_hook=count)
 
 
-def _check_count(messages: list[Any]) -> None:
-    if len(messages) > MESSAGES_MAX_COUNT:
-        raise WireInvalid(f"{len(messages)} messages; a frame has at most {MESSAGES_MAX_COUNT}")
+def _check_counts(lists: list[Any]) -> None:
+    for messages in lists:
+        if type_of(messages) is list and len(messages) > MESSAGES_MAX_COUNT:
+            raise WireInvalid(f"{len(messages)} messages; a frame has at most {MESSAGES_MAX_COUNT}")
 
 
 def _compile_frame() -> tuple[Callable[[Frame], list[Any]], Callable[[Any], Frame]]:
     form = form_of(Frame, "Frame")
-    pack, unpack = form.pack, form.unpack
-    assert pack is not None
-
-    def unpack_frame(raw: Any) -> Frame:
-        frame: Frame = unpack(raw)
-        return frame
-
-    return pack, unpack_frame
+    assert form.pack is not None
+    return form.pack, form.unpack
 
 
 _pack_frame, _unpack_frame = _compile_frame()

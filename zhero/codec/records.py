@@ -28,23 +28,27 @@ Whatever the bytes, decoding raises nothing but a `WireError`: types, lengths, n
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import fields, is_dataclass
 from enum import EnumType
 from functools import cache
 from operator import attrgetter, itemgetter
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from msgpack import packb, unpackb
+from msgpack import Packer, packb, unpackb
 
-from ..core.schema.values import JobId, NodeId
+from ..core.schema.values import Header, JobId, NodeId, Outcome
 from ..errors import Bug
 from . import encodings
-from .encodings import Form, WireInvalid, refuse, type_of
+from .encodings import Form, WireInvalid, type_of
 from .type_ids import KINDS
 
 _PLAIN = (int, bool, str, bytes)
+_BUFFER_BYTES = 512
+"""It grows where it has to; msgpack's own is so large that the system is asked for it."""
+_REMEMBERED = (Header, Outcome)
+"""Records of which no part can change, and that come with each job."""
 
 
 def form_of(hint: Any, where: str) -> Form:
@@ -64,7 +68,7 @@ def form_of(hint: Any, where: str) -> Form:
         return encodings.choice({value: value for value in args}, where)
     if type_of(hint) is EnumType:
         values = {member.value: member for member in hint}
-        return encodings.choice(values, where, attrgetter("value"))
+        return encodings.choice(values, where, attrgetter("_value_"))
     if origin is list:
         return _list_of(args[0], where)
     if origin is tuple and args[1:] == (...,):
@@ -75,14 +79,22 @@ def form_of(hint: Any, where: str) -> Form:
         return encodings.dict_of(form_of(args[1], f"{where}[]"), where)
     if origin in (Union, UnionType):
         present = tuple(arg for arg in args if arg is not NoneType)
-        form = form_of(present[0], where) if len(present) == 1 else _one_of_kinds(present, where)
+        form = form_of(present[0], where) if len(present) == 1 else encodings.one_of(_kinds(present, where))
         return form if len(present) == len(args) else encodings.optional(form)
-    if is_dataclass(hint):
+    if _is_record(hint):
         return _record(hint)
     if hasattr(hint, "_fields"):
-        hints = _hints_of(hint)
-        return encodings.named([form_of(hints[name], f"{where}.{name}") for name in hint._fields], where, hint._make)
+        forms = [form_of(its, f"{where}.{name}") for name, its in _hints_of(hint).items()]
+        return encodings.remembering(encodings.tuple_of(forms, where, hint))
     raise Bug(f"{where}: {hint} has no form on the wire")
+
+
+def packed(row: Any) -> bytes:
+    """What a form has made, as bytes; text that is no valid Unicode gets escapes."""
+    try:
+        return Packer(buf_size=_BUFFER_BYTES).pack(row)
+    except UnicodeEncodeError:
+        return packb(row, unicode_errors="backslashreplace")
 
 
 def packer(hint: Any, where: str) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
@@ -97,11 +109,7 @@ def packer(hint: Any, where: str) -> tuple[Callable[[Any], bytes], Callable[[byt
 
     def pack(value: Any) -> bytes:
         pack_one = form().pack
-        row = value if pack_one is None else pack_one(value)
-        try:
-            return packb(row)
-        except UnicodeEncodeError:
-            return packb(row, unicode_errors="backslashreplace")
+        return packed(value if pack_one is None else pack_one(value))
 
     def unpack(data: bytes) -> Any:
         try:
@@ -113,41 +121,38 @@ def packer(hint: Any, where: str) -> tuple[Callable[[Any], bytes], Callable[[byt
     return pack, unpack
 
 
-_hints_of: Callable[[Any], dict[str, Any]] = cache(get_type_hints)  # each is text, and has to be evaluated
+def _is_record(hint: Any) -> bool:
+    return isinstance(hint, type) and "__dataclass_fields__" in vars(hint)  # `is_dataclass` would have them made
+
+
+@cache
+def _evaluated(module: str, text: str) -> Any:
+    return eval(text, vars(sys.modules[module]))
+
+
+@cache
+def _hints_of(kind: Any) -> dict[str, Any]:
+    """Field -> its type. Hints are text, and the same in many records: `get_type_hints` would compile each anew."""
+    if not _is_record(kind):
+        return get_type_hints(kind)
+    return {name: _evaluated(kind.__module__, text) for name, text in kind.__annotations__.items()}
 
 
 def _compile_record(kind: Any) -> Form:
-    hints = _hints_of(kind)
-    return encodings.record(kind, [form_of(hints[it.name], f"{kind.__name__}.{it.name}") for it in fields(kind)])
+    form = encodings.record(kind, [form_of(its, f"{kind.__name__}.{name}") for name, its in _hints_of(kind).items()])
+    return encodings.remembering(form) if kind in _REMEMBERED else form
 
 
 _record: Callable[[Any], Form] = cache(_compile_record)
 """A dataclass: the array of its fields."""
 
 
-def _one_of_kinds(kinds: tuple[type, ...], where: str) -> Form:
-    """One of several records: its number, then its fields."""
+def _kinds(kinds: tuple[type, ...], where: str) -> Form:
+    """A list of records of several kinds."""
     for kind in kinds:
         if kind not in KINDS:
             raise Bug(f"{kind.__name__} has no number in KINDS")
-    numbers = {kind: KINDS[kind] for kind in kinds}
-    by_number = {number: kind for kind, number in numbers.items()}
-
-    def pack(value: Any) -> list[Any]:
-        kind = type_of(value)
-        number, pack_fields = numbers[kind], _record(kind).pack
-        assert pack_fields is not None
-        return [number, *pack_fields(value)]
-
-    def unpack(raw: Any) -> Any:
-        if type_of(raw) is not list or not raw:
-            refuse(where, "no array that begins with a kind")
-        number, *rest = raw
-        if type_of(number) is not int or number not in by_number:
-            refuse(where, "unknown kind")
-        return _record(by_number[number]).unpack(rest)
-
-    return Form(pack, unpack)
+    return encodings.kinds({kind: KINDS[kind] for kind in kinds}, _record, where)
 
 
 def _list_of(hint: Any, where: str) -> Form:
@@ -156,10 +161,12 @@ def _list_of(hint: Any, where: str) -> Form:
     if hint in _PLAIN:
         return encodings.plain_list(hint, where)
     if get_origin(hint) is tuple and get_args(hint)[0] is JobId:
-        return _tuple_table(get_args(hint), where)
-    if is_dataclass(hint):
-        hints = _hints_of(hint)
-        if [hints[field.name] for field in fields(hint)][:1] == [JobId]:
+        table = _tuple_table(get_args(hint), where)
+        return encodings.jobs_table(table) if get_args(hint) == (JobId, bytes) else table
+    if get_origin(hint) in (Union, UnionType) and NoneType not in get_args(hint):
+        return _kinds(get_args(hint), where)
+    if _is_record(hint):
+        if [*_hints_of(hint).values()][:1] == [JobId]:
             return _record_table(hint)
         form = form_of(hint, f"{where}[]")
         return encodings.repeats(form, where) if form.folds else encodings.list_of(form, where)
@@ -175,14 +182,10 @@ def _tuple_table(hints: Sequence[Any], where: str) -> Form:
 
 
 def _record_table(kind: Any) -> Form:
-    where, hints = kind.__name__, _hints_of(kind)
+    where = kind.__name__
     columns = [
-        encodings.Column(
-            attrgetter(field.name),
-            _list_of(hints[field.name], f"{where}.{field.name}"),
-            form_of(hints[field.name], where).folds,
-        )
-        for field in fields(kind)
+        encodings.Column(attrgetter(name), _list_of(its, f"{where}.{name}"), form_of(its, where).folds)
+        for name, its in _hints_of(kind).items()
     ]
 
     def make(*values: Iterable[Any]) -> Iterable[Any]:
