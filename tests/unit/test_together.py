@@ -24,9 +24,9 @@ def joined(*calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = No
     waiters: list[Waiter] = [asyncio.get_running_loop().create_future() for _ in calls]
     for one, waiter in zip(calls, waiters, strict=True):
         together.join(likeness(one), one, waiter)
-    assert together
+    assert together.batches
     batches = together.take()
-    assert not together
+    assert not together.batches
     return batches, waiters
 
 

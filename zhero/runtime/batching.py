@@ -15,6 +15,7 @@ State: what waits for the end of this turn. Bounds: `JOBS_MAX_COUNT` and `PARAMS
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 from collections.abc import Callable, Hashable
 from dataclasses import replace
 from operator import attrgetter
@@ -24,7 +25,7 @@ from ..core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
 JOBS_MAX_COUNT = 1_000
 PARAMS_MAX_BYTES = 64 * 1024
 
-Waiter = asyncio.Future[Answer]
+Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
 SHARED = ("task", "priority", "announce", "function", "carried")
 """Fields of `Enqueue` that mean the same for each job of a call: calls that agree in them may be one."""
@@ -47,7 +48,7 @@ class Batch:
         again: puts the call of one caller alone.
     """
 
-    def __init__(self, first: Enqueue, waiter: Waiter, again: Callable[[Enqueue, Waiter], None]) -> None:
+    def __init__(self, first: Enqueue, waiter: Waiter, again: Callable[[Enqueue, Waiter], object]) -> None:
         self.call = first
         self._again = again
         self._waiters = [waiter]
@@ -87,24 +88,30 @@ class Batch:
             for named, waiter in waiting:
                 self._again(replace(self.call, jobs=[named]), waiter)
 
-    def set_exception(self, error: Exception) -> None:
+    def set_exception(self, error: BaseException) -> None:
         """Nobody gets an answer."""
         for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_exception(error)
-                waiter.exception()  # not everybody who asked still looks
+            fail(waiter, error)
+
+
+def fail(waiter: Waiter | Batch, error: BaseException) -> None:
+    """Whoever still waits there hears that there will be no answer."""
+    if waiter.done():
+        return
+    if not isinstance(waiter, asyncio.Future):
+        waiter.set_exception(error)
+    elif not waiter.get_loop().is_closed():  # else nobody there can hear it
+        waiter.set_exception(error)
+        waiter.exception()  # not everybody who asked still looks
 
 
 class Together:
-    """The batches of one turn."""
+    """The batches of one turn; `batches`: in the order of their first jobs."""
 
-    def __init__(self, again: Callable[[Enqueue, Waiter], None]) -> None:
+    def __init__(self, again: Callable[[Enqueue, Waiter], object]) -> None:
         self._again = again
-        self._batches: list[Batch] = []
+        self.batches: list[Batch] = []
         self._open: dict[Hashable, Batch] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._batches)
 
     def join(self, alike: Hashable, call: Enqueue, waiter: Waiter) -> bool:
         """A call with that `likeness`. Returns: whether a batch begins with it."""
@@ -112,11 +119,11 @@ class Together:
         if batch is not None and batch.join(call, waiter):
             return False
         batch = self._open[alike] = Batch(call, waiter, self._again)
-        self._batches.append(batch)
+        self.batches.append(batch)
         return True
 
     def take(self) -> list[Batch]:
-        """All that have come, in the order of their first jobs."""
-        taken, self._batches = self._batches, []
+        """All that have come; nobody joins them any more."""
+        taken, self.batches = self.batches, []
         self._open.clear()
         return taken

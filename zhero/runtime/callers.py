@@ -2,8 +2,9 @@
 
 A call is a function call: it goes into the engine at once and, if the answer is there, comes back with it; no thread,
 no hop. Enqueues that come while another one waits become one call (`batching.py`). Callers in other threads leave their
-calls in a `Mailbox`. A caller that never lets the loop turn (a hundred thousand enqueues in a row, one by one or in
-batches) is made to, every so many jobs.
+calls in a `Mailbox`; of those only enqueues that follow one another become one, as a thread that does not wait for each
+answer counts on their order. A caller that never lets the loop turn (a hundred thousand enqueues in a row, one by one
+or in batches) is made to, every so many jobs.
 
 State: reply references -> futures of those who wait. Bound: one future per caller.
 """
@@ -11,13 +12,14 @@ State: reply references -> futures of those who wait. Bound: one future per call
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from functools import partial
 
 from ..core.schema.effects import Reply
 from ..core.schema.requests import Answer, Call, Enqueue
 from ..errors import NotRunning
-from .batching import Batch, Together, Waiter, likeness
-from .mailbox import Mailbox
+from .batching import Batch, Together, Waiter, fail, likeness
+from .mailbox import Letter, Mailbox
 
 CALLS_PER_TURN = 100
 """After so many calls without a turn of the loop, the caller has to wait for one. Each job of a batch is a call."""
@@ -52,11 +54,11 @@ class Callers:
         self._futures: dict[int, Waiter | Batch] = {}
         self._accepting = 0  # enqueues that were made alone, and wait for copies
         self._together = Together(self._put_for)
-        self._answers: dict[int, Answer] = {}  # replies that came while their call was still being made
+        self._answer: Answer | None = None  # the reply that came while its call was still being made
         self._ref = 0
         self._calling = 0
         self._calls_since_turn = 0
-        self.mailbox = Mailbox(self.ask, not_running)
+        self.mailbox = Mailbox(self._take_letters, not_running)
 
     def open(self) -> None:
         """Begin to take calls, on the running loop."""
@@ -71,17 +73,14 @@ class Callers:
     def refuse_all(self) -> None:
         """Whoever still waits for an answer hears that there will be none."""
         for future in (*self._futures.values(), *self._together.take()):
-            if not future.done() and not self._loop.is_closed():  # else nobody there can hear it
-                future.set_exception(self._not_running())
-                if isinstance(future, asyncio.Future):
-                    future.exception()  # not everybody who asked still looks
+            fail(future, self._not_running())
         self._futures.clear()
         self.mailbox.close()
 
     @property
     def needs_turn(self) -> bool:
         """Whether calls wait for `on_turn`."""
-        return bool(self._together)
+        return bool(self._together.batches)
 
     async def ask(self, call: Call) -> Answer:
         """Put a call to the engine; on the driver's loop only.
@@ -94,23 +93,27 @@ class Callers:
         jobs_count = 0
         if type(call) is Enqueue:
             if self._accepting and (alike := likeness(call)) is not None:
-                future: Waiter = self._loop.create_future()
+                future: asyncio.Future[Answer] = self._loop.create_future()
                 if self._together.join(alike, call, future):
                     self._wake()
                 return await future
             jobs_count = len(call.jobs)
-        if self._together:
+        if self._together.batches:
             self._put_together()
         self._ref = self._calling = ref = self._ref + 1
-        self._put(ref, call)
-        self._calling = 0
-        answer: Answer | None = self._answers.pop(ref, None)
+        try:
+            self._put(ref, call)
+        finally:
+            answer, self._answer, self._calling = self._answer, None, 0
         if answer is None:
+            future = self._futures[ref] = self._loop.create_future()
             self._accepting += jobs_count > 0
             try:
-                return await self._wait(ref)
+                return await future
             finally:
                 self._accepting -= jobs_count > 0
+                if ref in self._futures:
+                    self._forget(ref)
         self._calls_since_turn += jobs_count or 1
         if self._calls_since_turn > CALLS_PER_TURN:
             await asyncio.sleep(0)
@@ -119,38 +122,64 @@ class Callers:
     def ask_nowait(self, call: Call) -> asyncio.Future[Answer]:
         """Put a call that is never given up, after all that came before it."""
         self._put_together()
-        future: Waiter = self._loop.create_future()
+        future: asyncio.Future[Answer] = self._loop.create_future()
         self._put_for(call, future)
         return future
 
     def on_turn(self) -> None:
         """The loop has turned, so this is never called during `put`: the batches are complete."""
         self._calls_since_turn = 0
-        if self._together:
+        if self._together.batches:
             self._put_together()
 
     def on_reply(self, reply: Reply) -> None:
         """The engine answers."""
+        if reply.ref == self._calling:
+            self._answer = reply.answer
+            return
         future = self._futures.pop(reply.ref, None)
-        if future is None:
-            if reply.ref == self._calling:
-                self._answers[reply.ref] = reply.answer
-        elif not future.done():
+        if future is not None and not future.done():
             future.set_result(reply.answer)
 
-    async def _wait(self, ref: int) -> Answer:
-        future: Waiter = self._loop.create_future()
-        self._futures[ref] = future
-        try:
-            return await future
-        finally:
-            if self._futures.pop(ref, None) is not None and self._running:
-                self._give_up(ref)
+    def _forget(self, ref: int) -> None:
+        """Its caller has given up."""
+        if self._futures.pop(ref, None) is not None and self._running:
+            self._give_up(ref)
 
-    def _put_for(self, call: Call, waiter: Waiter | Batch) -> None:
+    def _take_letters(self, letters: list[Letter]) -> None:
+        for waiter in self._merged(letters):
+            try:
+                if not self._running:
+                    raise self._not_running()
+                if self._together.batches:
+                    self._put_together()
+                ref = self._put_for(waiter.call, waiter)
+            except Exception as error:  # it is raised where the caller waits
+                fail(waiter, error)
+            else:
+                if ref in self._futures and isinstance(waiter, Letter):
+                    waiter.when_cancelled(self._loop, partial(self._forget, ref))
+
+    def _merged(self, letters: list[Letter]) -> list[Letter | Batch]:
+        """The same, with one batch in place of each run of enqueues that are alike."""
+        merged: list[Letter | Batch] = []
+        batch: Batch | None = None
+        before: Hashable = None
+        for letter in letters:
+            call = letter.call
+            if type(call) is not Enqueue or (alike := likeness(call)) is None:
+                batch = None
+                merged.append(letter)
+            elif batch is None or alike != before or not batch.join(call, letter):
+                batch, before = Batch(call, letter, self._put_for), alike
+                merged.append(batch)
+        return merged
+
+    def _put_for(self, call: Call, waiter: Waiter | Batch) -> int:
         self._ref = ref = self._ref + 1
         self._futures[ref] = waiter
         self._put(ref, call)
+        return ref
 
     def _put_together(self) -> None:
         for batch in self._together.take():

@@ -1,6 +1,9 @@
-"""Calls from other threads: left in a deque, taken on the loop; the bell is rung once per batch.
+"""Calls from other threads: left in a deque, taken on the loop; the bell is rung once for all that have come.
 
-Each call becomes a task of the loop that waits for its answer. Who gives up (cancels the future) cancels that task.
+A call is a `Letter`, which is also the future of its answer. Who gives up cancels that.
+
+Letters are handed over one turn of the loop after they were collected: whatever else a thread had asked of the loop
+before it left a letter (other tasks, a listener for events) has happened by then, though the bell was rung earlier.
 
 Bound: one call per caller.
 """
@@ -9,96 +12,104 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
-from typing import Any
 
 from ..core.schema.requests import Answer, Call
 from ..errors import NotRunning
+
+
+class Letter(Future[Answer]):
+    """A call and its answer. Its thread may cancel it at any moment, so an answer that comes too late is dropped."""
+
+    call: Call
+
+    def set_result(self, result: Answer) -> None:
+        try:
+            super().set_result(result)
+        except InvalidStateError:
+            pass
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        with contextlib.suppress(InvalidStateError):
+            super().set_exception(exception)
+
+    def when_cancelled(self, loop: asyncio.AbstractEventLoop, act: Callable[[], object]) -> None:
+        """Have that done on the loop if the caller gives up, or has."""
+
+        def on_done(letter: Future[Answer]) -> None:
+            if letter.cancelled():
+                with contextlib.suppress(RuntimeError):  # the loop is closed, and nobody waits any more
+                    loop.call_soon_threadsafe(act)
+
+        self.add_done_callback(on_done)
 
 
 class Mailbox:
     """Takes calls from any thread, between `open` and `close`.
 
     Args:
-        ask: puts a call to the engine, on the loop.
+        take: is given letters on the loop, in their order, and owes each an answer or an exception.
         not_running: makes the error of who comes too early or too late.
     """
 
-    def __init__(
-        self, ask: Callable[[Call], Coroutine[Any, Any, Answer]], not_running: Callable[[], NotRunning]
-    ) -> None:
-        self._ask = ask
+    def __init__(self, take: Callable[[list[Letter]], None], not_running: Callable[[], NotRunning]) -> None:
+        self._take = take
         self._not_running = not_running
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._calls: deque[tuple[Call, Future[Answer]]] = deque()
+        self._letters: deque[Letter] = deque()
+        self._collected: deque[list[Letter]] = deque()  # until the next turn
         self._rung = False
-        self._tasks: dict[asyncio.Task[None], Future[Answer]] = {}
 
     def open(self) -> None:
         """Begin to take calls, on the running loop."""
         self._loop = asyncio.get_running_loop()
 
     def close(self) -> None:
-        """Who still waits is told that the node does not run; on the loop, or when that is closed."""
+        """What has not been handed over is refused; on the loop, or when that is closed."""
         self._loop = None
-        self._take()
-        for task, future in list(self._tasks.items()):
-            self._refuse(future)  # here, as a task that has not begun does nothing when it is cancelled
-            if not task.get_loop().is_closed():
-                task.cancel()
+        while self._collected:
+            self._refuse(self._collected.popleft())
+        self._collect()
 
     def put(self, call: Call) -> Future[Answer]:
         """From any thread; the future has the answer, and cancelling it is giving up."""
-        future: Future[Answer] = Future()
+        letter = Letter()
+        letter.call = call
         loop = self._loop
         if loop is None:
-            future.set_exception(self._not_running())
-            return future
-        self._calls.append((call, future))
+            self._refuse([letter])
+            return letter
+        self._letters.append(letter)
         if not self._rung:
             self._rung = True
             try:
-                loop.call_soon_threadsafe(self._take)
+                loop.call_soon_threadsafe(self._collect)
             except RuntimeError:  # the loop was closed between our look and now
                 self._loop = None
         if self._loop is None:  # `close` may have looked before this call was there, and its loop may not turn again
-            self._take()
-        return future
+            self._collect()
+        return letter
 
-    def _take(self) -> None:
+    def _collect(self) -> None:
         self._rung = False
-        while True:
-            try:
-                call, future = self._calls.popleft()
-            except IndexError:  # after `close` several threads may take
-                return
-            if self._loop is not None:
-                task = self._loop.create_task(self._answer(call, future))
-                self._tasks[task] = future
-                task.add_done_callback(self._tasks.pop)
-                future.add_done_callback(functools.partial(self._on_gave_up, self._loop, task))
-            else:
-                self._refuse(future)
+        letters: list[Letter] = []
+        try:
+            while self._letters:
+                letters.append(self._letters.popleft())
+        except IndexError:  # after `close` several threads may collect
+            pass
+        if self._loop is None:
+            self._refuse(letters)
+        elif letters:
+            self._collected.append(letters)
+            self._loop.call_soon(self._hand_over)
 
-    def _refuse(self, future: Future[Answer]) -> None:
-        with contextlib.suppress(InvalidStateError):  # cancelled meanwhile
-            future.set_exception(self._not_running())
+    def _hand_over(self) -> None:
+        if self._collected:  # else it was closed meanwhile
+            self._take(self._collected.popleft())
 
-    async def _answer(self, call: Call, future: Future[Answer]) -> None:
-        with contextlib.suppress(InvalidStateError):  # cancelled meanwhile
-            try:
-                answer = await self._ask(call)
-            except asyncio.CancelledError:
-                future.set_exception(self._not_running())
-            except Exception as error:
-                future.set_exception(error)
-            else:
-                future.set_result(answer)
-
-    def _on_gave_up(self, loop: asyncio.AbstractEventLoop, task: asyncio.Task[None], future: Future[Answer]) -> None:
-        if future.cancelled():
-            with contextlib.suppress(RuntimeError):  # the loop is closed, and nobody waits any more
-                loop.call_soon_threadsafe(task.cancel)
+    def _refuse(self, letters: list[Letter]) -> None:
+        for letter in letters:
+            letter.set_exception(self._not_running())
