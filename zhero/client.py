@@ -10,6 +10,11 @@ ids: the node takes the same id twice for one job and the same reference twice f
 differently the second time (`ONCE`) is not repeated. A result may take any time to come: for as long as somebody waits,
 the node is greeted again and again, and when several greetings in a row stay without an answer it is `NotReached`.
 
+While an enqueue waits for its answer, those of other callers that follow one another and are alike become one call
+(`runtime/batching.py`), and small ones share a frame. Calls of `ask_soon` only share frames: a batch that is refused
+is asked for again job by job, behind what the same thread has enqueued since. Questions share none, as a node answers
+one frame with one, which their answers might not fit into.
+
 Its connection lives on the loop on which it was entered; other threads use `ask_soon`.
 
 State: reference -> who waits, and the parts of a long list so far. Bound: one per caller. Besides, connections to nodes
@@ -22,12 +27,12 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Hashable, Iterable
 from dataclasses import field, replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 import zmq
 
@@ -62,8 +67,10 @@ from .core.schema.requests import (
 from .core.schema.values import JobInfo, Life
 from .errors import NotReached, NotRunning, ParamsInvalid
 from .hub import Hub
+from .runtime.batching import Batch, Waiter, fail, likeness
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.main_module import refuse_while_imported
+from .runtime.mailbox import Letter, Mailbox
 from .runtime.network.connection import Connection
 from .settings import resolve as settings
 from .tasks.job import refuse_on_a_loop
@@ -80,6 +87,8 @@ GREETING_S = 2.0
 GREETINGS_MAX = 3
 """So many greetings without an answer, and the node counts as gone."""
 
+_SMALL_BYTES = 4_096
+"""Params of a job whose enqueue may share a frame."""
 _LINGER_MS = 200
 _LOOK_S = 1.0
 """How often it is looked whether anything is still being enqueued, when the client closes."""
@@ -94,7 +103,17 @@ class _Waiter:
     future: asyncio.Future[Answer]
     call: Call
     connection: Connection
+    timer: asyncio.TimerHandle  # until it is asked again
     parts: list[JobInfo] = field(default_factory=list[JobInfo])
+
+
+@dataclass(slots=True)
+class _Forming:
+    """A batch that calls of that `likeness` join, until its task begins."""
+
+    alike: Hashable
+    batch: Batch
+    task: asyncio.Task[Answer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +128,14 @@ class _Door:
     endpoint: str
     key: str
     forget: Callable[[], None] = lambda: None
+
+
+def _not_open() -> NotRunning:
+    return NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with`")
+
+
+def _is_small(call: Enqueue) -> bool:
+    return len(call.jobs) == 1 and len(call.jobs[0][1]) <= _SMALL_BYTES and not (call.steps or call.typed)
 
 
 async def _resolved(endpoint: str, within_s: float) -> list[str]:
@@ -169,6 +196,11 @@ class Client(Hub):
         self._ref = 0
         self._waiters: dict[int, _Waiter] = {}
         self._enqueued_soon: set[concurrent.futures.Future[Answer]] = set()  # what has maybe not begun yet
+        self._mailbox = Mailbox(self._take_letters, _not_open)
+        self._asking: dict[asyncio.Task[Answer], Waiter | Batch] = {}  # -> for whom it asks
+        self._forming: _Forming | None = None
+        self._put_off = 0  # calls that wait for the next turn of the loop
+        self._accepting = 0  # enqueues that wait for their answers
         self._unanswered = 0  # greetings since anything was heard
         self._connection: Connection | None = None
         self._lost: Connection | None = None  # does not answer
@@ -206,6 +238,8 @@ class Client(Hub):
             raise
         self.payload_max_bytes = self._node.payload_max_bytes
         self._closed = asyncio.Event()
+        self._forming, self._put_off = None, 0
+        self._mailbox.open()
         self._watch_task = self._loop.create_task(self._watch())
         return self
 
@@ -221,6 +255,7 @@ class Client(Hub):
         for connection in dict.fromkeys([self._connection, *(it.connection for it in self._waiters.values())]):
             connection.close(_LINGER_MS)
         self._connection = None
+        self._mailbox.close()
         self._context.term()
         self._closed.set()
 
@@ -255,6 +290,7 @@ class Client(Hub):
         while open_ := [
             *(waiter.future for waiter in self._waiters.values() if isinstance(waiter.call, Enqueue)),
             *(asyncio.wrap_future(future) for future in list(self._enqueued_soon)),
+            *(task for task, waiter in self._asking.items() if not isinstance(waiter, Letter)),
         ]:
             await asyncio.wait(open_, timeout=_LOOK_S)
             await asyncio.sleep(0)
@@ -397,9 +433,8 @@ class Client(Hub):
     def _fail(self, error: Exception, of: Connection | None = None) -> None:
         """Nobody waits any more; `of`: for answers on that connection."""
         for waiter in self._waiters.values():
-            if not waiter.future.done() and of in (None, waiter.connection):
-                waiter.future.set_exception(error)
-                waiter.future.exception()  # not everybody who asked still looks
+            if of in (None, waiter.connection):
+                fail(waiter.future, error)
 
     # --- what a hub is --------------------------------------------------------------------------------------------
 
@@ -414,6 +449,62 @@ class Client(Hub):
         self._opened()
         if asyncio.get_running_loop() is not self._loop:
             return await asyncio.wrap_future(self.ask_soon(call))
+        if self._accepting and type(call) is Enqueue and (alike := likeness(call)) is not None:
+            return await self._ask_together(alike, call)
+        if self._put_off and type(call) is not AwaitResult:  # it must not pass the batches before it
+            self._forming = None
+            self._put_off += 1
+            try:
+                await asyncio.sleep(0)
+            finally:
+                self._put_off -= 1
+        return await self._ask_any_node(call)
+
+    async def _ask_together(self, alike: Hashable, call: Enqueue) -> Answer:
+        future: asyncio.Future[Answer] = self._loop.create_future()
+        forming = self._forming
+        if forming is None or forming.alike != alike or not forming.batch.join(call, future):
+            batch = Batch(call, future, self._ask_alone)
+            self._put_off += 1
+            forming = self._forming = _Forming(alike, batch, self._ask_for(batch, self._ask_batch(batch)))
+        try:
+            return await future
+        except asyncio.CancelledError:
+            if not forming.task.cancelling() and forming.batch.done():
+                forming.task.cancel()
+            raise
+
+    async def _ask_batch(self, batch: Batch) -> Answer:
+        self._put_off -= 1
+        self._forming = None
+        return await self._ask_any_node(batch.call)
+
+    def _ask_alone(self, call: Call, waiter: Waiter) -> None:
+        task = self._ask_for(waiter, self._ask_any_node(call))
+        if isinstance(waiter, Letter):
+            waiter.when_cancelled(self._loop, task.cancel)
+        else:
+            waiter.add_done_callback(lambda _: task.cancel())
+
+    def _take_letters(self, letters: list[Letter]) -> None:
+        for letter in letters:
+            self._ask_alone(letter.call, letter)
+
+    def _ask_for(self, waiter: Waiter | Batch, asking: Coroutine[Any, Any, Answer]) -> asyncio.Task[Answer]:
+        task = asyncio.Task(asking, loop=self._loop)  # it begins in the next turn, whatever factory the loop has
+        self._asking[task] = waiter
+        task.add_done_callback(self._on_asked)
+        return task
+
+    def _on_asked(self, task: asyncio.Task[Answer]) -> None:
+        waiter = self._asking.pop(task)
+        error = _not_open() if task.cancelled() else task.exception()
+        if error is not None:
+            fail(waiter, error)
+        elif not waiter.done():
+            waiter.set_result(task.result())
+
+    async def _ask_any_node(self, call: Call) -> Answer:
         while True:
             connection = self._opened()
             if connection is self._lost:
@@ -430,34 +521,52 @@ class Client(Hub):
 
     async def _ask(self, connection: Connection, call: Call) -> Answer:
         self._ref = ref = self._ref + 1
-        waiter = self._waiters[ref] = _Waiter(self._loop.create_future(), call, connection)
+        is_enqueue = type(call) is Enqueue
         patience_s = self._timeout_s
-        if isinstance(call, Enqueue):
+        if is_enqueue:
             patience_s += self._settings.accept_timeout  # the node itself waits for the copies
-        until = self._loop.time() + patience_s
-        request: list[Message] = [Request(ref, call)]
-        slow = isinstance(call, SLOW)
+        timer = self._repeat_later(ref, call, self._loop.time() + patience_s)
+        waiter = self._waiters[ref] = _Waiter(self._loop.create_future(), call, connection, timer)
+        self._accepting += is_enqueue
         try:
-            self._say(connection, request)
-            while True:
-                await asyncio.wait([waiter.future], timeout=REPEAT_SLOW_S if slow else self._timeout_s / 2)
-                if waiter.future.done():
-                    return waiter.future.result()
-                if not slow and self._loop.time() >= until:
-                    raise NotReached(f"node {self._node.member.name} gives no answer")
-                if not isinstance(call, ONCE):
-                    self._say(waiter.connection, request)
+            if self._accepting > 1 and type(call) is Enqueue and _is_small(call):
+                connection.send_soon(Request(ref, call))
+            else:
+                self._say(connection, [Request(ref, call)])
+            return await waiter.future
         finally:
+            self._accepting -= is_enqueue
             del self._waiters[ref]
-            if not waiter.future.done() and self._connection is not None:
-                self._say(waiter.connection, [GiveUp(ref)])
+            waiter.timer.cancel()
             if self._connection is not None:
+                if waiter.future.cancelled():
+                    self._say(waiter.connection, [GiveUp(ref)])
                 self._let_go(waiter.connection)
+
+    def _repeat_later(self, ref: int, call: Call, until_s: float) -> asyncio.TimerHandle:
+        span_s = REPEAT_SLOW_S if isinstance(call, SLOW) else self._timeout_s / 2
+        return self._loop.call_later(span_s, self._repeat, ref, until_s)
+
+    def _repeat(self, ref: int, until_s: float) -> None:
+        """No answer has come: ask again, or give up."""
+        waiter = self._waiters[ref]
+        if waiter.future.done():
+            return
+        try:
+            if not isinstance(waiter.call, SLOW) and self._loop.time() >= until_s:
+                self._say(waiter.connection, [GiveUp(ref)])
+                raise NotReached(f"node {self._node.member.name} gives no answer")
+            if not isinstance(waiter.call, ONCE):
+                self._say(waiter.connection, [Request(ref, waiter.call)])
+        except Exception as error:  # it is raised where the caller waits
+            fail(waiter.future, error)
+        else:
+            waiter.timer = self._repeat_later(ref, waiter.call, until_s)
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """The same from any thread."""
         self._opened()
-        future = asyncio.run_coroutine_threadsafe(self.ask(call), self._loop)
+        future = self._mailbox.put(call)
         if isinstance(call, Enqueue):
             self._enqueued_soon.add(future)
             future.add_done_callback(self._enqueued_soon.discard)
@@ -465,7 +574,7 @@ class Client(Hub):
 
     def _opened(self) -> Connection:
         if self._connection is None:
-            raise NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with`")
+            raise _not_open()
         return self._connection
 
     def _say(self, connection: Connection, messages: list[Message]) -> None:

@@ -22,7 +22,7 @@ from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send, Start
 from zhero.core.schema.messages import Frame, Message
-from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, Hello, Leave, Request
+from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, GiveUp, Hello, Leave, Request
 from zhero.core.schema.values import (
     NO_PARAMS,
     Failure,
@@ -63,6 +63,7 @@ class HandNode:
     def __init__(self, cluster: str = CLUSTER, limits: Limits | None = None) -> None:
         self.heard: list[Message] = []
         self.deaf: list[type[Message]] = []
+        self.frames_count = 0
         self.mute = False
         self.runs: list[Run] = []
         self._transport = Transport(cluster, self._receive, rng=Random(1))
@@ -100,6 +101,7 @@ class HandNode:
                 self.runs += effect.runs
 
     def _receive(self, frame: Frame, more: bool) -> None:
+        self.frames_count += 1
         kept: list[Message] = []
         for message in frame.messages:
             if frame.to in (None, self._life):  # others are not for this node; its engine has to see that
@@ -568,7 +570,7 @@ def test_a_client_whose_node_leaves_enqueues_at_another(own_runtime_dir: Path) -
             jobs = await asyncio.gather(*(client.enqueue("add") for _ in range(5)))
             assert client.welcome.member.endpoint == other.endpoint
             assert {job.id for job in jobs} == set(await client.all_jobs("add"))
-            assert len(other.calls(Enqueue)) == 5
+            assert sum(len(call.jobs) for call in other.calls(Enqueue)) == 5
 
     go(work())
 
@@ -655,5 +657,88 @@ def test_a_client_whose_node_has_ended_knows_at_once_and_goes_to_another(own_run
                 await waits
             await client.enqueue("add")
             assert len(other.calls(Enqueue)) == 1
+
+    go(work())
+
+
+# --- many callers -------------------------------------------------------------------------------------------------
+
+
+def test_many_callers_are_one_call_which_is_safe_to_repeat(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
+            node.mute = True
+            enqueuing = asyncio.gather(*(client.enqueue("add", {"a": number}) for number in range(50)))
+            await until(lambda: len(node.calls(Enqueue)) >= 2)
+            node.mute = False
+            jobs = await enqueuing
+            assert [len(call.jobs) for call in node.calls(Enqueue)][:4] == [1, 49, 1, 49]
+            found = await client.all_jobs("add")
+            assert [found.pop(job.id).params["a"] for job in jobs] == list(range(50))
+            assert not found
+            assert not any(job.existed for job in jobs)
+
+    go(work())
+
+
+def test_no_call_passes_a_batch(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            said: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
+            enqueues = [client.enqueue("add", {"a": number}, **it) for number, it in enumerate(said)]
+            *_, length = await asyncio.gather(*enqueues, client.queue_length("global"))
+            sent = [[codec.decode(data)["a"] for _, data in call.jobs] for call in node.calls(Enqueue)]
+            assert (sent, length) == ([[0], [1, 2], [3], [4], [5], [6]], 7)
+
+    go(work())
+
+
+def test_a_batch_is_given_up_with_its_last_caller(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            node.mute = True
+            callers = [asyncio.ensure_future(client.enqueue("add")) for _ in range(3)]
+            await until(lambda: len(node.calls(Enqueue)) >= 2)
+            callers[1].cancel()
+            callers[0].cancel()
+            await until(lambda: GiveUp(1) in node.heard)
+            assert not callers[2].done()
+            callers[2].cancel()
+            await until(lambda: GiveUp(2) in node.heard)
+
+    go(work())
+
+
+def test_a_client_is_closed_when_its_batches_are_held_as_far_as_there_is_room(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with hand_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
+            async with Client(CLUSTER) as client:
+                enqueuing = asyncio.gather(*(client.enqueue("add") for _ in range(5)), return_exceptions=True)
+                await asyncio.sleep(0)
+            assert [type(it).__name__ for it in await enqueuing] == ["Job"] * 3 + ["QueueFull"] * 2
+            assert node.engine.shards.jobs_count == 3
+
+    go(work())
+
+
+def test_what_is_enqueued_soon_shares_frames_and_keeps_its_order(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in range(1, 251)]
+        async with hand_node(own_runtime_dir) as node:
+            async with Client(CLUSTER, timeout=PATIENCE_S) as client:
+                for call in calls:
+                    client.ask_soon(call)
+            assert node.calls(Enqueue) == calls
+            assert node.frames_count < 10
+
+    go(work())
+
+
+def test_a_call_that_can_not_be_sent_fails_alone(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with hand_node(own_runtime_dir), Client(CLUSTER, timeout=0.5) as client:
+            names = ["add", "add", "x" * 3_000_000, "add"]
+            ends = await asyncio.gather(*map(client.enqueue, names), return_exceptions=True)
+            assert [type(it).__name__ for it in ends] == ["Job", "Job", "ParamsInvalid", "Job"]
 
     go(work())

@@ -12,6 +12,7 @@ Bounds: `FRAME_MAX_BYTES` a frame; libzmq's own queues by high-water marks.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable
 
@@ -29,6 +30,8 @@ _HANDSHAKE_MS = 5_000
 _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 1_000
 _QUEUED_FRAMES_MAX = 10_000
+_GATHERED_MAX = 100
+"""Messages of `send_soon` in one frame; the next ones are another."""
 
 
 class Connection:
@@ -58,6 +61,7 @@ class Connection:
         self._tag = tag
         self._loop = asyncio.get_running_loop()
         self._continues: asyncio.Handle | None = None
+        self._gathered: list[Message] = []  # until the next turn of the loop
         self._closed = False
         self._lost: Callable[[], None] | None = None
         self._keyring, self._key = keyring, key
@@ -97,6 +101,7 @@ class Connection:
 
     def close(self, linger_ms: int) -> None:
         """End it; what has been said gets that long to leave."""
+        self._send_gathered()
         self._closed = True
         self._complaints.close()
         self._loop.remove_reader(self._socket.fileno())
@@ -110,12 +115,28 @@ class Connection:
         Raises:
             WireInvalid: it is too large for a frame.
         """
+        if self._gathered:
+            self._send_gathered()
         data = wire.encode(Frame(self._me, self.peer, messages), self._tag)
         try:
             self._socket.send(data, zmq.NOBLOCK)
         except zmq.Again:
             pass
         self._look_again()  # a send may have swallowed the edge that announces what has arrived
+
+    def send_soon(self, message: Message) -> None:
+        """The same for a small message, in one frame with others of this turn, and before all later ones."""
+        if not self._gathered:
+            self._loop.call_soon(self._send_gathered)
+        self._gathered.append(message)
+        if len(self._gathered) == _GATHERED_MAX:
+            self._send_gathered()
+
+    def _send_gathered(self) -> None:
+        gathered, self._gathered = self._gathered, []
+        if gathered:
+            with contextlib.suppress(wire.WireInvalid):  # they are lost, and each is repeated alone
+                self.send(gathered)
 
     def _on_lost(self) -> None:
         if self._lost is not None and not self._closed:
