@@ -21,7 +21,7 @@ from .measure import short
 
 SCRIPTS = (
     *("throughput", "baseline", "local", "latency", "scale", "memory", "startup", "members", "journal", "delayed"),
-    *("guest", "curve", "web", "pages", "peers"),
+    *("doors", "guest", "curve", "web", "pages", "peers"),
 )
 NOT_HERE = 3
 """Exit code of a script that can't be run on this machine."""

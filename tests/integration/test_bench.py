@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from bench import jobs
+from bench.doors import DOORS
 from bench.jobs import Marks
 from bench.measure import Report, Wrong
 from bench.pages import SCREENS
@@ -102,6 +103,7 @@ CURVE = [
     ("with keys: round trip, p50", "one secret"),
     ("with keys: round trip, p99", "one secret"),
 ]
+BY_DOOR = [(f"{door}, {callers}", "task.enqueue") for callers in ("1 caller", "200 callers") for door in DOORS]
 CPU_JOBS = [("cpu jobs, 2 nodes", "1 node")]
 PAGES = [(name, "asks nobody") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
 CROWD = [
@@ -123,6 +125,7 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
         ("local", ["--jobs", "1000", "--repeats", "1", "--cpu"], LOCAL, 1),
         ("baseline", ["--jobs", "2500", "--repeats", "2"], BASELINE, 2),
         ("throughput", ["--quick", "--jobs", "1200", "--repeats", "1"], THROUGHPUT, 1),
+        ("doors", ["--jobs", "200", "--repeats", "1"], BY_DOOR, 1),
         ("memory", ["--jobs", "5000", "--repeats", "1"], MEMORY, 1),
         ("startup", ["--repeats", "1"], STARTUP, 1),
         ("journal", ["--jobs", "200", "--repeats", "1"], JOURNAL, 1),
