@@ -27,7 +27,7 @@ core.api
 core.recovery core.draining
 core.engine
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox
-views runtime.callers runtime.journal
+views runtime.callers runtime.journal runtime.alarm
 settings runtime.execution runtime.log_limit runtime.network
 tasks runtime.driver
 planning

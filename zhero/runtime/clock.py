@@ -15,6 +15,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 
 NS_PER_MS = 1_000_000
 READING_MAX_NS = 1_000_000
@@ -23,13 +24,16 @@ ROUNDING_NS = 1_000
 """Added to a span before it becomes a float of seconds: more than what a float of ten years loses."""
 
 
-def since_boot_ns() -> int:
-    """Nanoseconds since some moment before this process: sleep counts where the system can tell."""
+def _steady() -> Callable[[], int]:
     if sys.platform == "linux":
-        return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        return partial(time.clock_gettime_ns, time.CLOCK_BOOTTIME)
     if sys.platform == "darwin":
-        return time.clock_gettime_ns(time.CLOCK_MONOTONIC)
-    return time.monotonic_ns()
+        return partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
+    return time.monotonic_ns
+
+
+since_boot_ns = _steady()
+"""Nanoseconds since some moment before this process: sleep counts where the system can tell."""
 
 
 class Clock:

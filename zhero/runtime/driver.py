@@ -2,12 +2,15 @@
 
 Calls of the own process go into the engine at once (`callers.py`). What the executor reports goes through the engine
 once per turn, all of it together, and a turn is one callback of the loop, asked for by whoever has something (`wake`).
-One timer of the loop stands for all that waits for a time in the engine, and is moved only when the next deadline has.
+
+That is right for many jobs, but one alone would spend its time waiting for turns. So where the node is idle, a call
+whose caller has to wait is acted on at once; and a worker without a job takes the turn before and after its run itself
+(`Executor.offer_turn`). When time matters next is seen afterwards (`alarm.py`).
 
 What others are to know of this node is left with the heart (`_show`), which publishes it also while the loop is
 blocked; each turn leaves a mark there.
 
-State: the timer.
+Invariant: after each input a turn is asked for, a worker is about to report, or the alarm will ring soon.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ from ..core.schema.requests import (
 from ..core.schema.values import Life, Listener, NodeId, Standing, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
 from . import cron
+from .alarm import Alarm
 from .blocking import in_thread
 from .callers import Callers
 from .clock import Clock
@@ -72,8 +76,6 @@ LATE_MS = 50
 """Where time is looked at so late the loop is busy, and beats wait to be read: nobody is silent for that."""
 REST_MS = 1
 """Where there is more to do than fits into a turn, the program has so long for itself before the next one."""
-LOOK_EVERY_MS = 5
-"""Turns that follow one another look at the time so often: what is due sooner than all before is late by so much."""
 BEATS_TURN_S = 0.2
 """How long after a beat a turn follows, if it was without effect; a deadline it brought nearer is late by so much.
 
@@ -146,11 +148,7 @@ class Driver:
         self.ask_soon = self._callers.mailbox.put
         """The same from any thread; the future has the answer, and cancelling it is giving up."""
         self._turn_handle: asyncio.Handle | None = None
-        self._ahead_handle: asyncio.Handle | None = None
-        self._has_begun = False  # runs were given to the executor since the last turn
-        self._looked_at_ms = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at_ms: int | None = None
+        self._is_idle = False  # no call has come since the engine has settled, and no effect is being carried out
         self._beats_timer: asyncio.TimerHandle | None = None
         self._wall_timer: asyncio.TimerHandle | None = None
         self._ahead_ms = 0  # what the time of day has more than the clock, as the engine knows it
@@ -167,6 +165,7 @@ class Driver:
             setup.workers,
             handlers,
             self.wake,
+            take_turn=self._turn,
             node=setup.node,
             rng=self._rng,
             logger=logger,
@@ -184,6 +183,7 @@ class Driver:
         setup, site = self._setup, self._setup.site
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
+        self._alarm = Alarm(self.clock, partial(self._turn, looks=True))
         stack.callback(self._telling.close)
         life = Life(new_id(site.cluster.id_prefix), self.clock.now_ms(), 0)
         if setup.journal is not None:
@@ -245,7 +245,7 @@ class Driver:
             self._read_journal(self._journal)
         self.define(specs)
         self._on_wall_timer()
-        self._turn()  # the engine knows the executor's room before the first call comes
+        self._turn(looks=True)  # the engine knows the executor's room before the first call comes
 
     def _open_journal(self, open_it: Callable[[int], Journal], now_ms: int) -> Journal:
         """In a thread: whoever waits for it may have given up, and has it closed all the same."""
@@ -274,9 +274,10 @@ class Driver:
     def _on_written(self, ticket: int) -> None:
         """Most writes are of jobs that run already, or of what nobody waits for, and need no turn of their own."""
         if self._running:
-            self._carry_out(self._engine.persisted(ticket, self.clock.now_ms(), more=self._turn_handle is not None))
-            if self._turn_handle is None:
-                self._look_ahead()
+            now_ms, more = self.clock.now_ms(), self._turn_handle is not None
+            if not self._carry_out(self._engine.persisted(ticket, now_ms, more=more)):
+                self._alarm.soon(now_ms)
+            self._is_idle = not more
 
     def _on_disk_fault(self, fault: DiskFault, why: str) -> None:
         if self._running:
@@ -306,7 +307,8 @@ class Driver:
         """No more turns."""
         self._running = False
         self._callers.close()
-        for handle in (self._turn_handle, self._ahead_handle, self._timer, self._beats_timer, self._wall_timer):
+        self._alarm.close()
+        for handle in (self._turn_handle, self._beats_timer, self._wall_timer):
             if handle is not None:
                 handle.cancel()
 
@@ -364,8 +366,18 @@ class Driver:
         return self._engine.members(self.clock.now_ms())
 
     def _put(self, ref: int, call: Call) -> None:
-        self._carry_out(self._engine.call(ref, call, self.clock.now_ms(), more=not isinstance(call, Leave)))
-        self.wake()
+        """Who is answered at once may ask for more before anything begins; who has to wait, waits for no turn."""
+        engine, now_ms = self._engine, self.clock.now_ms()
+        was_idle, self._is_idle = self._is_idle, False
+        effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
+        if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
+            if not self._carry_out(effects + engine.settle(now_ms)):
+                self._alarm.soon(now_ms)
+            return
+        if effects:
+            self._carry_out(effects)
+        if not (self._executor.owes_turn or (was_idle and type(call) is Enqueue and self._executor.offer_turn())):
+            self.wake()
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """While a job awaits another, its slot is another's."""
@@ -391,8 +403,8 @@ class Driver:
     def skip(self, ms: int) -> None:
         """Let so much time pass at once."""
         self.clock.skip(ms)
-        self._timer_at_ms = None  # the timer was set before that
-        self.wake()
+        self._alarm.set(None, 0)  # it was set before that
+        self._turn(looks=True)
 
     # --- turns ----------------------------------------------------------------------------------------------------
 
@@ -400,46 +412,39 @@ class Driver:
         """Have a turn soon."""
         if self._turn_handle is None and self._running:
             self._turn_handle = self._loop.call_soon(self._turn)
+            self._is_idle = False
 
-    def _turn(self) -> None:
-        """Hand on what the executor has done, let time pass, and see when time matters next."""
+    def _turn(self, *, looks: bool = False) -> None:
+        """Hand on what callers and the executor have, and let the engine act; `looks`: time matters now."""
+        if not self._running:  # a worker may have its turn after the end
+            return
+        self._is_idle = False
         self._callers.on_turn()  # first, so that what they put asks for no further turn
         self._turn_handle = None
         self._heart.mark()
         engine, executor, now_ms = self._engine, self._executor, self.clock.now_ms()
-        started = executor.take_started()
-        if started:
+        effects: list[Effect] = []
+        if executor.started:
             self.listen()
-            self._carry_out(engine.started(started, now_ms, more=True))
-        progress = executor.take_progress()
-        if progress:
-            self._carry_out(engine.progressed(progress, now_ms, more=True))
-        finished = executor.take_finished()
-        if finished:
-            self._carry_out(engine.finished(finished, now_ms, more=True))
+            effects += engine.started(executor.take_started(), now_ms, more=True)
+        if executor.has_progress:
+            effects += engine.progressed(executor.take_progress(), now_ms, more=True)
+        if executor.finished:
+            effects += engine.finished(executor.take_finished(), now_ms, more=True)
         capacity = executor.capacity()
         if capacity != self._capacity:
             self._capacity = capacity
-            self._carry_out(engine.capacity(capacity, now_ms, executor.ahead(), more=True))
-        if engine.has_more:
-            self._carry_out(engine.settle(now_ms))
-        if self._has_begun:  # what was just given to the executor runs first, as soon as this returns
-            self._has_begun = False
-            self._ahead_handle = self._loop.call_soon(self._look_ahead)
-        else:
+            effects += engine.capacity(capacity, now_ms, executor.ahead(), more=True)
+        self._is_idle = True
+        begins = engine.has_more and self._carry_out(effects + engine.settle(now_ms))
+        if looks:
             self._look_ahead()
+        elif not begins:
+            self._alarm.soon(now_ms)
 
     def _look_ahead(self) -> None:
-        """See when time matters next, and leave the heart what has changed; not with each of many jobs."""
+        """Let time pass, see when it matters next, and leave the heart what has changed."""
         engine, now_ms = self._engine, self.clock.now_ms()
-        look_at_ms, timer_at_ms = self._looked_at_ms + LOOK_EVERY_MS, self._timer_at_ms
-        if now_ms < look_at_ms and (timer_at_ms is None or now_ms < timer_at_ms):
-            if engine.has_more and self._turn_handle is None:
-                self._carry_out(engine.settle(now_ms))
-            if self._timer is None or timer_at_ms is None or timer_at_ms > look_at_ms:
-                self._arm(look_at_ms)
-            return
-        self._looked_at_ms = now_ms
         if engine.has_more:
             self._carry_out(engine.settle(now_ms))
         deadline_ms = engine.deadline_ms()
@@ -451,7 +456,7 @@ class Driver:
             deadline_ms = engine.deadline_ms()
             if deadline_ms is not None and deadline_ms <= now_ms:
                 deadline_ms = now_ms + REST_MS
-        self._arm(deadline_ms)
+        self._alarm.set(deadline_ms, now_ms)
         if now_ms - self._shown_at_ms >= SHOW_EVERY_MS:
             self._show()
 
@@ -475,22 +480,6 @@ class Driver:
         self._heart.show(snapshot, self._engine.beat_ms, news=told != self._shown)
         self._shown = told
 
-    def _arm(self, at_ms: int | None) -> None:
-        if at_ms == self._timer_at_ms and self._timer is not None:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self._timer_at_ms = at_ms
-        if at_ms is not None and self._running:
-            self._timer = self._loop.call_later(self.clock.seconds_until(at_ms), self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        if self._turn_handle is not None:
-            self._turn_handle.cancel()
-        self._turn()
-
     # --- what the network brings ----------------------------------------------------------------------------------
 
     def receive(self, frame: Frame, more: bool) -> None:
@@ -500,18 +489,23 @@ class Driver:
         """
         if not self._running:
             return
-        if any(isinstance(message, Request) for message in frame.messages):
+        if frame.messages and any(isinstance(message, Request) for message in frame.messages):
             frame = self._checked(frame)
-        effects = self._engine.receive(frame, self.clock.now_ms(), more=more)
-        self._carry_out(effects)
-        if effects or more or frame.to is not None:
+        now_ms = self.clock.now_ms()
+        effects = self._engine.receive(frame, now_ms, more=more)
+        self._is_idle = True
+        begins = self._carry_out(effects)
+        if more:
             self.wake()
+        elif effects or frame.to is not None:
+            if not begins:
+                self._alarm.soon(now_ms)
         elif self._beats_timer is None:  # a beat that changes nothing; its turn is that of those that come soon after
             self._beats_timer = self._loop.call_later(BEATS_TURN_S, self._after_beats)
 
     def _after_beats(self) -> None:
         self._beats_timer = None
-        self.wake()
+        self._turn(looks=True)
 
     def peer_lost(self, life: Life) -> None:
         """A connection to that life was up, and is lost."""
@@ -555,26 +549,32 @@ class Driver:
                 self._network.carry_out(Send(frame.sender, Frame(self.me, frame.sender, [response])))
         return replace(frame, messages=kept)
 
-    def _carry_out(self, effects: list[Effect]) -> None:
-        """Do what the engine wants, in its order."""
+    def _carry_out(self, effects: list[Effect]) -> bool:
+        """Do what the engine wants, in its order. Returns: whether a worker begins now, whose report brings a turn."""
+        begins = False
+        was_idle, self._is_idle = self._is_idle, False  # effects of a call that is made meanwhile would overtake these
         for effect in effects:
-            if isinstance(effect, Start):
-                self._executor.submit(effect.runs)
-                self._has_begun = True
-            elif isinstance(effect, Reply):
-                self._callers.on_reply(effect)
-                if type(effect.answer) is Left:
-                    self._executor.begin_no_more()  # at once: whoever waits for the answer has its turn later
-            elif isinstance(effect, Persist):
-                if self._journal is not None:
-                    self._journal.append(effect)
-            elif isinstance(effect, Tell):
-                self._tell(effect.fact)
-            elif isinstance(effect, Stop):
-                if not self._executor.cancel(effect.job):
-                    self._carry_out(self._engine.cannot_stop(effect.job, self.clock.now_ms()))
-            else:
-                self._network.carry_out(effect)
+            match effect:
+                case Send():
+                    self._network.carry_out(effect)
+                case Reply():
+                    self._callers.on_reply(effect)
+                    if type(effect.answer) is Left:
+                        self._executor.begin_no_more()  # at once: whoever waits for the answer has its turn later
+                case Start():
+                    begins |= self._executor.submit(effect.runs)
+                case Persist():
+                    if self._journal is not None:
+                        self._journal.append(effect)
+                case Tell():
+                    self._tell(effect.fact)
+                case Stop():
+                    if not self._executor.cancel(effect.job):
+                        self._carry_out(self._engine.cannot_stop(effect.job, self.clock.now_ms()))
+                case _:
+                    self._network.carry_out(effect)
+        self._is_idle = was_idle and self._turn_handle is None
+        return begins
 
     def _tell(self, fact: Fact) -> None:
         self._telling.tell(fact)

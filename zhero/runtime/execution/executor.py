@@ -16,6 +16,10 @@ executor was opened: what it sets ends with it.
 **Reports** pile up in `started` and `finished`; the first one since they were taken calls `wake`. Every run submitted
 is reported finished once, except those that `close` ends.
 
+**Turns.** Where nothing else runs, a worker takes the driver's turn itself: before a job (`offer_turn`), and after it
+in place of `wake`. That halves the turns of the loop for a job alone. Invariant: while `owes_turn`, a worker is about
+to take it; one that ends without having done so calls `wake`.
+
 While jobs are short (`SHORT_S`), more of them than can run are asked for (`capacity`), so that a burst does not need a
 turn of the driver per job; a worker then lets the loop turn every `BURST_S`.
 
@@ -124,6 +128,7 @@ class Executor:
         workers: how many jobs run at once.
         handlers: task name -> how to run it; looked up at each start.
         wake: called once when there is something to take, until it is taken.
+        take_turn: takes it at once, and may submit runs; None: `wake` is all there is.
         node: what jobs see as `zhero.current().node`.
         rng: for the jitter of retries.
         result_max_bytes: a run that returns more has failed.
@@ -139,7 +144,11 @@ class Executor:
         rng: random.Random,
         logger: logging.Logger,
         result_max_bytes: int = MIB,
+        take_turn: Callable[[], None] | None = None,
     ) -> None:
+        self.owes_turn = False
+        self._take_turn = take_turn or wake
+        self._is_turning = False  # a worker is in `take_turn`, and has a slot for the first run that this brings
         self.started: list[JobId] = []
         self.finished: list[Finished] = []
         self.spans: dict[str, list[float]] = {}  # task -> how long its runs took, as `MemberStats` has it, but in s
@@ -157,7 +166,7 @@ class Executor:
         self._told = False
         self._progress: dict[JobId, tuple[Running, Progress]] = {}  # since it was last taken, from any thread
         self._progress_lock = threading.Lock()
-        self._progress_is_due = False
+        self.has_progress = False
         self._mean_s = _UNKNOWN_S
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
@@ -213,11 +222,23 @@ class Executor:
         if self._returns:
             await asyncio.wait(self._returns)
 
-    def submit(self, runs: list[Run]) -> None:
-        """Run these, in order, as slots become free."""
-        self._queue.extend(runs)
-        for _ in range(min(self._slots.free, len(runs))):
-            self._slots.employ()
+    def submit(self, runs: list[Run]) -> bool:
+        """Run these, in order, as slots become free. Returns: whether one begins now."""
+        self._queue += runs
+        slots, without_worker = self._slots, len(runs) - self._is_turning
+        begins, self._is_turning = self._is_turning or slots.free > 0, False
+        while without_worker > 0 and slots.free:
+            slots.employ()
+            without_worker -= 1
+        return begins
+
+    def offer_turn(self) -> bool:
+        """Have a worker take the next turn, which is likely to bring it a job. False: none is idle."""
+        if self._active or self._queue or not (self._slots.parked and self._slots.free):
+            return False
+        self.owes_turn = True
+        self._slots.employ()
+        return True
 
     def begin_no_more(self) -> None:
         """What waits here for a slot runs elsewhere: the node has left."""
@@ -262,11 +283,11 @@ class Executor:
 
     def take_progress(self) -> dict[JobId, Progress]:
         """How far those are that go on, of those that have said something since the last time: a few times a second."""
-        if not self._progress_is_due:
+        if not self.has_progress:
             return {}
         with self._progress_lock:
             told, self._progress = self._progress, {}
-        self._progress_is_due = self._told = False
+        self.has_progress = self._told = False
         return {
             job: veiled_progress(progress, active.run.params, active.handler.sensitive)
             if active.handler.sensitive
@@ -306,7 +327,7 @@ class Executor:
                 self._loop.call_soon_threadsafe(self._loop.call_later, PROGRESS_S, self._tell_progress)
 
     def _tell_progress(self) -> None:
-        self._progress_is_due = True
+        self.has_progress = True
         self._tell()
 
     def capacity(self) -> int:
@@ -316,7 +337,7 @@ class Executor:
     def ahead(self) -> int:
         """How many of them it wants only because jobs are short."""
         if self._mean_s < SHORT_S and not self._off_loop_count:
-            oldest = next(iter(self._active.values()), None)
+            oldest = next(iter(self._active.values())) if self._active else None
             if oldest is None or time.monotonic() - oldest.started < SHORT_S:
                 window = WINDOW_PER_WORKER
                 while window < WINDOW_MAX and 2 * window * self._mean_s < AHEAD_S:
@@ -359,6 +380,9 @@ class Executor:
 
     def _worker_ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
+        if self.owes_turn:
+            self.owes_turn = False
+            self._wake()
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):  # a bug of ours; others have gone through the loop already
             self._loop.call_exception_handler({"message": "a worker failed", "exception": error, "task": task})
@@ -376,6 +400,18 @@ class Executor:
         try:
             now = turned = monotonic()
             while True:
+                if self.owes_turn:
+                    has_reports = bool(self.finished)
+                    self.owes_turn, self._is_turning = False, not queue
+                    try:
+                        self._take_turn()
+                    finally:
+                        self._is_turning = False
+                    if queue:
+                        if has_reports:
+                            await _one_turn()  # who has waited for the last job goes on before the next one begins
+                        now = turned = monotonic()
+                    continue
                 if slots.returning or not queue:
                     slot = False
                     slots.release()
@@ -430,6 +466,8 @@ class Executor:
                     spans[1] += 1
                 else:
                     spans[1 + bisect_left(_SPANS_S, taken_s)] += 1
+                if not (queue or self._told or self._active):
+                    self._told = self.owes_turn = True
                 if ending is SUCCEEDED and active.stop is None:
                     self.finished.append(Finished(run.job, run.attempt, Verdict.DONE, SUCCEEDED))
                     if not self._told:
@@ -438,7 +476,7 @@ class Executor:
                     self._report(active, ending)
                 if not slot or worker.cancelling() or not worker.is_untouched():
                     return
-                if now - turned > BURST_S:
+                if now - turned > BURST_S and not self.owes_turn:
                     await _one_turn()
                     now = turned = monotonic()
         finally:

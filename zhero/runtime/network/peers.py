@@ -154,11 +154,16 @@ class Peers:
         if dealer is not None:
             dealer.close()
 
-    def send(self, to: Life, frame: Frame) -> None:
-        """Say this to a connected life."""
-        dealer = self._peers.get(to) or self._try(to)
+    def send(self, to: Life, frame: Frame) -> bool:
+        """Say this to a connected life. False: it is none."""
+        dealer = self._peers.get(to)
+        if dealer is None:
+            if to not in self._waiting:
+                return False
+            dealer = self._try(to)
         if dealer is not None:
             self._put(dealer, frame)
+        return True
 
     def knock(self, endpoint: str, frame: Frame) -> None:
         """Say this to whoever listens there, with each key: nobody knows which one it is."""

@@ -17,7 +17,7 @@ import errno
 import itertools
 import struct
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from random import Random
 
 import zmq
@@ -367,13 +367,15 @@ def _user_of(part: zmq.Frame) -> str:
         return ""
 
 
-def encoded(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterator[bytes]:
+def encoded(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[bytes]:
     """A frame as bytes; one that is too large as several, with one message each; what can't be sent is left out."""
     try:
-        yield wire.encode(frame, tag)
-        return
+        return (wire.encode(frame, tag),)
     except wire.WireInvalid:
-        pass
+        return _one_by_one(frame, tag, drop)
+
+
+def _one_by_one(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterator[bytes]:
     single = [Frame(frame.sender, frame.to, [message], [], 0, frame.ack) for message in frame.messages]
     single += [
         Frame(frame.sender, frame.to, [], [message], frame.first + place, frame.ack)

@@ -35,6 +35,7 @@ from .peers import Peers, Rejection
 from .sockets import ANOTHERS_NAME, Drops, Messages, Watch, bind, encoded, new_context, new_socket
 
 _QUEUED_FRAMES_MAX = 10_000
+_FIRST_PART = int(zmq.SNDMORE | zmq.NOBLOCK)
 
 
 def _ignore_life(life: Life) -> None:
@@ -196,10 +197,7 @@ class Transport:
 
     def send(self, to: Life, frame: Frame) -> None:
         """Say this to a connected member, or to a client that has spoken to us."""
-        if not self._open:
-            return
-        if to in self._peers:
-            self._peers.send(to, frame)
+        if not self._open or self._peers.send(to, frame):
             return
         connection = self._connections.get(to)
         if connection is None:
@@ -211,7 +209,7 @@ class Transport:
 
     def _put(self, connection: bytes, data: bytes, to: Life) -> None:
         try:
-            self._inbox.send(connection, zmq.SNDMORE | zmq.NOBLOCK)
+            self._inbox.send(connection, _FIRST_PART)
             self._inbox.send(data, zmq.NOBLOCK)
         except zmq.Again:
             self._drop("receiver is slow")
