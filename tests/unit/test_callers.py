@@ -1,4 +1,4 @@
-"""Calls from other threads, on their way to an engine that the test plays."""
+"""Calls from other threads and of many callers, on their way to an engine that the test plays."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from zhero.core.schema.effects import Reply
 from zhero.core.schema.requests import Accepted, AwaitResult, Call, Did, Enqueue
 from zhero.core.schema.values import NO_PARAMS, JobId
 from zhero.errors import Bug, NotRunning
-from zhero.runtime.callers import Callers
+from zhero.runtime.callers import CALLS_PER_TURN, Callers
 
 
 class Desk:
@@ -103,5 +103,28 @@ def test_what_the_engine_raises_reaches_its_caller_alone() -> None:
         await turns()
         assert isinstance(wrong.exception(0), Bug)
         assert [*desk.calls.values()] == [enqueue(2)]
+
+    asyncio.run(main())
+
+
+def test_a_crowd_that_is_answered_at_once_becomes_batches_in_its_order_and_a_lone_caller_does_not() -> None:
+    async def main() -> None:
+        loop, calls = asyncio.get_running_loop(), list[Enqueue]()
+
+        def put(ref: int, call: Call) -> None:
+            assert isinstance(call, Enqueue)
+            calls.append(call)
+            callers.on_reply(Reply(ref, Accepted([job for job, _ in call.jobs])))
+
+        def wake() -> None:
+            loop.call_soon(callers.on_turn)
+
+        callers = Callers(put, wake, lambda ref: None, lambda: NotRunning("stopped"))
+        callers.open()
+        alone = [enqueue(9)] * (CALLS_PER_TURN + 1)
+        await asyncio.gather(*map(callers.ask, [*alone, enqueue(1), enqueue(2), enqueue(3, task="u"), enqueue(4)]))
+        assert calls == [*alone, enqueue(1, 2), enqueue(3, task="u"), enqueue(4)]
+        with pytest.raises(StopIteration):  # it has its answer without a turn
+            callers.ask(enqueue(5)).send(None)
 
     asyncio.run(main())

@@ -113,10 +113,10 @@ class Together:
         self.batches: list[Batch] = []
         self._open: dict[Hashable, Batch] = {}
 
-    def join(self, alike: Hashable, call: Enqueue, waiter: Waiter) -> bool:
-        """A call with that `likeness`. Returns: whether a batch begins with it."""
+    def join(self, alike: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
+        """A call with that `likeness`; `in_order`: it passes no other. Returns: whether a batch begins with it."""
         batch = self._open.get(alike)
-        if batch is not None and batch.join(call, waiter):
+        if batch is not None and (not in_order or batch is self.batches[-1]) and batch.join(call, waiter):
             return False
         batch = self._open[alike] = Batch(call, waiter, self._again)
         self.batches.append(batch)

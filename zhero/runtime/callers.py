@@ -4,7 +4,8 @@ A call is a function call: it goes into the engine at once and, if the answer is
 no hop. Enqueues that come while another one waits become one call (`batching.py`). Callers in other threads leave their
 calls in a `Mailbox`; of those only enqueues that follow one another become one, as a thread that does not wait for each
 answer counts on their order. A caller that never lets the loop turn (a hundred thousand enqueues in a row, one by one
-or in batches) is made to, every so many jobs.
+or in batches) is made to, every so many jobs. Other callers would have to wait for that turn as well, so their enqueues
+become batches, too; and so it goes on, as long as several share a batch.
 
 State: reply references -> futures of those who wait. Bound: one future per caller.
 """
@@ -53,6 +54,7 @@ class Callers:
         self._running = False
         self._futures: dict[int, Waiter | Batch] = {}
         self._accepting = 0  # enqueues that were made alone, and wait for copies
+        self._is_crowded = False  # many enqueue in each turn, and are answered at once
         self._together = Together(self._put_for)
         self._answer: Answer | None = None  # the reply that came while its call was still being made
         self._ref = 0
@@ -92,9 +94,9 @@ class Callers:
             raise self._not_running()
         jobs_count = 0
         if type(call) is Enqueue:
-            if self._accepting and (alike := likeness(call)) is not None:
+            if (self._accepting or self._is_crowded) and (alike := likeness(call)) is not None:
                 future: asyncio.Future[Answer] = self._loop.create_future()
-                if self._together.join(alike, call, future):
+                if self._together.join(alike, call, future, in_order=not self._accepting):
                     self._wake()
                 return await future
             jobs_count = len(call.jobs)
@@ -116,6 +118,7 @@ class Callers:
                     self._forget(ref)
         self._calls_since_turn += jobs_count or 1
         if self._calls_since_turn > CALLS_PER_TURN:
+            self._is_crowded |= jobs_count == 1
             await asyncio.sleep(0)
         return answer
 
@@ -129,8 +132,11 @@ class Callers:
     def on_turn(self) -> None:
         """The loop has turned, so this is never called during `put`: the batches are complete."""
         self._calls_since_turn = 0
-        if self._together.batches:
+        self._is_crowded = False
+        if batches := self._together.batches:
             self._put_together()
+            is_answered = self._ref not in self._futures
+            self._is_crowded = is_answered and sum([len(it.call.jobs) for it in batches]) >= 2 * len(batches)
 
     def on_reply(self, reply: Reply) -> None:
         """The engine answers."""
