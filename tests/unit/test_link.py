@@ -6,12 +6,12 @@ from itertools import pairwise
 
 from tests.unit.cluster import Cluster
 from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
-from zhero.core.membership.link import RESEND_MAX_TIMES, STALE_SHARE, Link
+from zhero.core.membership.link import ACK_MS, RESEND_MAX_TIMES, STALE_SHARE, Link
 from zhero.core.schema.effects import Outbox, Send
 from zhero.core.schema.gossip import Ping, Pong
-from zhero.core.schema.messages import Frame, Message
+from zhero.core.schema.messages import Frame, Message, Settled
 from zhero.core.schema.requests import Counted, CountJobs
-from zhero.core.schema.values import Life, NodeId
+from zhero.core.schema.values import JobId, Life, NodeId, ShardId
 
 LAN = PROFILES["lan"]
 STALE_MS = LAN.resend_ms // STALE_SHARE
@@ -169,3 +169,31 @@ def test_a_question_right_after_a_cut_is_answered_by_all() -> None:
         counted = a.replies[ref]
         assert isinstance(counted, Counted)
         assert counted.silent == []
+
+
+SETTLED = Settled(ShardId("own", HERE, 1), [JobId(7)])
+
+
+def test_what_only_lets_the_other_forget_rides_on_the_next_frame() -> None:
+    here, there = pair()
+    here.outbox.post(THERE, SETTLED)
+    assert here.pack(0) == []
+    (frame,) = here.post(1, 5)
+    there.hear([frame], 5)
+    assert there.heard == [SETTLED, Ping(1)]
+
+
+def test_it_leaves_by_itself_where_no_frame_follows() -> None:
+    here, _ = pair()
+    for now_ms in (0, 10):
+        here.outbox.post(THERE, SETTLED)
+        assert here.pack(now_ms) == []
+    assert here.link.deadline_ms() == ACK_MS
+    assert [frame.numbered for frame in here.pack(ACK_MS)] == [[SETTLED, SETTLED]]
+
+
+def test_it_leaves_with_a_farewell() -> None:
+    here, _ = pair()
+    here.outbox.post(THERE, SETTLED)
+    here.outbox.send(THERE, Pong(1))
+    assert [(frame.messages, frame.numbered) for frame in here.pack(0)] == [([Pong(1)], [SETTLED])]

@@ -6,7 +6,8 @@ receiver takes number n+1 after n and nothing else, and says how far it got on e
 one after `ACK_MS`. What has no receipt after `resend_ms` is said again, all of it, less and less often. But whoever is
 heard need not be waited for: a frame whose receipt says nothing new makes it be said again as soon as that could have.
 That is what a receiver answers to a number after a gap, so a link that has rested goes on with the first new message.
-What is *sent* is not numbered and may get lost.
+What is *sent* is not numbered and may get lost. What only lets the other end forget something (`Settled`) is worth no
+frame of its own: it waits for one as a receipt does.
 
 A session belongs to two lives and ends with either: so for each posted message there are two ends, it has arrived or
 that life is over, and never "maybe later". A frame on its way to a process that died may reach the next one on that
@@ -29,7 +30,7 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import LINK_FRAME_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_COUNT, MESSAGES_MAX_COUNT, Profile
 from ..schema.effects import Outbox, Send
-from ..schema.messages import Frame, Message
+from ..schema.messages import Frame, Message, Settled
 from ..schema.values import Life
 
 ACK_MS = 20
@@ -54,6 +55,7 @@ class _Session:
     """One pair of lives. Numbers `acked + 1 .. acked + len(under_way)` have been said and have no receipt.
 
     Attributes:
+        riding: posted, and waits for the next frame, which leaves at `ack_at_ms` at the latest.
         said_at_ms: when the first of them was said last, or became the first.
         since_ms: the same, but when it was said for the first time.
         trip_ms: how long a receipt takes to come, at the worst of late.
@@ -63,6 +65,7 @@ class _Session:
     under_way: deque[tuple[Message, int]] = field(default_factory=deque[tuple[Message, int]])
     under_way_bytes: int = 0
     waiting: deque[tuple[Message, int]] = field(default_factory=deque[tuple[Message, int]])
+    riding: list[tuple[Message, int]] = field(default_factory=list[tuple[Message, int]])
     said_at_ms: int = 0
     since_ms: int = 0
     trip_ms: int = 0
@@ -97,6 +100,8 @@ class _Session:
     def fill(self) -> list[tuple[Message, int]]:
         """Take what waits, as far as the window goes."""
         taken: list[tuple[Message, int]] = []
+        self.waiting += self.riding
+        self.riding = []
         while self.waiting and len(self.under_way) < LINK_WINDOW_COUNT:
             message, about_bytes = self.waiting[0]
             if self.under_way and self.under_way_bytes + about_bytes > LINK_WINDOW_BYTES:
@@ -197,9 +202,14 @@ class Link:
         for peer in [*self.awake]:
             session = self._sessions[peer]
             if peer in posted:
-                if not loose and self._say_at_once(peer, session, posted[peer], now_ms):
+                new = posted[peer]
+                messages, session.riding = session.riding + new, []
+                if type(new[0][0]) is Settled and len(new) == 1:
+                    session.riding, session.ack_at_ms = messages, session.ack_at_ms or now_ms + ACK_MS
+                elif not loose and self._say_at_once(peer, session, messages, now_ms):
                     continue
-                session.waiting += posted[peer]
+                else:
+                    session.waiting += messages
             if peer in loose or session.has_to_say(now_ms):
                 self._pack_session(peer, session, loose.pop(peer, []), now_ms)
         for peer in loose:
@@ -280,6 +290,8 @@ class Link:
                 session.waiting and not session.under_way
             ):
                 raise Bug(f"nothing makes sure that {peer} gets what is under way to it")
+            if session.riding and session.ack_at_ms is None:
+                raise Bug(f"something waits for a frame to {peer}, and none is due")
             if (session.under_way or session.ack_at_ms is not None) and peer not in self.awake:
                 raise Bug(f"something is to be said to {peer}, and nobody looks after it")
 
