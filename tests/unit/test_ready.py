@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Container
 from random import Random
 
@@ -284,3 +285,20 @@ def test_however_many_are_delayed_they_become_due_in_order(
     assert list(queue.take_all()) == [job for _, job in rest]
     assert len(taken) > 300
     assert not len(queue)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_due_jobs_come_in_order_out_of_several_runs_whatever_is_stale_or_there_twice(seed, monkeypatch):
+    monkeypatch.setattr("zhero.core.jobs.due.RUN_COUNT", 7)
+    rng, waits = random.Random(seed), {}
+    queue = DueQueue(lambda at_ms, job: waits.get(job) == at_ms)
+    for _ in range(100):
+        job, at_ms = rng.randint(1, 60), rng.randint(1, 4)
+        waits[job] = at_ms
+        queue.push(at_ms, job)
+    while waits:
+        now_ms, most = rng.randint(0, 4), rng.randint(1, 12)
+        due = sorted((at_ms, job) for job, at_ms in waits.items() if at_ms <= now_ms)[:most]
+        assert queue.take(now_ms, most) == [job for _, job in due]
+        for _, job in due:
+            del waits[job]

@@ -10,9 +10,9 @@ that instant only the shard knows. Bounds: the delayed jobs of the shard, and th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
-from itertools import islice
 
 from ..schema.values import JobId
 
@@ -104,15 +104,34 @@ class DueQueue:
 
     def take(self, now_ms: int, most: int = 1 << 62) -> list[JobId]:
         """Take out the jobs whose time has come, in order, but `most` of them."""
-        return list(islice(self._taken((now_ms + 1) << _JOB_BITS), most))
+        until = (now_ms + 1) << _JOB_BITS
+        taken: dict[JobId, None] = {}  # an id put, cancelled and put again may be here twice
+        while len(taken) < most and (places := self._pop_some(until, most - len(taken))):
+            for place in places:
+                job = JobId(place & _JOB)
+                if self._waits(place >> _JOB_BITS, job):
+                    taken[job] = None
+        return list(taken)
+
+    def _pop_some(self, until: int, most: int) -> Sequence[int]:
+        """Take out places before that one, in order, for as long as they come from the same heap or run."""
+        latest, runs = self._latest, self._runs
+        if not runs or (latest and latest[0] < runs[0][0]):
+            until, taken = min(until, runs[0][0]) if runs else until, list[int]()
+            while latest and latest[0] < until and len(taken) < most:
+                taken.append(heappop(latest))
+            return taken
+        _, at, places = heappop(runs)
+        until = min([until, *[it + 1 for it in latest[:1]], *[it[0] + 1 for it in runs[:1]]])
+        end = min(bisect_left(places, until, at), at + most)
+        if end < len(places):
+            heappush(runs, (places[end], end, places))
+        return places[at:end]
 
     def take_all(self) -> Iterator[JobId]:
         """Take out all jobs, in order, as they are asked for."""
-        return self._taken(1 << 2 * _JOB_BITS)
-
-    def _taken(self, until: int) -> Iterator[JobId]:
         before = -1
-        while (place := self._first()) is not None and place < until:
+        while (place := self._first()) is not None:
             self._pop()
             if place != before and self._is_fresh(place):  # an id put, cancelled and put again may be here twice
                 yield JobId(place & _JOB)
