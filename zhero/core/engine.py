@@ -634,9 +634,9 @@ class Engine:
         self._settle_jobs(now_ms)
         if agenda.cluster:
             self._settle_questions(now_ms)
-            agenda.cluster = not self._is_steady()
         if agenda.journal:
             self._journal.flush(self._ownership.known, now_ms)
+        agenda.cluster = agenda.cluster and not self._is_steady()
         if outbox.posted or outbox.loose or link.awake:
             link.pack(now_ms)
         return outbox.drain()

@@ -17,16 +17,23 @@ and what `JournalWriter` lets come together.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import assert_never
 
 from ..jobs.shard import Shard
 from ..schema.entries import (
+    Adopted,
     Advanced,
     CancelAsked,
+    Cleared,
     DeadLettered,
     Done,
+    Due,
     Entry,
     Imported,
+    Lent,
     LetterDropped,
+    Moved,
+    Orphaned,
     Planned,
     PlanStopped,
     Put,
@@ -34,13 +41,14 @@ from ..schema.entries import (
     Rejoined,
     Replaced,
     RetryAt,
+    Returned,
     Revived,
     Saved,
     Spread,
 )
 from ..schema.journal import Portion
 from ..schema.records import HEAD, Chunk, Record, SpreadOut
-from ..schema.values import JobId, State, part_id
+from ..schema.values import JobId, State, params_bytes, part_id
 
 PORTION_BYTES = 1024 * 1024
 """About the size of a portion."""
@@ -54,6 +62,9 @@ QUEUED_BYTES = HEAD + 20
 """About what a queued job takes besides its params."""
 RECORD_BYTES = 500
 """The same for one that has been claimed, or is a dead letter; with a traceback it is more."""
+
+
+_OF_SEVERAL = (Lent, Due, Returned, Cleared, Orphaned, Adopted, Moved)
 
 
 class Compaction:
@@ -93,7 +104,10 @@ class Compaction:
         self.bytes += 100
         if isinstance(entry, Put):
             self._put([job for job, _ in entry.jobs], is_delayed=entry.due_at_ms > 0)
-            self.bytes += 25 * len(entry.jobs) + sum([len(params) for _, params in entry.jobs])
+            self.bytes += 25 * len(entry.jobs) + params_bytes(entry.jobs)
+        elif isinstance(entry, _OF_SEVERAL):
+            changed.update(dict.fromkeys(entry.jobs))
+            self.bytes += 20 * len(entry.jobs)
         elif isinstance(entry, Done):
             changed.update(dict.fromkeys(entry.jobs))
             self.bytes += 40 * len(entry.jobs) + sum([len(outcome.result) for outcome in entry.outcomes])
@@ -113,8 +127,7 @@ class Compaction:
         elif isinstance(entry, Rehomed | Rejoined):
             changed.update(dict.fromkeys([*shard.records, *shard.dead]))
         elif not isinstance(entry, Planned | PlanStopped):
-            changed.update(dict.fromkeys(entry.jobs))
-            self.bytes += 20 * len(entry.jobs)
+            assert_never(entry)
 
     def touch_piece(self, piece: Chunk) -> None:
         """The same for a piece of a snapshot."""

@@ -128,11 +128,11 @@ class JournalWriter:
         self._outbox.agenda.journal = False
         if not self.is_on or self.failed:
             return
+        shards_may_differ = self._outbox.agenda.cluster or self._is_late
         steps: list[Step] = []
         written: list[tuple[ShardLog | Replica, int]] = []
-        count = 0
-        for log, name in self._all():
-            count += 1
+        here = self._all() if shards_may_differ else self._with_entries()
+        for log, name in here:
             shelf = self._shelves.get(id(log)) or self._take(log, name, steps)
             if shelf.name != name:
                 shelf.name = name
@@ -146,9 +146,10 @@ class JournalWriter:
                 number = self._add(shelf, log, steps, now_ms)
             if number is not None:
                 written.append((log, number))
-        if count < len(self._shelves):
-            self._clear(steps)
-        self._note(delayed, steps)
+        if shards_may_differ:
+            if len(here) < len(self._shelves):
+                self._clear(steps)
+            self._note(delayed, steps)
         if self._is_late and self._has_all_with is None:
             self._put_off += steps
         elif steps:
@@ -161,11 +162,12 @@ class JournalWriter:
             if self._wait_ms and self._look_at_ms is None:
                 self._look_at_ms = now_ms + self._wait_ms
 
-    def _all(self) -> Iterator[tuple[ShardLog | Replica, ShardId]]:
-        for log in self._shards:
-            yield log, log.id
-        for name, replica in self._replicas:
-            yield replica, name
+    def _all(self) -> list[tuple[ShardLog | Replica, ShardId]]:
+        return [*[(log, log.id) for log in self._shards], *[(replica, name) for name, replica in self._replicas]]
+
+    def _with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
+        """While the cluster is steady each has its shelf, and nothing but entries happens to it."""
+        return [(shelf.log, shelf.name) for shelf in self._shelves.values() if shelf.log.kept_entries]
 
     def _clear(self, steps: list[Step]) -> None:
         """Shards that are not here any more. A shelf holds its shard, so no other has the same `id`."""
@@ -278,7 +280,8 @@ class JournalWriter:
         if self._has_all_with is not None and ticket >= self._has_all_with > NEXT:
             self._has_all_with = None
             self._be_late(is_late=False)
-        self._catch_up()
+        if self._is_late:
+            self._catch_up()
 
     def on_fault(self, fault: DiskFault, why: str) -> None:
         """The journal can't write: it is no good any more, or it is full."""
@@ -353,8 +356,12 @@ class JournalWriter:
         """Raises:
         Bug: something is to be written, and would not be.
         """
-        if self.keeps and any(log.kept_entries for log, _ in self._all()):
+        if not self.keeps or not self._shelves:
+            return
+        if any(log.kept_entries for log, _ in self._all()):
             raise Bug("entries are left unwritten")
+        if {id(log): name for log, name in self._all()} != {key: it.name for key, it in self._shelves.items()}:
+            raise Bug("shards have come or gone, and the journal does not know")
 
 
 def _take_note(shelf: _Shelf, log: ShardLog | Replica) -> None:

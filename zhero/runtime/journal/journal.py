@@ -358,11 +358,8 @@ class Journal:
                 continue
             batch = [] if first is None else [first]
             last = first is None
-            while not last and len(batch) < GROUP_COUNT:
-                try:
-                    more = self._queue.get_nowait()
-                except Empty:
-                    break
+            while not (last or self._queue.empty()) and len(batch) < GROUP_COUNT:
+                more = self._queue.get()
                 last = more is None
                 if more is not None:
                     batch.append(more)
