@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
 from functools import cache
-from itertools import repeat
-from operator import attrgetter, call
+from itertools import accumulate, repeat
+from operator import attrgetter, call, is_, lt
 from typing import Any, NamedTuple, NoReturn
 
 from ..errors import ZheroError
@@ -354,7 +354,7 @@ def repeats(form: Form, where: str) -> Form:
     assert pack_one is not None
 
     def pack(value: list[Any]) -> list[Any]:
-        if len(set(map(id, value))) == 1:
+        if value and all(map(is_, value, repeat(value[0]))):
             return [pack_one(value[0]), *[None] * (len(value) - 1)]
         row: list[Any] = []
         last = None
@@ -386,7 +386,7 @@ def _follow_one_another(jobs: list[int]) -> bool:
     more = len(jobs) - 1
     if more < 1 or jobs[-1] - jobs[0] != more or jobs[-1] >= _ID_END:
         return more == 0
-    return jobs == sorted(jobs) and len(set(jobs)) == len(jobs)  # quicker than to count them up
+    return all(map(lt, jobs, jobs[1:]))  # quicker than to count them up
 
 
 def ids(where: str) -> Form:
@@ -416,7 +416,7 @@ def ids(where: str) -> Form:
             if more:
                 if more >= RUN_MAX or first + more >= _ID_END:
                     refuse(where, "no run of ids")
-                jobs += [first + after for after in range(more + 1)]  # a range of such large numbers takes longer
+                jobs += accumulate(repeat(1, more), initial=first)  # a range of such large numbers takes longer
             else:
                 jobs.append(first)
         return jobs

@@ -48,7 +48,7 @@ from typing import Any
 
 from ...core.limits import MIB
 from ...core.schema.requests import SPANS_MS, Answer, Did, Refused, Save
-from ...core.schema.values import SUCCEEDED, Failure, Finished, JobId, Outcome, Progress, Run, Status, Verdict, shown_id
+from ...core.schema.values import Failure, Finished, JobId, Outcome, Progress, Run, Status, Verdict, shown_id
 from . import stacks
 from .caller_thread import CallerThread
 from .coroutines import Coroutines, Suspended
@@ -393,7 +393,7 @@ class Executor:
         queue, slots, monotonic = self._queue, self._slots, time.monotonic
         counted: Handler | None = None  # whose runs are counted in `spans`
         spans: list[float] = []
-        shortest_s = _SPANS_S[0]
+        shortest_s, done = _SPANS_S[0], Verdict.DONE
         begin, go_on = self._coroutines.begin, self._coroutines.go_on
         slot = True
         worker.begin()
@@ -468,8 +468,8 @@ class Executor:
                     spans[1 + bisect_left(_SPANS_S, taken_s)] += 1
                 if not (queue or self._told or self._active):
                     self._told = self.owes_turn = True
-                if ending is SUCCEEDED and active.stop is None:
-                    self.finished.append(Finished(run.job, run.attempt, Verdict.DONE, SUCCEEDED))
+                if type(ending) is Outcome and ending.failure is None and active.stop is None:
+                    self.finished.append(Finished(run.job, run.attempt, done, ending))
                     if not self._told:
                         self._tell()
                 else:
