@@ -134,14 +134,18 @@ class Hub(Planning):
         if not isinstance(task, str | Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise TaskInvalid(f"{task!r} is no task: give one, or its name")
         found, name = (self.find_task(task), task) if isinstance(task, str) else (task, task.name)
-        if not all(issubclass(kind, Mapping) for kind in set(map(type, batch))):  # a user may pass anything
+        kinds = {*map(type, batch)}  # a user may pass anything
+        if kinds != {dict} and not all(issubclass(kind, Mapping) for kind in kinds):
             wrong = next(it for it in batch if not isinstance(it, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ParamsInvalid(f"task {name}: its params are a {type(wrong).__name__}: give a dict")
         if found is None:
             return await enqueue_all(self, name, batch, options)
-        batch = [found.plain_params(params) for params in batch]
-        with found.hiding(*batch):
+        batch = found.plain_batch(batch)
+        try:
             return found.typed(await enqueue_all(self, name, batch, options))
+        except ParamsInvalid:
+            with found.hiding(*batch):
+                raise
 
     # --- jobs -----------------------------------------------------------------------------------------------------
 

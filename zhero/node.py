@@ -236,7 +236,7 @@ class Node(Hub):
         Raises:
             TaskNotFound, ParamsInvalid: see `Draft`.
         """
-        return Draft(self, self.tasks.get, fields)
+        return Draft(self, self.find_task, fields)
 
     @property
     def tasks(self) -> dict[str, Task]:
