@@ -95,3 +95,11 @@ async def test_params_that_do_not_fit_are_refused_alone(hub: Hub) -> None:
     one, wrong, other = await at_once(hub, *(hub.enqueue("echo", {key: 7}) for key in ("value", "valeu", "value")))
     assert isinstance(wrong, zhero.ParamsInvalid)
     assert [await job.result(PATIENCE_S) for job in (one, other)] == [7, 7]
+
+
+async def test_each_job_that_counts_as_another_is_an_event() -> None:
+    async with zhero.Node([once], data_dir="none") as node:
+        events = node.events()
+        jobs = [once.enqueue_soon(1) for _ in range(3)] + await once.enqueue_many([{"value": 2}] * 2)
+        assert [await job.result(PATIENCE_S) for job in jobs] == [1, 1, 1, 2, 2]
+    assert [getattr(event, "kind", "") async for event in events].count("merged") == 3

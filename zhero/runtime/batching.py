@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Container, Hashable
 from dataclasses import replace
 from operator import attrgetter
 
@@ -35,9 +35,9 @@ ALONE = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "step
 _shared, _alone = attrgetter(*SHARED), attrgetter(*ALONE)
 
 
-def likeness(call: Enqueue) -> Hashable | None:
-    """What is equal of calls that may be one batch; None: this one joins none."""
-    return None if len(call.jobs) != 1 or any(_alone(call)) else _shared(call)
+def likeness(call: Enqueue, apart: Container[str] = ()) -> Hashable | None:
+    """What is equal of calls that may be one batch; None: this one joins none, as no call of a task `apart` does."""
+    return None if len(call.jobs) != 1 or call.task in apart or any(_alone(call)) else _shared(call)
 
 
 class Batch:

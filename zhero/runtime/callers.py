@@ -18,6 +18,7 @@ from functools import partial
 
 from ..core.schema.effects import Reply
 from ..core.schema.requests import Answer, Call, Enqueue
+from ..core.schema.values import TaskSpec
 from ..errors import NotRunning
 from .batching import Batch, Together, Waiter, fail, likeness
 from .mailbox import Letter, Mailbox
@@ -55,6 +56,7 @@ class Callers:
         self._futures: dict[int, Waiter | Batch] = {}
         self._accepting = 0  # enqueues that were made alone, and wait for copies
         self._is_crowded = False  # many enqueue in each turn, and are answered at once
+        self._apart: set[str] = set()  # tasks whose enqueues join no batch
         self._together = Together(self._put_for)
         self._answer: Answer | None = None  # the reply that came while its call was still being made
         self._ref = 0
@@ -67,6 +69,10 @@ class Callers:
         self._loop = asyncio.get_running_loop()
         self._running = True
         self.mailbox.open()
+
+    def define(self, specs: list[TaskSpec]) -> None:
+        """These are the node's tasks. Unique jobs join no batch: its `NOT_ACCEPTED` does not say which each became."""
+        self._apart = {spec.name for spec in specs if spec.unique is not None}
 
     def close(self) -> None:
         """Take no more calls. The driver owes `refuse_all` afterwards."""
@@ -94,7 +100,7 @@ class Callers:
             raise self._not_running()
         jobs_count = 0
         if type(call) is Enqueue:
-            if (self._accepting or self._is_crowded) and (alike := likeness(call)) is not None:
+            if (self._accepting or self._is_crowded) and (alike := likeness(call, self._apart)) is not None:
                 future: asyncio.Future[Answer] = self._loop.create_future()
                 if self._together.join(alike, call, future, in_order=not self._accepting):
                     self._wake()
@@ -173,7 +179,7 @@ class Callers:
         before: Hashable = None
         for letter in letters:
             call = letter.call
-            if type(call) is not Enqueue or (alike := likeness(call)) is None:
+            if type(call) is not Enqueue or (alike := likeness(call, self._apart)) is None:
                 batch = None
                 merged.append(letter)
             elif batch is None or alike != before or not batch.join(call, letter):

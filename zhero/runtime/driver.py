@@ -291,6 +291,7 @@ class Driver:
         """These are the tasks from now on; running jobs keep the code they have."""
         self.listen()
         self._executor.renew_children()
+        self._callers.define(specs)
         self._carry_out(self._engine.define(specs, self.clock.now_ms()))
         self.wake()
 

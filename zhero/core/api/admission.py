@@ -186,10 +186,9 @@ class Admission:
         if self._outbox.listening:
             for _, job, _ in merged.puts:
                 self._outbox.tell(JobQueued(job, call.task, header.announce, call.delay_ms))
-            for job in merged.kept:
-                self._outbox.tell(JobMerged(job, call.task, header.announce, replaced=False))
-            for it in merged.replaced:
-                self._outbox.tell(JobMerged(it.job, call.task, header.announce, replaced=True))
+            for job, (asked, _) in zip(merged.jobs, call.jobs, strict=True):
+                if job != asked:
+                    self._outbox.tell(JobMerged(job, call.task, header.announce, replaced=rule.then != "keep"))
         return merged.answer(call.jobs), len(merged.puts)
 
     def no_room(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:

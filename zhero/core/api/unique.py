@@ -34,12 +34,11 @@ class Merged(NamedTuple):
     Attributes:
         jobs: which one each of them is, in their order.
         puts: those that are new, with their headers.
-        kept, replaced: those that were there: as they are, or with other params.
+        replaced: those that were there, and get other params.
     """
 
     jobs: list[JobId]
     puts: list[tuple[Header, JobId, bytes]]
-    kept: list[JobId]
     replaced: list[Replaced]
 
     def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
@@ -79,7 +78,6 @@ def merge(
     alike["result_ttl_ms"] = max(header.result_ttl_ms, rule.per_ms)
     of_batch: dict[bytes, JobId] = {}  # key -> the new job that has it
     puts: dict[JobId, tuple[Header, bytes]] = {}
-    kept: dict[JobId, None] = {}
     replaced: dict[JobId, Replaced] = {}
     meant: list[JobId] = []
     for job, params in jobs:
@@ -98,13 +96,11 @@ def merge(
         elif there in puts:
             if rule.then != "keep":
                 puts[there] = (puts[there][0], params)
-        elif rule.then == "keep":
-            kept[there] = None
-        else:
+        elif rule.then != "keep":
             replaced[there] = Replaced(there, params, _due_at_ms(shard, rule, there, now_ms, delay_ms))
         meant.append(job if there is None else there)
     new_jobs = [(header, job, params) for job, (header, params) in puts.items()]
-    return Merged(meant, new_jobs, list(kept), list(replaced.values()))
+    return Merged(meant, new_jobs, list(replaced.values()))
 
 
 def _there(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, may_replace: bool) -> JobId | None:
