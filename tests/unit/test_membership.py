@@ -92,6 +92,20 @@ def test_a_node_joins_by_one_seed_and_knows_everybody() -> None:
     assert [status.joined for status in late.engine.members(cluster.now_ms)] == [1, 2, 3]
 
 
+@pytest.mark.parametrize("has_disk", [False, True])
+@pytest.mark.parametrize("seeds", ["a", "silent a"])
+def test_a_newcomer_begins_a_waiting_job_before_anything_is_said_again(seeds: str, has_disk: bool) -> None:
+    cluster = Cluster()
+    home = cluster.start("a", slots=0, has_disk=has_disk)
+    home.define(HELLO)
+    jobs = home.put("hello")  # with their copy, what a newcomer is told takes several frames
+    cluster.run(1_000)
+    worker = cluster.start("b", *seeds.split(), has_disk=has_disk)
+    worker.define(HELLO)
+    cluster.run(10 * cluster.way_ms)
+    assert [run.job for run in worker.runs] == jobs
+
+
 def test_nodes_that_start_together_are_one_cluster_with_one_founder() -> None:
     cluster = Cluster()
     names = [f"n{number}" for number in range(20)]

@@ -30,8 +30,9 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import LINK_FRAME_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_COUNT, MESSAGES_MAX_COUNT, Profile
 from ..schema.effects import Outbox, Send
+from ..schema.gossip import Sync
 from ..schema.messages import Frame, Message, Settled
-from ..schema.values import Life
+from ..schema.values import Life, Standing
 
 ACK_MS = 20
 """A receipt waits so long for a frame that it can ride on."""
@@ -249,7 +250,11 @@ class Link:
         if fresh or loose or ack_is_due:
             *parts, last = _parts(fresh) or [[]]
             for part in parts:
-                self._say(peer, [], part, first, session)
+                ahead: list[Message] = []
+                if first == 1:  # the peer may know this node only by its `Sync`, and drops what strangers number
+                    ahead = [it for it in loose if _introduces(it)]
+                    loose = [it for it in loose if not _introduces(it)]
+                self._say(peer, ahead, part, first, session)
                 first += len(part)
             self._say(peer, loose, last, first if last else 0, session)  # a farewell comes after all else
         if not session.under_way and session.ack_at_ms is None:
@@ -294,6 +299,11 @@ class Link:
                 raise Bug(f"something waits for a frame to {peer}, and none is due")
             if (session.under_way or session.ack_at_ms is not None) and peer not in self.awake:
                 raise Bug(f"something is to be said to {peer}, and nobody looks after it")
+
+
+def _introduces(message: Message) -> bool:
+    """Whether it makes its sender known as a member; the view of one that has left is a farewell."""
+    return isinstance(message, Sync) and message.told[0].standing is not Standing.LEFT
 
 
 def _parts(messages: list[tuple[Message, int]]) -> list[list[Message]]:
