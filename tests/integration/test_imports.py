@@ -11,7 +11,7 @@ import pytest
 
 NEEDED = """
 asyncio zmq zmq.utils.z85 msgpack
-array base64 bisect dataclasses datetime decimal difflib fcntl hashlib importlib.util ipaddress json pathlib queue
+array base64 bisect dataclasses datetime decimal fcntl hashlib importlib.util ipaddress json pathlib queue
 random resource unicodedata uuid
 """
 """What a node may load of others, with all that these load in their turn."""

@@ -21,7 +21,6 @@ The origin's third parameter, the callback `next`, is refused: a task ends by re
 
 from __future__ import annotations
 
-import difflib
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from inspect import Parameter
@@ -30,6 +29,7 @@ from typing import Any, cast
 from ..codec.annotations import is_data, takes_dict
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..errors import ParamsInvalid
+from ..spelling import nearest
 from .functions import form_of
 from .typed import guessed, read_as
 
@@ -111,8 +111,8 @@ class Signature:
         """What is wrong with these as names of params; None: the function takes each of them."""
         for name in names:
             if name not in self._names and not self._open:
-                near = difflib.get_close_matches(name, sorted(self._names), 1)
-                hint = f"; did you mean {near[0]!r}?" if near else ""
+                near = nearest(name, self._names)
+                hint = f"; did you mean {near!r}?" if near else ""
                 return f"run takes no param {name!r}{hint}"
         return None
 
@@ -201,8 +201,8 @@ class Signature:
             if not isinstance(key, str):
                 raise ParamsInvalid(f"task {task}: the key {key!r} of its params is no text")
             if not self._open or (key == "api" and self.takes_api and not self.takes_dict):
-                near = difflib.get_close_matches(key, sorted(self._names), 1)
-                hint = f"; did you mean {near[0]!r}?" if near else ""
+                near = nearest(key, self._names)
+                hint = f"; did you mean {near!r}?" if near else ""
                 raise ParamsInvalid(f"task {task}: unexpected param {key!r}{hint}")
         for name in self._required:
             if name not in params:
