@@ -422,7 +422,7 @@ def test_jobs_in_every_state_survive_their_home() -> None:
 
 
 def test_a_backup_that_is_nearly_full_is_replaced_by_one_that_has_room() -> None:
-    cluster = formed("a", "b", "c", works_ms=None, limits=Limits(jobs_max=100))
+    cluster = formed("a", "b", "c", "d", works_ms=None, limits=Limits(jobs_max=100))  # a place for each copy
     a = cluster.peers["a"]
     a.put("t", 10)
     cluster.run(1_000)
