@@ -293,7 +293,14 @@ def one_of(form: Form) -> Form:
     """One value as it is in a list of that form."""
     pack_list, unpack_list = form.pack, form.unpack
     assert pack_list is not None
-    return Form(lambda value: pack_list([value])[0], lambda raw: unpack_list([raw])[0])
+
+    def pack(value: Any) -> Any:
+        return pack_list([value])[0]
+
+    def unpack(raw: Any) -> Any:
+        return unpack_list([raw])[0]
+
+    return Form(pack, unpack)
 
 
 # --- lists --------------------------------------------------------------------------------------------------------
@@ -357,10 +364,11 @@ def repeats(form: Form, where: str) -> Form:
         if value and all(map(is_, value, repeat(value[0]))):
             return [pack_one(value[0]), *[None] * (len(value) - 1)]
         row: list[Any] = []
-        last = None
+        last = last_packed = None
         for one in value:
-            row.append(None if one is last else pack_one(one))
-            last = one
+            packed = last_packed if one is last else pack_one(one)
+            row.append(None if packed == last_packed else packed)
+            last, last_packed = one, packed
         return row
 
     def unpack(raw: Any) -> list[Any]:
