@@ -17,7 +17,7 @@ and what `JournalWriter` lets come together.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import assert_never
+from typing import assert_type
 
 from ..jobs.shard import Shard
 from ..schema.entries import (
@@ -126,8 +126,8 @@ class Compaction:
             changed.update(dict.fromkeys([job for job, _ in (*entry.chunk.ready, *entry.chunk.delayed)]))
         elif isinstance(entry, Rehomed | Rejoined):
             changed.update(dict.fromkeys([*shard.records, *shard.dead]))
-        elif not isinstance(entry, Planned | PlanStopped):
-            assert_never(entry)
+        else:
+            assert_type(entry, Planned | PlanStopped)  # about no job; checkers find a new kind of entry here
 
     def touch_piece(self, piece: Chunk) -> None:
         """The same for a piece of a snapshot."""
