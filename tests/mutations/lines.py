@@ -42,7 +42,7 @@ class Line:
 LINES: dict[str, Line] = {
     # --- P1: what is accepted is never lost ---
     "a receipt counts for more than it says": Line(
-        "P1", "replication.home", "follower.receipt = message.number", "follower.receipt = shard.last", "far"
+        "P1", "replication.home", "follower.receipt = message.number", "follower.receipt = log.last", "far"
     ),
     "a snapshot is not taken in": Line(
         "P1", "replication.backup", "replica.shard.take_in(message.chunk)", "pass", "deaths"

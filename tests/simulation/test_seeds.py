@@ -79,7 +79,7 @@ def test_seeds_run_in_several_processes_as_they_do_in_one() -> None:
 def test_the_summary_tells_how_to_replay_what_broke(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Waiters, "_tell_waiters", lambda *args: None)
+    monkeypatch.setattr(Waiters, "on_ended", lambda *args: None)
     assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none"]) == 1
     told = capsys.readouterr().out
     assert "python -m zhero.sim --seed 5 --trace" in told
@@ -99,7 +99,7 @@ def test_all_that_ever_failed_run_again_as_they_did(
     monkeypatch.setattr(command, "FAILED", {"none": (5,), "all": (3,)})
     assert main(["--failed", "--jobs", "1"]) == 0
     assert "2 seeds, 0 broken" in capsys.readouterr().out
-    monkeypatch.setattr(Waiters, "_tell_waiters", lambda *args: None)
+    monkeypatch.setattr(Waiters, "on_ended", lambda *args: None)
     monkeypatch.setattr(command, "FAILED", {"none": (5,)})
     assert main(["--failed", "--jobs", "1"]) == 1
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out

@@ -13,7 +13,7 @@ from zhero.sim.world import World
 
 SPLIT = (100004, 100498, 100593)
 """Worlds with a quorum and splits."""
-BOTH = 100498
+BOTH = 100593
 """One in which the larger side has work to do."""
 
 
@@ -26,7 +26,7 @@ def test_the_smaller_side_starts_nothing_and_the_larger_one_goes_on(seed: int) -
 
 
 def test_a_node_that_goes_on_without_a_licence_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Majority, "holds", property(lambda self: True))
+    monkeypatch.setattr(Majority, "holds", property(lambda self: True, lambda self, holds: None), raising=False)
     assert any("which sees" in live(seed).story for seed in SPLIT)
 
 

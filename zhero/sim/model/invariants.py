@@ -43,7 +43,7 @@ from ..story import BrokenPromise, Step, text
 from .ledger import Ledger
 from .schedules import Schedules
 
-_UNSETTLED = ("started", "give_up")
+_UNSETTLED = ("give_up",)
 """Inputs that tell the engine something, but make it do nothing."""
 _CHECKED_COUNT = 30
 _CHECKED_ELSE_COUNT = 5
