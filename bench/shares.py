@@ -40,7 +40,7 @@ WORKERS = 64
 WARM_UP_S = 1.0
 PATIENCE_S = 30.0
 FUNCTIONS_COUNT = 40
-_PARTS = {"encodings.py": "wire", "packing.py": "wire", "wire.py": "wire", "codec.py": "params"}
+_PARTS = {"encodings.py": "wire", "records.py": "wire", "frames.py": "wire", "values.py": "params"}
 
 
 @zhero.task

@@ -70,7 +70,7 @@ async def kill_all(
             results.fail(system.name, f"kill: {error}")
         told(f"killed a worker of {system.name}")
 
-    await asyncio.gather(*(one(system) for system in systems if not system.alone))
+    await asyncio.gather(*(one(system) for system in systems if not (system.alone or system.journal)))
 
 
 def told(what: str) -> None:

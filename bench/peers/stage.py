@@ -116,6 +116,7 @@ class Stage:
             BENCH_SLOTS=str(slots),
             BENCH_LONG="1" if long else "0",
             BENCH_ALONE="1" if system.alone else "0",
+            BENCH_JOURNAL="1" if system.journal else "0",
             PYTHONPATH=os.pathsep.join([str(ADAPTERS), *([] if system.packages else [str(ROOT)])]),
         )
 

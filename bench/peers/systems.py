@@ -23,6 +23,7 @@ class System:
         acks: a job is acknowledged only after its run.
         broker: it needs a Redis.
         alone: there is no worker beside the producer.
+        journal: each of its processes keeps one.
     """
 
     name: str
@@ -35,6 +36,7 @@ class System:
     python: tuple[int, int] = (3, 11)
     broker: bool = True
     alone: bool = False
+    journal: bool = False
 
 
 SYSTEMS = (
@@ -56,6 +58,27 @@ SYSTEMS = (
         "after the run",
         broker=False,
         alone=True,
+    ),
+    System(
+        "zhero journal",
+        "zhero_peer",
+        (),
+        25_000,
+        "two processes and their journals",
+        "after the run",
+        broker=False,
+        journal=True,
+    ),
+    System(
+        "zhero alone journal",
+        "zhero_peer",
+        (),
+        25_000,
+        "its own process and its journal",
+        "after the run",
+        broker=False,
+        alone=True,
+        journal=True,
     ),
     System("Celery", "celery_peer", ("celery[redis]", "hiredis"), 1_000, REDIS_ONLY, "after the run (acks_late)"),
     System("Dramatiq", "dramatiq_peer", ("dramatiq[redis]", "hiredis"), 2_000, REDIS_ONLY, "after the run"),

@@ -31,16 +31,29 @@ class Goal:
     """Only peers that acknowledge after the run are compared."""
 
 
+JOURNAL_SHARE = 0.8
+"""With a journal, so much of each goal."""
+_SPEED = (
+    Goal("sustained, two processes", SUSTAINED, BASELINE, 16, 10, acks=True),
+    Goal("sustained, 500 clients", CLIENTS, BASELINE, 10, 5, acks=True),
+    Goal("sustained, one process alone", SUSTAINED, ALONE, 20, 15, acks=True),
+    Goal("enqueue to start, alone, p50", START_P50, ALONE, 5, 5),
+    Goal("enqueue to start, two processes, p50", START_P50, BASELINE, 1.5, 1.5),
+    Goal("process start to first job", FIRST, BASELINE, 1.1, 1),
+)
+
+
+def _with_journal(it: Goal) -> Goal:
+    goal, miss = JOURNAL_SHARE * it.goal, JOURNAL_SHARE * (it.miss or 0)
+    return Goal(f"{it.question}, journal", it.row, f"{it.subject} journal", goal, miss, acks=it.acks)
+
+
 GOALS = (
-    Goal("sustained, two processes", SUSTAINED, BASELINE, 15, 10, acks=True),
-    Goal("sustained, 500 clients", CLIENTS, BASELINE, 8, 5, acks=True),
-    Goal("sustained, one process alone", SUSTAINED, ALONE, 25, 15, acks=True),
-    Goal("enqueue to start, alone, p50", START_P50, ALONE, 10, 5),
+    *_SPEED,
+    *map(_with_journal, _SPEED),
     Goal("enqueue to start, alone, p99", START_P99, ALONE, 10, 5),
-    Goal("enqueue to start, two processes, p50", START_P50, BASELINE, 3, 2),
     Goal("delayed jobs late, p50, ms", LATE_P50, BASELINE, 1, None, times=False),
     Goal("delayed jobs late, p99, ms", LATE_P99, BASELINE, 5, None, times=False),
-    Goal("process start to first job, ms", FIRST, ALONE, 130, None, times=False),
     Goal("memory per queued job and copy, bytes", MEMORY, BASELINE, 350, 600, times=False),
 )
 

@@ -169,7 +169,7 @@ def test_people_are_told_all_of_it() -> None:
 # --- zhero itself takes its turn ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["zhero", "zhero alone"])
+@pytest.mark.parametrize("name", ["zhero", "zhero alone", "zhero journal"])
 def test_zhero_takes_its_turn_like_any_other(name: str, tmp_path: Path) -> None:
     system = next(system for system in SYSTEMS if system.name == name)
     amounts = Amounts(seconds=0.02, starts=3, gap_s=0.01, later=20, ahead_s=0.3)

@@ -13,6 +13,7 @@ import zhero
 
 ALONE = os.environ.get("BENCH_ALONE") == "1"
 FOLDER = os.environ.get("BENCH_FOLDER")
+DATA_DIR = f"{FOLDER}/journal-{os.getpid()}" if os.environ.get("BENCH_JOURNAL") == "1" else "none"
 WORKER = ["zhero_peer.py"]
 BATCH = 1_000
 
@@ -30,7 +31,7 @@ async def work(to: str, number: int) -> None:
 
 
 def node(workers: int) -> zhero.Node:
-    return zhero.Node([no_op, work], workers=workers, backups=1, cluster="bench", runtime_dir=FOLDER)
+    return zhero.Node([no_op, work], workers=workers, backups=1, cluster="bench", runtime_dir=FOLDER, data_dir=DATA_DIR)
 
 
 class Producer:
