@@ -1,72 +1,73 @@
-"""How many functions are called on the way of one job through the engine of a lone node.
+"""How many functions engines and codec call on the whole way of one job from its home to another node, and back.
 
-A call costs the same everywhere and always, so what slows each job down a little is seen here, and not in a time. A
-stage that needs more than its row says has got something to do for every job: give it a flag that says when there is
-something to do. `python -m cProfile` and `bench.shares` tell what it is.
+Time is given here, so this holds what `integration/test_call_counts.py` can't with real sockets and threads: the
+receipts and writes that follow a start, whose order is up to chance there.
 """
 
 from __future__ import annotations
 
+import math
 import sys
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
 from functools import partial
-from types import FrameType
 
 import pytest
 
-from zhero.core.schema.effects import Effect
-from zhero.core.schema.requests import AwaitResult, Enqueue
-from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, Finished, Verdict
+from zhero.codec import frames as wire
+from zhero.core.schema.requests import AwaitResult, Ended
 
-from .cluster import Peer, formed
+from .cluster import Cluster, formed
 
-MOST = {"accept": 76, "await": 29, "lend": 133, "end": 54, "tell": 68}
-"""What it was, and 5 % more."""
-
-
-def counted(peer: Peer, act: Callable[[int], list[Effect]]) -> tuple[int, Counter[str]]:
-    """How many Python functions one input calls, and which."""
-    calls: Counter[str] = Counter()
-
-    def note(frame: FrameType, event: str, argument: object) -> None:
-        if event == "call":
-            calls[f"{frame.f_code.co_filename.rpartition('/')[2]}:{frame.f_code.co_name}"] += 1
-
-    sys.setprofile(note)
-    try:
-        effects = act(peer.clock_ms)
-    finally:
-        sys.setprofile(None)
-    for effect in effects:
-        peer._carry_out(effect)
-    return calls.total(), calls
+WAS = {
+    "memory": {"call": 81, "settle": 320, "encode": 110, "decode": 242, "receive": 269, "started": 8, "finished": 15},
+    "journal": {
+        "call": 82,
+        "settle": 683,
+        "encode": 127,
+        "decode": 293,
+        "receive": 312,
+        "persisted": 51,
+        "started": 8,
+        "finished": 15,
+    },
+}
+"""Stage -> calls, of both nodes. A stage is an input of the engine, without the settling that follows it."""
+STAGES = {
+    **{f"Engine.{it}": it for it in ("call", "receive", "persisted", "started", "finished", "settle")},
+    "encode": "encode",
+    "decode": "decode",
+}
 
 
-def way(peer: Peer, ref: int) -> dict[str, tuple[int, Counter[str]]]:
-    """One job, as a driver tells an engine of it."""
-    engine, job = peer.engine, peer.cluster.new_id()
-    found = {
-        "accept": counted(peer, partial(engine.call, ref, Enqueue("t", [(job, NO_PARAMS)]), more=True)),
-        "await": counted(peer, partial(engine.call, ref + 1, AwaitResult(job), more=True)),
-        "lend": counted(peer, engine.settle),
-        "end": counted(peer, partial(engine.finished, [Finished(job, 1, Verdict.DONE, SUCCEEDED)], more=True)),
-        "tell": counted(peer, engine.settle),
-    }
-    assert {ref, ref + 1} <= peer.replies.keys()
-    return found
+@pytest.mark.parametrize("kept_in", WAS)
+def test_no_stage_calls_5_percent_more_functions_than_before(kept_in, monkeypatch):
+    cluster = formed("a", "b", slots=0, disks=kept_in == "journal")
+    home, other = cluster.peers.values()
+    other.do(partial(other.engine.capacity, 4))
+    home.engine.listening = other.engine.listening = False
+    cluster.run(1_000)
+    carry, tag = Cluster.carry, wire.cluster_tag("calls")
+    monkeypatch.setattr(Cluster, "carry", lambda *it: carry(*it[:-1], wire.decode(wire.encode(it[-1], tag), tag)))
+    jobs = []
 
+    def note(frame, event, called):
+        if event in ("call", "c_call"):
+            name = frame.f_code.co_qualname if event == "call" else called.__name__
+            while frame is not None and frame.f_code.co_qualname not in STAGES:
+                frame = frame.f_back
+            if frame is not None:
+                jobs[-1][STAGES[frame.f_code.co_qualname]][name] += 1
 
-@pytest.fixture(scope="module")
-def stages() -> dict[str, tuple[int, Counter[str]]]:
-    peer = formed("a").peers["a"]
-    way(peer, 1001)  # classes are made at their first use
-    return way(peer, 1003)
-
-
-@pytest.mark.parametrize("stage", MOST)
-def test_a_stage_of_a_job_calls_no_more_functions_than_before(
-    stage: str, stages: dict[str, tuple[int, Counter[str]]]
-) -> None:
-    count, calls = stages[stage]
-    assert count <= MOST[stage], f"{stage}: {count} calls, most often {calls.most_common(12)}"
+    for _ in range(5):  # classes are made for the first, and beats fall into the way of some
+        jobs.append(defaultdict(Counter))
+        sys.setprofile(note)
+        try:
+            assert isinstance(home.hear(AwaitResult(*home.put("t"))), Ended)
+            cluster.run(100)
+        finally:
+            sys.setprofile(None)
+    calls = {stage: min([it[stage] for it in jobs], key=Counter.total) for stage in jobs[-1]}
+    assert calls.keys() == WAS[kept_in].keys()
+    for stage, was in WAS[kept_in].items():
+        count = calls[stage].total()
+        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls in place of {was}: {calls[stage].most_common()}"

@@ -1,0 +1,159 @@
+"""How many functions are called on the way of one job alone, and in which stage?
+
+After a pause each call costs several times what it costs in a loop, as the processor's caches are cold: so their number
+decides how soon a job starts, and it is the same on any machine. Built-in functions count, as for `cProfile`. A stage
+has what zhero's own code calls in it; what asyncio and pyzmq call in their turn is `others`. Of many jobs the lower
+quartile is taken, as beats and timers fall into the way of some, and spare a few others some work.
+
+Two nodes share one process here. Not counted are a journal's own thread, and the alarm: it is set and rings every few
+ms, however many jobs there are.
+
+    python -m bench.calls [--json] [--functions]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import sys
+import tempfile
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from types import FrameType
+from typing import Any, NamedTuple
+
+import zhero
+
+from .measure import machine, machine_line
+from .peers.tables import aligned
+
+JOBS_COUNT = 60
+PATIENCE_S = 60.0
+PAUSE_S = 0.07
+"""All receipts of the last job have come by then."""
+OTHERS = "others"
+STAGES = {
+    "Task.enqueue": "enqueue",
+    "Job.result": "result",
+    "Driver._put": "driver",
+    "Driver._turn": "driver",
+    "Driver._on_written": "driver",
+    "Driver.receive": "driver",
+    "Engine.call": "accept",
+    "Engine.settle": "settle",
+    "Dispatcher.hand_off": "lend",
+    "Dispatcher.settle": "lend",
+    "JournalWriter.flush": "journal",
+    "Engine.persisted": "journal",
+    "Network.carry_out": "encode, send",
+    "Watch.look": "read, decode",
+    "Engine.receive": "copy, loan",
+    "Executor._work": "run",
+    "Engine.finished": "end",
+}
+"""Function -> the stage of all that it calls, down to the next of these."""
+
+
+class Way(NamedTuple):
+    """`to_start`: after a pause, until the job begins; else one after the other, until the result is there."""
+
+    nodes: int
+    journal: bool
+    to_start: bool
+
+
+WAYS = {
+    "round trip": Way(1, journal=False, to_start=False),
+    "start, journal": Way(1, journal=True, to_start=True),
+    "start, two nodes": Way(2, journal=False, to_start=True),
+}
+_OF_ALARM = ("Alarm._move", "Alarm._on_timer")
+Calls = dict[str, Counter[str]]
+"""Stage -> function -> how often."""
+
+
+@zhero.task
+async def nothing(to: str, stops: bool) -> None:
+    if stops:
+        sys.setprofile(None)
+
+
+def _is_ours(frame: FrameType | None) -> bool:
+    return frame is not None and frame.f_globals.get("__name__", "").startswith("zhero.")
+
+
+def _stage_of(frame: FrameType | None, is_ours: bool) -> str:
+    """Of a call that is made there; empty: it is not counted."""
+    stage = ""
+    while frame is not None:
+        if frame.f_code.co_qualname in _OF_ALARM:
+            return ""
+        stage, frame = stage or STAGES.get(frame.f_code.co_qualname, ""), frame.f_back
+    return stage if stage and is_ours else OTHERS
+
+
+async def one_job(node: zhero.Node, way: Way) -> Calls:
+    """What is called for it."""
+    calls: Calls = defaultdict(Counter)
+
+    def note(frame: FrameType, event: str, called: Any) -> None:
+        if event == "call":
+            calls[_stage_of(frame, _is_ours(frame) or _is_ours(frame.f_back))][frame.f_code.co_qualname] += 1
+        elif event == "c_call":
+            calls[_stage_of(frame, _is_ours(frame))][called.__name__] += 1
+
+    task = nothing.on(node) if way.nodes > 1 else nothing
+    if way.to_start:
+        await asyncio.sleep(PAUSE_S)
+    sys.setprofile(note)
+    try:
+        job = await task.enqueue(to="ann@example.com", stops=way.to_start)
+        await job.result()
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+async def usual(way: Way) -> Calls:
+    """Of each stage, the calls for a job that nothing has disturbed there."""
+    async with asyncio.timeout(PATIENCE_S), AsyncExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-"))
+        nodes: list[zhero.Node] = []
+        for workers in (0, 8)[-way.nodes :]:
+            data_dir = f"{folder}/{workers}" if way.journal else "none"
+            node = zhero.Node([nothing], workers=workers, cluster="bench", runtime_dir=folder, data_dir=data_dir)
+            nodes.append(await stack.enter_async_context(node))
+        jobs = [await one_job(nodes[0], way) for _ in range(JOBS_COUNT)]
+    quiet = [it for it in jobs if not it[""]["Alarm._on_timer"]]  # else its turn may have done a part of the work
+    jobs = quiet if len(quiet) >= JOBS_COUNT // 2 else jobs
+    return {
+        stage: sorted([it[stage] for it in jobs], key=lambda it: it.total())[len(jobs) // 4]
+        for stage in [*STAGES.values(), OTHERS]
+    }
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Count and tell; returns the exit code."""
+    made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    made.add_argument("--json", action="store_true", help="way -> stage -> function -> calls")
+    made.add_argument("--functions", action="store_true", help="print the functions of each stage, too")
+    args = made.parse_args(argv)
+    found = {name: asyncio.run(usual(way)) for name, way in WAYS.items()}
+    if args.json:
+        print(json.dumps(found, indent=2))
+        return 0
+    stages = dict.fromkeys([*STAGES.values(), OTHERS])
+    rows = [[stage, *[str(it[stage].total() or "") for it in found.values()]] for stage in stages]
+    whole = ["all", *[str(sum(calls.total() for calls in it.values())) for it in found.values()]]
+    print(machine_line(machine()), aligned([["calls", *found], *rows, whole], 1), sep="\n")
+    for name, its in found.items() if args.functions else ():
+        for stage, calls in its.items():
+            if calls:
+                print(f"\n{name}; {stage}:", ", ".join(f"{count} {what}" for what, count in calls.most_common()))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
