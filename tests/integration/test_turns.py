@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
@@ -83,3 +84,25 @@ def test_a_worker_that_ends_leaves_its_turn_to_the_loop(how):
         assert result.result() == "job"
 
     assert on_a_node(play) == ["job"]
+
+
+def test_time_passes_also_where_each_turn_begins_another_job():
+    seen = []
+
+    @zhero.task
+    async def work(number: int) -> None:
+        seen.append(number)
+        until = time.monotonic() + 0.002  # not short, so they are lent one by one
+        while time.monotonic() < until:
+            pass
+        if number == 20 and zhero.current().attempt == 1:
+            raise zhero.Snooze(run_in=0.01)
+
+    async def main():
+        async with asyncio.timeout(PATIENCE_S), zhero.Node([work], workers=1):
+            early = await work.options(priority=1).enqueue_many([{"number": it} for it in range(21)])
+            late = await work.enqueue_many([{"number": it} for it in range(21, 120)])
+            await asyncio.gather(early[-1].result(), late[-1].result())
+
+    asyncio.run(main())
+    assert seen[:-20].count(20) == 2

@@ -425,6 +425,7 @@ class Driver:
         self._heart.mark()
         engine, executor, now_ms = self._engine, self._executor, self.clock.now_ms()
         effects: list[Effect] = []
+        has_reports = bool(executor.started or executor.finished)
         if executor.started:
             self.listen()
             effects += engine.started(executor.take_started(), now_ms, more=True)
@@ -440,7 +441,7 @@ class Driver:
         begins = engine.has_more and self._carry_out(effects + engine.settle(now_ms))
         if looks:
             self._look_ahead()
-        elif not begins:
+        elif has_reports or not begins:  # it was left to this turn, and each of the next may begin a job, too
             self._alarm.soon(now_ms)
 
     def _look_ahead(self) -> None:
