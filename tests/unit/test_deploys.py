@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from tests.unit.cluster import TICK, WRITES_MS, Cluster, Peer, T, formed
+from zhero.core.draining import Draining
 from zhero.core.schema.requests import AwaitResult, Ended, Leave, Left
 from zhero.core.schema.values import JobId
 
@@ -130,3 +131,18 @@ def test_all_nodes_leave_at_once_and_others_find_their_journals(seed: int) -> No
     assert it.results(news[0], it.ended + it.jobs, 60_000) == {"succeeded": len(it.ended + it.jobs)}
     assert it.results(news[0], it.later, 60_000) == ({"succeeded": len(it.later)} if it.later else {})
     assert not it.cluster.repeats(it.ended + it.jobs + it.later)
+
+
+@pytest.mark.parametrize("ring", ["ab", "abc", "acb", "abcd", "adbc"])
+def test_nodes_that_leave_at_once_and_give_in_a_ring_do_not_wait_for_one_another(ring, monkeypatch) -> None:
+    cluster = formed(*sorted(ring), works_ms=100)
+    peers = [cluster.peers[name] for name in ring]
+    jobs = [job for peer in peers for job in peer.put("t", 8)]
+    cluster.run(20)
+    with monkeypatch.context() as backups:
+        following = {peer.life: other.life for peer, other in zip(peers, peers[1:] + peers[:1], strict=True)}
+        backups.setattr(Draining, "_backup", lambda self, log: following[log.home])
+        refs = [peer.ask(Leave(WITHIN_MS)) for peer in peers]
+    cluster.run(WITHIN_MS // 2)
+    assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [Left(0)] * len(ring)
+    assert sorted(it.run.job for it in cluster.runs_of(jobs)) == jobs

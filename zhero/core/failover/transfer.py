@@ -314,9 +314,16 @@ class Transfer:
         return self._look_at_ms
 
     def _crosses(self, log: ShardLog, sender: Life) -> bool:
-        """Whether two give to one another, and would wait for one another, and it is here that the other is refused."""
+        """Whether givers may wait for one another in a ring, and it is here that one is refused.
+
+        Two see that they do. More that leave at once, each giving to its backup, see only their neighbours; but in each
+        ring somebody is given to by a lower life.
+        """
         gift = self._gifts.get(log.id)
-        return gift is not None and gift.to == sender and self._roster.mine.life > sender
+        if gift is None or self._roster.mine.life <= sender:
+            return False
+        neighbours = self._roster.get(sender), self._roster.get(gift.to)
+        return gift.to == sender or all(row is not None and row.leaves for row in neighbours)
 
     def _take(self, sender: Life, shard_id: ShardId, now_ms: int) -> None:
         it = self._coming.pop(shard_id, None)
