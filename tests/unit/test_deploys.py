@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from tests.unit.cluster import TICK, WRITES_MS, Cluster, Peer, T, formed
+from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.draining import Draining
 from zhero.core.schema.requests import AwaitResult, Ended, Leave, Left
 from zhero.core.schema.values import JobId
@@ -83,7 +84,7 @@ def test_new_nodes_start_while_the_old_ones_leave(seed: int, disks: bool) -> Non
     assert not it.cluster.repeats(it.ended + it.jobs + it.later)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(30), 155])
 def test_all_nodes_leave_at_once_and_say_what_is_lost(seed: int) -> None:
     it = Deploy(seed, disks=False)
     for peer in it.old:
@@ -92,7 +93,8 @@ def test_all_nodes_leave_at_once_and_say_what_is_lost(seed: int) -> None:
     it.until_stopped()
     jobs = it.ended + it.jobs + it.later
     assert not it.cluster.repeats(jobs)
-    assert it.lost == len(jobs) - len(it.cluster.runs_of(jobs))
+    cut_off = [job for peer in it.old for job in peer.executing if job in jobs]
+    assert it.lost == len(jobs) - len(it.cluster.runs_of(jobs)) + len(cut_off)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -113,7 +115,7 @@ def test_new_nodes_start_some_seconds_after_all_old_ones_were_told_to_leave(seed
     assert not it.cluster.repeats(jobs)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(30), 47])
 def test_all_nodes_leave_at_once_and_others_find_their_journals(seed: int) -> None:
     it = Deploy(seed, disks=True)
     for peer in it.old:
@@ -146,3 +148,16 @@ def test_nodes_that_leave_at_once_and_give_in_a_ring_do_not_wait_for_one_another
     cluster.run(WITHIN_MS // 2)
     assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [Left(0)] * len(ring)
     assert sorted(it.run.job for it in cluster.runs_of(jobs)) == jobs
+
+
+@pytest.mark.parametrize("after_ms", range(16))
+@pytest.mark.parametrize("disks", [False, True])
+def test_a_home_whose_shard_was_refused_has_heard_what_ended_or_was_given_back_meanwhile(after_ms, disks) -> None:
+    cluster = formed("a", "b", "c", works_ms=5, disks=disks)
+    peers = list(cluster.peers.values())
+    jobs = [job for peer in peers for job in peer.put("t", 20)]
+    cluster.run(after_ms)
+    refs = [peer.ask(Leave(WITHIN_MS)) for peer in peers]
+    cluster.run(CHECK_MS // 5)
+    assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [Left(0)] * 3
+    assert not cluster.repeats(jobs)

@@ -113,9 +113,7 @@ class Results:
             return
         if log.frozen:
             for report in message.reports:
-                record = log.shard.record(report.job)
-                if record is not None and record.executor == sender:
-                    log.held_back[report.job] = (sender, report)
+                _hold_back(log, sender, report.job, report)
             return
         reports, grown_at_ms = message.reports, self._roster.grown_at_ms
         if grown_at_ms is not None and now_ms < grown_at_ms + EARLY_MS:
@@ -153,8 +151,13 @@ class Results:
 
     def on_give_back(self, sender: Life, message: GiveBack, now_ms: int) -> None:
         self._dispatcher.on_window(sender, message.window, now_ms)
-        log = self._shards.deciding(message.shard_id)
-        if log is not None:
+        log = self._shards.get(message.shard_id)
+        if log is None:
+            return
+        if log.frozen:
+            for job in message.jobs:
+                _hold_back(log, sender, job, None)
+        else:
             self._verdicts.on_back(log, sender, message.jobs, now_ms)
 
     def on_cannot_stop(self, sender: Life, message: CannotStop, now_ms: int) -> None:
@@ -248,6 +251,13 @@ class Results:
             self._waiters.on_ended(job, outcome, parts)
         else:
             log.wait(self._backups, partial(self._waiters.on_ended, job, outcome, parts))
+
+
+def _hold_back(log: ShardLog, executor: Life, job: JobId, report: Finished | None) -> None:
+    """Keep what it says of its loan, in case this node goes on with that shard."""
+    record = log.shard.record(job)
+    if record is not None and record.executor == executor:
+        log.held_back[job] = (executor, report)
 
 
 def _is_known(shard: Shard, job: JobId) -> bool:

@@ -118,6 +118,18 @@ class Verdicts:
             log.append(Returned(back[::-1]))  # each comes before all others
         drop_overtaken(log, back)
 
+    def hear_held_back(self, log: ShardLog, now_ms: int) -> None:
+        """Act on what executors have said while the shard was frozen."""
+        held_back, log.held_back = log.held_back, {}
+        back: dict[Life, list[JobId]] = {}
+        for job, (executor, report) in held_back.items():
+            if report is None:
+                back.setdefault(executor, []).append(job)
+            else:
+                self.on_reports(log, executor, [report], now_ms)
+        for executor, jobs in back.items():
+            self.on_back(log, executor, jobs, now_ms)
+
     def on_not_held(self, log: ShardLog, executor: Life, jobs: Sequence[JobId], now_ms: int) -> None:
         """It does not know of these: they got lost with a home, or between two."""
         again: list[JobId] = []

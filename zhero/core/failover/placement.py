@@ -17,6 +17,7 @@ from typing import Any
 
 from ..dispatch.dispatcher import Dispatcher
 from ..dispatch.loans import Loans
+from ..dispatch.verdicts import Verdicts
 from ..limits import Limits
 from ..membership.majority import Majority
 from ..membership.roster import Gone, Roster, Row
@@ -32,7 +33,7 @@ from .owner import DOUBTS_MS, Ownership
 from .phases import Phase
 from .reconcile import follow, orphan
 from .rejoin import Rejoin
-from .takeover import REPORT, Takeover
+from .takeover import Takeover
 from .transfer import Transfer
 
 
@@ -40,7 +41,6 @@ class Placement:
     """Sees to it that each shard has one home.
 
     Args:
-        on_reports: hears how runs ended, as the home of the shard.
         on_owner_changed: called when another member, or this one, is known to own the delayed queue.
         on_given: told of each shard of this node that has another home now.
         on_resumed: told of each shard with which this node goes on after all.
@@ -55,9 +55,9 @@ class Placement:
         loans: Loans,
         replication: Replication,
         dispatcher: Dispatcher,
+        verdicts: Verdicts,
         limits: Limits,
         outbox: Outbox,
-        on_reports: REPORT,
         on_owner_changed: Callable[[int], None],
         on_given: Callable[[ShardLog, int], None],
         on_resumed: Callable[[ShardLog, int], None],
@@ -67,10 +67,14 @@ class Placement:
         self._replicas = replicas
         self._loans = loans
         self._dispatcher = dispatcher
+        self._verdicts = verdicts
+        self._on_resumed = on_resumed
         self.ownership = Ownership(roster, shards, majority, limits, outbox, loans.moved, on_owner_changed)
         self._censuses = Censuses(roster, loans, outbox)
         self.takeover = Takeover(
-            *(roster, shards, majority, replicas, loans, self._censuses, outbox), self.ownership.begin, on_reports
+            *(roster, shards, majority, replicas, loans, self._censuses, outbox),
+            self.ownership.begin,
+            verdicts.on_reports,
         )
         self.transfer = Transfer(
             *(roster, shards, loans, replication, replicas, self.takeover, outbox),
@@ -78,7 +82,7 @@ class Placement:
             self.ownership.prepare,
             dispatcher.take_back,
             on_given,
-            on_resumed,
+            self._on_kept,
         )
         self.rejoin = Rejoin(
             *(roster, shards, loans, self._censuses, replication, self.takeover, self.transfer, majority, limits),
@@ -165,6 +169,12 @@ class Placement:
             # This node's loop did not turn, and a backup went on; or one came back, did not meet this node, and took
             # its own copy for the last one. It gets what it may not know of.
             self.transfer.give(mine, message.into.home, lambda into, at_ms: None, now_ms)
+
+    def _on_kept(self, log: ShardLog, now_ms: int) -> None:
+        """Nobody has taken it. Its executors never knew that it was frozen, so they say nothing again."""
+        self._verdicts.hear_held_back(log, now_ms)
+        self.takeover.orphans(log, now_ms)
+        self._on_resumed(log, now_ms)
 
     def _on_ask_loans(self, sender: Life, message: AskLoans, now_ms: int) -> None:
         if self.rejoin.claim(sender, message):

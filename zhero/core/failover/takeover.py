@@ -529,7 +529,7 @@ class Takeover:
         """
         held_back, target.held_back = target.held_back, {}
         for executor, report in held_back.values():
-            if executor not in self._roster:  # the others say it again
+            if report is not None and executor not in self._roster:  # the others say it again
                 self._on_reports(target, executor, [report], now_ms)
         members = pinned(target.shard) | target.shard.lent.keys()
         for life in sorted(it for it in members if it not in self._roster and of in (None, it.node)):

@@ -219,7 +219,6 @@ class Transfer:
         if not gift.log.frozen:  # else it is asked again whose it is
             self._loans.thaw(gift.log.id)
             self.rename(gift.log)
-            self._takeover.orphans(gift.log, now_ms)
             self._on_kept(gift.log, now_ms)
 
     def rename(self, log: ShardLog) -> None:

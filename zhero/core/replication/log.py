@@ -64,9 +64,9 @@ class ShardLog:
 
     `tap`: hears of each entry; a put may still grow until the end of the turn (`_join`). `term`: of the delayed shard,
     one more with each owner; of a member's own, one more with each that it has given away in one life. `frozen`: its
-    home may be another one by now: nothing of it is lent, and nothing decided. `held_back`: ends that members told it
-    meanwhile, who may leave before it goes on. `is_strict`: whoever could take it over has to have an entry before it
-    is held: so no side of a split begins what the other does not know of.
+    home may be another one by now: nothing of it is lent, and nothing decided. `held_back`: what members said of
+    their loans meanwhile, an end or None: given back. `is_strict`: whoever could take it over has to have an entry
+    before it is held: so no side of a split begins what the other does not know of.
     """
 
     __slots__ = (
@@ -83,7 +83,7 @@ class ShardLog:
         self.others_count = 0  # members that could keep a copy
         self.copies_chosen: set[int] = set()  # what somebody had asked for when followers were last chosen
         self.frozen = False
-        self.held_back: dict[JobId, tuple[Life, Finished]] = {}  # of jobs that are lent to these members
+        self.held_back: dict[JobId, tuple[Life, Finished | None]] = {}  # of jobs that are lent to these members
         self.is_strict = shard.limits.majority
         self.pending: list[Entry] = []  # not yet sent to the followers
         self.snapshots: list[Snapshot] = []  # those that followers are being told
