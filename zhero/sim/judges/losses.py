@@ -137,7 +137,8 @@ class Losses:
         if log is None or info is None or _waits_for_others(log.shard, job):
             return False
         if info.state is State.SPREAD:
-            return any(self._can_go_on(living, holder, part) for part in log.shard.parts[job].open)
+            parts = log.shard.parts[job].open
+            return not parts or any(self._can_go_on(living, holder, part) for part in parts)
         if info.state is State.DOUBTFUL:  # only its old home can tell whether it has begun, or a person
             return info.node is not None and any(node.life.node == info.node.node for node in living)
         able = [node for node in living if info.task in node.notes.specs and node.notes.capacity]

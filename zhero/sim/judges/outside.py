@@ -16,7 +16,7 @@ from ...core.schema.effects import Persist, Send, Tell
 from ...core.schema.entries import Done, Put
 from ...core.schema.facts import Degraded, DiskFull, JobRetried, OwnerChanged, TookOver
 from ...core.schema.messages import Offer, ShardMoved
-from ...core.schema.requests import Enqueue
+from ...core.schema.requests import Accepted, Enqueue
 from ...core.schema.values import Finished, Run
 from ..processes.node import Node
 from ..scene import Scene
@@ -83,6 +83,7 @@ class Outside:
         if step.what != "define" and not step.is_about_jobs:
             return
         self.patience.after(node, step)
+        self.patience.check_orphans(node, step)
         self.rounds.after(step)
         if node in self._full and step.what != "disk_has_room":  # then what was held back is taken at once
             self._check_full(node, step)
@@ -99,6 +100,8 @@ class Outside:
         for asker, call, since_us, answer in answered:
             self.told.on_answer(node, asker, call, since_us, answer)
             self.everywhere.on_answer(answer, step.at_us)
+            if isinstance(answer, Accepted):
+                self.patience.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
             if isinstance(effect, Tell):
                 self._count(node, effect.fact)
