@@ -103,6 +103,8 @@ failed: $(INSTALLED)
 properties: $(INSTALLED)
 	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property
 
+# Each is tried only until a world notices, and the rarest take about 70.
+mutations: SEEDS = 200
 mutations: $(INSTALLED)
 	@$(BIN)/python -m tests.mutations --seeds $(SEEDS)
 

@@ -109,7 +109,7 @@ LINES: dict[str, Line] = {
         "deaths",
     ),
     "how a run ended is forgotten before it is settled": Line(
-        "P2", "dispatch.loans", "                self._unsettled[report.job] = loan", "                pass", "deaths"
+        "P2", "dispatch.loans", "                self._unsettled[report.job] = loan", "                pass", "far"
     ),
     "what may run at most once is run again": Line(
         "P2",
@@ -204,7 +204,7 @@ LINES: dict[str, Line] = {
         "P6",
         "failover.transfer",
         "gift = self._gifts.pop(shard_id)\n        gift.log.frozen = False\n",
-        "gift = self._gifts.pop(log)\n",
+        "gift = self._gifts.pop(shard_id)\n",
     ),
     "the fence of terms is turned round": Line(
         "P6",

@@ -16,6 +16,7 @@ from zhero.core.api.admission import Admission
 from zhero.core.api.calls import Calls
 from zhero.core.dispatch.dispatcher import Dispatcher
 from zhero.core.dispatch.fanout import FanOut
+from zhero.core.dispatch.loans import Loans
 from zhero.core.dispatch.scheduler import Schedule
 from zhero.core.dispatch.waiters import Waiters
 from zhero.core.jobs.history import History
@@ -55,8 +56,8 @@ def drop_what_ended(append: Any, log: ShardLog, entry: Any) -> None:
         append(log, entry)
 
 
-def spoil_params(begin: Any, dispatcher: Dispatcher, shard_id: Any, to: Any, runs: Any) -> None:
-    begin(dispatcher, shard_id, to, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
+def spoil_params(take: Any, loans: Loans, shard_id: Any, runs: Any) -> None:
+    take(loans, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
 
 
 def forget_to_number(lend: Any, shard: Shard, entry: Lent) -> None:
@@ -126,7 +127,7 @@ def lend_one_too_many(room: Any, dispatcher: Dispatcher, row: Any) -> int:
 
 def lose_a_dead_letter(die: Any, shard: Shard, entry: Any) -> None:
     die(shard, entry)
-    shard.apply(LetterDropped(entry.job))
+    shard._drop(LetterDropped(entry.job))
 
 
 def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
@@ -175,8 +176,8 @@ def know_only_refusals(probed: Any, probing: FailureDetector, life: Any, found: 
 BROKEN: dict[str, Patch] = {
     "a verdict is dropped": wrap(ShardLog, "append", drop_what_ended),
     "the last job of a batch is lost": wrap(Shard, "_put", lose_the_last_of_a_batch),
-    "jobs start early": wrap(Shard, "due", lambda due, kept, now_ms: due(kept, now_ms + 3)),
-    "params are changed": wrap(Dispatcher, "_begin", spoil_params),
+    "jobs start early": wrap(Shard, "due", lambda due, kept, now_ms, most: due(kept, now_ms + 3, most)),
+    "params are changed": wrap(Loans, "take", spoil_params),
     "attempts are not counted": wrap(Shard, "_lend", forget_to_number),
     "an id that is known makes a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
     "what is refused is accepted": wrap(Admission, "put", accept_without_keeping),
@@ -197,7 +198,7 @@ BROKEN: dict[str, Patch] = {
     "more is lent than asked for": wrap(Dispatcher, "_room", lend_one_too_many),
     'an "all" job does not end with its parts': wrap(FanOut, "on_ended", lambda ended, *args: None),
     "a copy misses an entry": wrap(ShardLog, "append", tell_a_copy_less),
-    "time passes, and nothing becomes due": wrap(Shard, "due", lambda due, kept, now_ms: []),
+    "time passes, and nothing becomes due": wrap(Shard, "due", lambda due, kept, now_ms, most: []),
     "a ready job is never lent": wrap(Dispatcher, "settle", lambda settle, dispatcher, now_ms: None),
 }
 

@@ -13,7 +13,16 @@ import json
 import sys
 import time
 
-from .lines import LINES, break_it
+from .lines import LINES, NoLonger, break_it
+
+
+def refuse_misfit(broken: Exception) -> None:
+    """A mutation that no longer fits the code falls over in any world, and shows nothing of the checkers."""
+    cause = broken.__cause__ or broken.__context__
+    while cause is not None:
+        if isinstance(cause, (NameError, TypeError, AttributeError)):
+            raise NoLonger(f"mutation no longer fits: {cause!r}") from cause
+        cause = cause.__cause__ or cause.__context__
 
 
 def main(what: str, scene: str, first: int, last: int) -> None:
@@ -39,6 +48,7 @@ def main(what: str, scene: str, first: int, last: int) -> None:
         try:
             World(seed, scene=SCENES[scene], more=MORE.get(scene, ())).run()
         except (BrokenPromise, Bug) as broken:
+            refuse_misfit(broken)
             found = {"seed": seed, "broke": str(broken).strip().splitlines()[0]}
             break
         gc.collect()
