@@ -52,6 +52,7 @@ STAGES = {
     "Engine.receive": "copy, loan",
     "Executor._work": "run",
     "Engine.finished": "end",
+    "Membership.notice": OTHERS,  # once in each ms, so in any stage
 }
 """Function -> the stage of all that it calls, down to the next of these."""
 
@@ -130,7 +131,7 @@ async def usual(way: Way) -> Calls:
     jobs = quiet if len(quiet) >= JOBS_COUNT // 2 else jobs
     return {
         stage: sorted([it[stage] for it in jobs], key=lambda it: it.total())[len(jobs) // 4]
-        for stage in [*STAGES.values(), OTHERS]
+        for stage in STAGES.values()
     }
 
 
@@ -144,7 +145,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if args.json:
         print(json.dumps(found, indent=2))
         return 0
-    stages = dict.fromkeys([*STAGES.values(), OTHERS])
+    stages = dict.fromkeys(STAGES.values())
     rows = [[stage, *[str(it[stage].total() or "") for it in found.values()]] for stage in stages]
     whole = ["all", *[str(sum(calls.total() for calls in it.values())) for it in found.values()]]
     print(machine_line(machine()), aligned([["calls", *found], *rows, whole], 1), sep="\n")
