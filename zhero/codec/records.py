@@ -38,7 +38,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from msgpack import Packer, packb, unpackb
 
-from ..core.schema.values import Header, JobId, NodeId, Outcome
+from ..core.schema.values import SUCCEEDED, Header, JobId, NodeId, Outcome
 from ..errors import Bug
 from . import encodings
 from .encodings import Form, WireInvalid, type_of
@@ -47,8 +47,6 @@ from .type_ids import KINDS
 _PLAIN = (int, bool, str, bytes)
 _BUFFER_BYTES = 512
 """It grows where it has to; msgpack's own is so large that the system is asked for it."""
-_REMEMBERED = (Header, Outcome)
-"""Records of which no part can change, and that come with each job."""
 
 
 def form_of(hint: Any, where: str) -> Form:
@@ -140,7 +138,28 @@ def _hints_of(kind: Any) -> dict[str, Any]:
 
 def _compile_record(kind: Any) -> Form:
     form = encodings.record(kind, [form_of(its, f"{kind.__name__}.{name}") for name, its in _hints_of(kind).items()])
-    return encodings.remembering(form) if kind in _REMEMBERED else form
+    if kind is Header:  # no part of it can change, and it comes with each job
+        return encodings.remembering(form)
+    return _outcome(form) if kind is Outcome else form
+
+
+def _outcome(form: Form) -> Form:
+    """The same form, where a success takes one call: each job that returns something has an outcome of its own."""
+    pack_any, unpack_any, status, nothing = form.pack, form.unpack, SUCCEEDED.status, SUCCEEDED.result
+    assert pack_any is not None
+    word, _, _ = pack_any(SUCCEEDED)  # fails once it has another field
+
+    def pack(value: Outcome) -> Any:
+        return [word, value.result, None] if value.status is status and value.failure is None else pack_any(value)
+
+    def unpack(raw: Any) -> Any:
+        match raw:
+            case [told, result, None] if told == word and type_of(result) is bytes:
+                return SUCCEEDED if result == nothing else Outcome(status, result)
+            case _:
+                return unpack_any(raw)
+
+    return Form(pack, unpack, form.folds)
 
 
 _record: Callable[[Any], Form] = cache(_compile_record)
