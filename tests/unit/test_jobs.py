@@ -33,6 +33,7 @@ from zhero.core.schema.records import Chunk, EndedAlike, Remembered
 from zhero.core.schema.values import (
     NO_JOB,
     SUCCEEDED,
+    Failure,
     Header,
     JobId,
     Life,
@@ -273,7 +274,7 @@ def test_an_end_is_told_with_the_job_as_it_was() -> None:
     (ending,) = shard.endings
     assert isinstance(ending, EndedAlike)
     assert [(it.job, it.started_at_ms) for it in ending.records] == [(A, 7)]
-    assert (ending.outcome, ending.at_ms) == (SUCCEEDED, 9)
+    assert (ending.outcomes, ending.at_ms) == ([SUCCEEDED], 9)
     assert shard.memory.outcome(A) is SUCCEEDED
 
 
@@ -286,13 +287,33 @@ def test_jobs_that_end_alike_are_told_of_together_and_in_order() -> None:
     shard.apply(Lent([B], OTHER))
     shard.note_started(A, 7)
     shard.apply(Done([A, B, C, D], [SUCCEEDED, SUCCEEDED, FAILED, FAILED], 9))
-    told = [(it.outcome, it.jobs) for it in shard.endings if isinstance(it, EndedAlike)]
+    told = [(*it.outcomes, it.jobs) for it in shard.endings if isinstance(it, EndedAlike)]
     assert told == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]  # A and B at two members
     assert (len(shard), shard.bytes, shard.lent) == (0, 0, {})
     assert [shard.memory.outcome(job) for job in (A, B, C, D)] == [SUCCEEDED, SUCCEEDED, FAILED, None]
     assert D in shard.memory
     shard.memory.forget(9 + TOMB_MS)
     assert [job in shard.memory for job in (A, B, C, D)] == [False, False, True, False]
+    shard.check()
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("last", [SUCCEEDED, replace(SUCCEEDED, failure=Failure("ResultTooLarge", ""))])
+def test_jobs_that_end_together_keep_each_its_own_result(has_begun, last) -> None:
+    shard = a_slice(results_max_count=3)
+    shard.apply(put(A, B, C, D))
+    shard.apply(Lent([A, B, C, D], ME))
+    if has_begun:
+        shard.note_started(A, 7)
+    outcomes = [*[replace(SUCCEEDED, result=bytes([it])) for it in range(3)], last]
+    shard.apply(Done([A, B, C, D], outcomes, 9))
+    assert [it.outcomes for it in shard.endings] == [outcomes]
+    assert [shard.memory.outcome(job) for job in (A, B, C, D)] == [None, *outcomes[1:]]
+    shard.memory.drop(B)
+    told = Chunk()
+    for job in (A, B, C, D):
+        shard.memory.tell(job, told)
+    assert [(it.job, it.outcome) for it in told.ended] == [(C, outcomes[2]), (D, last)]
     shard.check()
 
 

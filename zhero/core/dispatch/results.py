@@ -213,15 +213,16 @@ class Results:
         return went_on
 
     def _settle_alike(self, log: ShardLog, ended: EndedAlike) -> None:
-        jobs, header, outcome = ended.jobs, ended.header, ended.outcome
+        jobs, header, outcomes = ended.jobs, ended.header, ended.outcomes
         if header is None:
             return
-        self._waiters.count_ended(header.task, outcome.status, len(jobs))
-        if self._outbox.listening or outcome.status is not Status.SUCCEEDED:
+        status = outcomes[0].status
+        self._waiters.count_ended(header.task, status, len(jobs))
+        if self._outbox.listening or status is not Status.SUCCEEDED:
             runs = [(it.attempt, it.started_at_ms) for it in ended.records] or [(1, 0)] * len(jobs)
-            for job, (attempt, started_at_ms) in zip(jobs, runs, strict=True):
+            for job, outcome, (attempt, started_at_ms) in zip(jobs, outcomes, runs, strict=True):
                 self._tell(job, header, attempt, started_at_ms, outcome, ended.at_ms)
-        for job in self._waiters.waited_for(jobs):
+        for job, outcome in self._waiters.waited_for(jobs, outcomes):
             self._answer(log, job, ended.executor, outcome, None)
 
     def _tell(self, job: JobId, header: Header, attempt: int, started_at_ms: int, outcome: Outcome, at_ms: int) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import compress
 
 from ...errors import Bug
 from ..limits import Limits
@@ -70,9 +71,11 @@ class Waiters:
             if left:
                 self._waiters[job] = left
 
-    def waited_for(self, jobs: Sequence[JobId]) -> list[JobId]:
+    def waited_for(self, jobs: Sequence[JobId], outcomes: Sequence[Outcome]) -> list[tuple[JobId, Outcome]]:
         """Those of these of which anybody wants to know how they end: few, of many that end together."""
-        return [*filter(self._waiters.__contains__, jobs)] if self._waiters else []
+        if not self._waiters:
+            return []
+        return [*compress(zip(jobs, outcomes, strict=True), map(self._waiters.__contains__, jobs))]
 
     def waits_for(self, job: JobId) -> bool:
         """Whether anybody wants to know how that job ends."""

@@ -3,8 +3,8 @@
 An outcome is kept for the `result_ttl` of its job, an id of the caller's own for `id_ttl`, so that the same id twice is
 one job. Neither is a job any more: forgetting is no entry, each copy of a shard does it by its own clock.
 
-Jobs that ended together and alike share one place in line: most return nothing, and thousands of them may end in one
-turn. A place is what is kept for each of its jobs, so an end costs no object.
+Jobs that ended together share one place in line: thousands of them may end in one turn. A place is what is kept for
+each of its jobs, and of what each has returned only the bytes, so an end costs no object for the garbage collector.
 
 A job can end twice: a dead letter that is tried again. Its name in the place of its first end is stale from then on,
 and must not take the memory of the second with it: what leaves a line is forgotten only if it is what is kept.
@@ -23,7 +23,8 @@ from __future__ import annotations
 from bisect import insort
 from collections import deque
 from collections.abc import Collection
-from itertools import islice
+from itertools import islice, repeat
+from operator import is_
 
 from ..limits import TOMBSTONE_MS, Limits
 from ..schema.records import Chunk, Remembered, UniqueSpan
@@ -37,9 +38,14 @@ TOMB_MS = 60_000
 
 
 class _Place:
-    """Jobs that ended at the same ms with the same outcome. `left`: so many of them, the first ones, are forgotten."""
+    """Jobs that ended at the same ms with the same outcome, but for what they have returned.
 
-    __slots__ = ("forget_at_ms", "jobs", "left", "outcome", "ttl_ms")
+    Attributes:
+        left: so many of them, the first ones, are forgotten.
+        results: of each that is not forgotten; None: that of `outcome` for all.
+    """
+
+    __slots__ = ("forget_at_ms", "jobs", "left", "outcome", "results", "ttl_ms")
 
     def __init__(self, forget_at_ms: int, jobs: list[JobId], outcome: Outcome, ttl_ms: int) -> None:
         self.forget_at_ms = forget_at_ms
@@ -47,6 +53,10 @@ class _Place:
         self.outcome = outcome
         self.ttl_ms = ttl_ms
         self.left = 0
+        self.results: dict[JobId, bytes] | None = None
+
+    def outcome_of(self, job: JobId) -> Outcome:
+        return self.outcome if self.results is None else Outcome(self.outcome.status, self.results[job])
 
 
 class History:
@@ -81,7 +91,7 @@ class History:
 
     def outcome(self, job: JobId) -> Outcome | None:
         place = self._outcomes.get(job)
-        return None if place is None else place.outcome
+        return None if place is None else place.outcome_of(job)
 
     def parts(self, job: JobId) -> dict[Life, Outcome] | None:
         """For an "all" job: member -> outcome there."""
@@ -91,14 +101,21 @@ class History:
         """Remember how a job ended at `at_ms`, for `ttl_ms`."""
         if parts is not None:
             self._parts[job] = parts
-        self.keep_all([job], outcome, at_ms, ttl_ms)
+        self.keep_all([job], [outcome], at_ms, ttl_ms)
 
-    def keep_all(self, jobs: list[JobId], outcome: Outcome, at_ms: int, ttl_ms: int) -> None:
-        """Remember that these jobs, each named once, ended alike. The list is kept.
+    def keep_all(self, jobs: list[JobId], ends: list[Outcome], at_ms: int, ttl_ms: int) -> None:
+        """Remember how these jobs ended: each is named once, and all have one status. The list of them is kept.
 
-        Cost: one entry of a dict a job.
+        Cost: one entry of a dict a job, and another where their results differ.
         """
-        place = _Place(at_ms + ttl_ms, jobs, outcome, ttl_ms)
+        place = _Place(at_ms + ttl_ms, jobs, ends[0], ttl_ms)
+        if len(ends) > 1 and not all(map(is_, ends, repeat(ends[0]))):
+            results = {job: it.result for job, it in zip(jobs, ends, strict=True) if it.failure is None}
+            if len(results) < len(jobs):
+                for job, it in zip(jobs, ends, strict=True):
+                    self.keep_all([job], [it], at_ms, ttl_ms)
+                return
+            place.outcome, place.results = Outcome(ends[0].status), results
         outcomes = self._outcomes
         for job in jobs:
             outcomes[job] = place
@@ -112,7 +129,7 @@ class History:
         parts = self._parts.get(job)
         at_ms = place.forget_at_ms - place.ttl_ms
         told = None if parts is None else list(parts.items())
-        return Remembered(job, place.outcome, at_ms, place.ttl_ms, told, self._spans.get(job))
+        return Remembered(job, place.outcome_of(job), at_ms, place.ttl_ms, told, self._spans.get(job))
 
     def keep_span(self, job: JobId, span: UniqueSpan) -> None:
         """Others are compared with that job, whose outcome is kept."""
@@ -140,7 +157,7 @@ class History:
         place = self._outcomes.get(job)
         if place is not None:
             to.ended.append(self._remembered(job, place))
-            size += 80 + len(place.outcome.result)
+            size += 80 + len(to.ended[-1].outcome.result)
         if job in self._ids:
             to.ids.append((job, self._ids[job]))
             size += 40
@@ -211,8 +228,11 @@ class History:
 
     def drop(self, job: JobId) -> None:
         """Forget how a job ended."""
-        if self._outcomes.pop(job, None) is None:
+        place = self._outcomes.pop(job, None)
+        if place is None:
             return
+        if place.results is not None:
+            del place.results[job]
         self._parts.pop(job, None)
         self._end_span(job)
         self._stale += 1
@@ -284,6 +304,9 @@ class History:
 
     def _let_go(self, jobs: list[JobId], place: _Place) -> None:
         outcomes, has_more = self._outcomes, self._parts or self._spans
+        if place.results is not None:
+            for job in jobs:
+                place.results.pop(job, None)
         for job in jobs:
             if outcomes.get(job) is place:
                 del outcomes[job]

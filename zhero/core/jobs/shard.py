@@ -277,13 +277,13 @@ class Shard(Queue):
         match entry.jobs, entry.outcomes:
             case [job], [outcome] if job in self.claims:  # the same as for many, at a third of the price
                 claim, size = self.claims.pop(job), len(self.claimed.pop(job)) - HEAD
-                self._close_alike(EndedAlike([job], claim.header, claim.to, outcome, entry.at_ms), size)
+                self._close_alike(EndedAlike([job], claim.header, claim.to, [outcome], entry.at_ms), size)
             case _:
                 self._end_many(entry)
 
     def _end_many(self, entry: Done) -> None:
         claims, claimed, rounds, at_ms = self.claims, self.claimed, self.rounds, entry.at_ms
-        alike = EndedAlike([], None, None, SUCCEEDED, at_ms)
+        alike, status = EndedAlike([], None, None, [], at_ms), SUCCEEDED.status
         claim: Claim | None = None  # of those that are alike; None: they have records
         size = 0
         for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
@@ -291,13 +291,14 @@ class Shard(Queue):
             if its is not None:
                 if (
                     claim is None
-                    or outcome is not alike.outcome
+                    or outcome.status is not status
                     or (its is not claim and (its.header is not claim.header or its.to != claim.to))
                 ):
                     self._close_alike(alike, size)
-                    claim, size = its, 0
-                    alike = EndedAlike([], its.header, its.to, outcome, at_ms)
+                    claim, size, status = its, 0, outcome.status
+                    alike = EndedAlike([], its.header, its.to, [], at_ms)
                 alike.jobs.append(job)
+                alike.outcomes.append(outcome)
                 size += len(claimed.pop(job)) - HEAD
                 continue
             record = self._records.get(job)
@@ -309,21 +310,22 @@ class Shard(Queue):
                 or record.header.step is not None
             ):
                 self._close_alike(alike, size)
-                claim, size, alike = None, 0, EndedAlike([], None, None, SUCCEEDED, at_ms)
+                claim, size, alike = None, 0, EndedAlike([], None, None, [], at_ms)
                 self._must(job, entry)
                 self._close(self._record(job), outcome, at_ms)
                 continue
             if (
                 claim is not None
-                or outcome is not alike.outcome
+                or outcome.status is not status
                 or record.header is not alike.header
                 or record.executor != alike.executor
             ):
                 self._close_alike(alike, size)
-                claim, size = None, 0
-                alike = EndedAlike([], record.header, record.executor, outcome, at_ms)
+                claim, size, status = None, 0, outcome.status
+                alike = EndedAlike([], record.header, record.executor, [], at_ms)
             del self._records[job]
             alike.jobs.append(job)
+            alike.outcomes.append(outcome)
             alike.records.append(record)
             size += record.size
         self._close_alike(alike, size)

@@ -464,10 +464,10 @@ class Store:
             for job in jobs:
                 self.memory.entomb(job, at_ms)
         if header.result_ttl_ms > 0:
-            self.memory.keep_all(jobs, ended.outcome, at_ms, header.result_ttl_ms)
+            self.memory.keep_all(jobs, ended.outcomes, at_ms, header.result_ttl_ms)
         if header.unique is not None:
-            for record in ended.records:
-                self._leave_unique(record, ended.outcome, at_ms)
+            for record, outcome in zip(ended.records, ended.outcomes, strict=False):
+                self._leave_unique(record, outcome, at_ms)
         self.endings.append(ended)
 
     def _close(self, record: Record, outcome: Outcome, at_ms: int) -> Ending:

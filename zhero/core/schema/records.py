@@ -138,11 +138,12 @@ class Ending:
 
 @dataclass(slots=True)
 class EndedAlike:
-    """The same about jobs with one header and executor that ended alike, one after another: no parts, and no rounds.
+    """The same about jobs with one header, executor and status, one after another: no parts, and no rounds.
 
     The most frequent end is so no object a job.
 
     Attributes:
+        outcomes: of each; what they have returned may differ.
         records: of all of them; empty: they were lent once, and ended before anybody heard that they had begun.
         header: None: of no jobs at all.
     """
@@ -150,7 +151,7 @@ class EndedAlike:
     jobs: list[JobId]
     header: Header | None
     executor: Life | None
-    outcome: Outcome
+    outcomes: list[Outcome]
     at_ms: int
     records: list[Record] = field(default_factory=list[Record])
 
