@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from tests.unit.cluster import ALL, ONCE, TICK, WRITES_MS, Cluster, Peer, T, formed
+from zhero.core.failover.phases import Phase
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_memory
 from zhero.core.journal.writer import JournalWriter
@@ -631,3 +632,20 @@ def test_without_a_journal_nothing_is_to_be_persisted() -> None:
     peer = cluster.peers["a"]
     effects = peer.engine.call(99, Enqueue("t", [(JobId(3), NO_PARAMS)]), peer.clock_ms)
     assert not any(isinstance(it, Persist) for it in effects)
+
+
+def test_a_queue_that_a_node_got_while_it_still_waited_for_others_retires_when_it_leaves() -> None:
+    cluster = formed("a", "b", "c", works_ms=5, disks=True)
+    cluster.kill("b")
+    cluster.kill("c")
+    cluster.run(1_000)
+    b = back(cluster, "b", "a")
+    cluster.run(300)
+    cluster.peers["a"].ask(Leave(5_000))
+    cluster.run(1)
+    assert b.owns
+    b.ask(Leave(0))
+    assert {it.name: phase for it, phase in b.engine.phases() if it.home.node == b.life.node} == {
+        "own": Phase.RECOVERED,
+        "delayed": Phase.RETIRED,
+    }

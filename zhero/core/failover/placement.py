@@ -206,7 +206,8 @@ class Placement:
             elif self.rejoin.asks(log.id):
                 yield log.id, Phase.VERIFYING
             else:
-                yield log.id, Phase.RECOVERED if recovers else Phase.RETIRED
+                is_from_journal = recovers and log.home.boot != self._roster.mine.life.boot
+                yield log.id, Phase.RECOVERED if is_from_journal else Phase.RETIRED
         for shard_id, replica in self._replicas:
             following = Phase.FOLLOWING if replica.is_whole else Phase.LOADING
             yield shard_id, self.takeover.phase(shard_id) or following
