@@ -7,7 +7,7 @@ from collections import Counter
 from zhero.sim.__main__ import main
 from zhero.sim.seeds import live
 
-SEEDS = (2, 18, 29, 510)
+SEEDS = (2, 18, 29, 510, 92530013)
 """All but the first broke a promise once."""
 
 

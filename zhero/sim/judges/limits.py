@@ -135,5 +135,9 @@ class Limits:
                 while place.lent[0][0] < at_us - limit.per_ms * 1000 / _SLACK:
                     place.lent.popleft()
                 self._seen["limit: start paced"] += 1
-                if len(place.lent) > limit.starts + limit.burst - 1 and self._troubles.two_owners_us < place.lent[0][0]:
+                if len(place.lent) > limit.starts + limit.burst - 1 and self._are_starts_known(place.lent[0][0]):
                     raise BrokenPromise(f"P3: {len(place.lent)} starts of {limit.name} in {limit.per_ms} ms", job)
+
+    def _are_starts_known(self, since_us: int) -> bool:
+        """Whether the owner can know of all since then. Seed 92530013: a power cut took the end of the only journal."""
+        return self._troubles.two_owners_us < since_us and not self._troubles.remains.lost_since(since_us)
