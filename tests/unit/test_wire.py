@@ -353,7 +353,7 @@ MESSAGES: list[Message] = [
     Offer(STREAM, CHUNK, False, 1_800_000_000_500, 12),
     OfferTaken(STREAM, ShardId("delayed", ME, 8)),
     OfferRefused(STREAM),
-    Grant(STREAM, [LOT], True),
+    Grant(STREAM, [LOT], True, 12),
     Began(STREAM, [JOB], [Progress(40, 200, "page 40")]),
     Reported(STREAM, [REPORT], 2),
     GiveBack(STREAM, [JOB], None),

@@ -206,6 +206,7 @@ class Draining:
             # in seed 7200242 a node left before it had met anybody, and became the owner of a queue that had another.
             log.frozen = log.frozen or bool(self._roster.others)
         self._rejoin.close()
+        self._loans.starts.close()
         self._membership.leave()
         for asker in self._askers:
             self._outbox.answer(asker, Left(lost))

@@ -42,6 +42,7 @@ from .dispatch.flows import NO_VALUES, Flows, Values
 from .dispatch.loans import Loans
 from .dispatch.results import Results
 from .dispatch.scheduler import Schedule
+from .dispatch.starts import Starts
 from .dispatch.verdicts import Verdicts
 from .dispatch.waiters import Waiters
 from .draining import Draining
@@ -159,7 +160,8 @@ class Engine:
             key_of,
             self._replication.knows_all,
         )
-        self._loans = Loans(roster, majority, outbox, shards)
+        self._starts = Starts(outbox, self._replicas.has_said)
+        self._loans = Loans(roster, majority, outbox, shards, self._starts)
         self._schedule = Schedule(shards, roster.specs, outbox, self._loans.rounds, calendar, roster.pauses.tasks)
         self._dispatcher = Dispatcher(
             roster, shards, majority, self._loans, outbox, self._replication.flush, read_param
@@ -202,6 +204,7 @@ class Engine:
             outbox,
             homes.transfer.knows,
             self._task_tables.on_changed,
+            self._starts.stop,
         )
         self._flows = Flows(
             *(roster, shards, waiters, limits, values),
@@ -634,6 +637,8 @@ class Engine:
         self._settle_jobs(now_ms)
         if agenda.cluster:
             self._settle_questions(now_ms)
+        if self._starts.waiting:
+            self._starts.settle()
         if agenda.journal:
             self._journal.flush(self._ownership.known, now_ms)
         agenda.cluster = agenda.cluster and not self._is_steady()

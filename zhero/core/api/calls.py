@@ -96,6 +96,7 @@ class Calls:
         outbox: Outbox,
         is_moving: Callable[[JobId], bool],
         on_paused: Callable[[int], None],
+        stop: Callable[[JobId], None],
     ) -> None:
         self._roster = roster
         self._shards = shards
@@ -112,6 +113,7 @@ class Calls:
         self._outbox = outbox
         self._is_moving = is_moving
         self._on_paused = on_paused
+        self._stop = stop
         self._pausing: dict[Asker, None] = {}  # who waits until all members know
         self.routing = Routing(roster, limits, outbox, lambda: ownership.owner, self._here, self._is_here, self.answer)
         self._waiting: list[tuple[Asker, Call]] = []
@@ -534,7 +536,7 @@ class Calls:
             return False
         executor = shard.records[job].executor
         if executor == self._roster.mine.life:
-            self._outbox.stop(job)
+            self._stop(job)
         elif executor is not None:
             self._outbox.post(executor, Recall(log.id, [job]))
         return False

@@ -10,7 +10,8 @@ The shards of a home take turns, so a job that has just become due never waits b
 a shard is that of `ready.py`. The first run of a job begins when its copies exist; a later one, and each of a job that
 may run at most once or of a cluster in which only a majority works, when copies know that it was lent. Where there is
 one copy to wait for, and it is the turn of whoever keeps it, the job goes there together with its copy: a way there and
-back sooner. A job that is ready alone has nobody to stand in line with, and is handed off directly (`hand_off`).
+back sooner. It begins when the journal of that member has it (`starts.py`); the home's is written meanwhile. A job that
+is ready alone has nobody to stand in line with, and is handed off directly (`hand_off`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
 from ..schema.entries import Done, Lent, Returned
 from ..schema.facts import FunctionMissing
+from ..schema.gossip import WAITS_FOR_JOURNAL
 from ..schema.messages import CheckLoans, Grant, GrantedLot, NoWork, WindowUpdate, WorkAvailable
 from ..schema.records import HEAD, Claim
 from ..schema.values import JobId, Life, Outcome, Run, ShardId, Status, Work, earliest
@@ -68,6 +70,7 @@ class Dispatcher:
         self._agenda = outbox.agenda
         self._accounts = Accounts()
         self._grants: dict[tuple[Life, str], tuple[ShardLog, list[GrantedLot]]] = {}
+        self._after: dict[tuple[Life, str], int] = {}  # of those that go with copies; see `Grant.after`
         self._holds_back_until_ms: int | None = None
         self.closed = False  # nothing is lent any more
         self.doubtful = False  # it is not known whether others still count this node: nothing begins
@@ -118,13 +121,21 @@ class Dispatcher:
         if work not in roster.matched:
             return False
         is_committed = log.committed(copies) >= group.number
-        backup = None if is_committed else log.only_backup(copies)
+        backup = None if is_committed else self._lent_with_copy(log, copies)
         row = self._whose_turn(work, now_ms) if is_committed or backup is not None else None
         if row is None or not (is_committed or row.life == backup):
             return self._holds_back_until_ms is None
         del log.shard.withheld.lines[copies]
-        self._lend_lone(log, row, group.jobs[0], now_ms)
+        self._lend_lone(log, row, group.jobs[0], now_ms, 0 if is_committed else group.number)
         return True
+
+    def _lent_with_copy(self, log: ShardLog, copies: int) -> Life | None:
+        """Who may be lent a job that waits for so many copies before it has said its receipt; None: nobody."""
+        backup = log.only_backup(copies)
+        if backup is None or log.written is None:
+            return backup
+        row = self._roster.rows.get(backup)
+        return backup if row is not None and (row.protocol or 0) >= WAITS_FOR_JOURNAL else None
 
     def _whose_turn(self, work: Work, now_ms: int) -> Row | None:
         """Who is to run one such job; None: nobody at the moment."""
@@ -137,7 +148,7 @@ class Dispatcher:
         life = self._accounts.next(rooms)
         return None if self._must_wait(life, rooms, now_ms) else self._roster.rows[life]
 
-    def _lend_lone(self, log: ShardLog, row: Row, job: JobId, now_ms: int) -> None:
+    def _lend_lone(self, log: ShardLog, row: Row, job: JobId, now_ms: int, after: int) -> None:
         shard, account = log.shard, self._accounts[row.life]
         log.append(Lent([job], row.life))
         claim, params = shard.claims[job], shard.claimed[job][HEAD:]
@@ -148,7 +159,7 @@ class Dispatcher:
             return
         self._hand_on(log, now_ms)
         lot = GrantedLot([(job, params)], claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms)
-        self._outbox.post(row.life, Grant(log.id, [lot], False), 325 + len(params))
+        self._outbox.post(row.life, Grant(log.id, [lot], False, after), 325 + len(params))
         account.offered = False
 
     def settle(self, now_ms: int) -> None:
@@ -248,11 +259,11 @@ class Dispatcher:
     def _lend_with_copies(self, now_ms: int) -> None:
         """Lend what waits for the copy of one member alone to that member, if it has the next turn.
 
-        The grant follows the entry on the same link: whoever hears it has the copy, and begins at once.
+        The grant follows the entry on the same link: whoever hears it has the copy.
         """
         for log in self._shards.logs:
             for copies in log.shard.withheld.copies() if not log.frozen else ():
-                backup = log.only_backup(copies)
+                backup = self._lent_with_copy(log, copies)
                 if backup is not None and self._lend_with_copy(log, copies, backup, now_ms):
                     self._hand_on(log, now_ms)
 
@@ -267,6 +278,7 @@ class Dispatcher:
             if not jobs:
                 break
             lent = True
+            self._after[backup, log.name] = log.last
             self._lend_these(log, backup, jobs, now_ms)
             self._count(row, len(jobs), rooms)
             if len(jobs) < count:
@@ -412,8 +424,9 @@ class Dispatcher:
         for (life, _), (log, lots) in grants.items():
             row = self._roster.get(life)
             more = row is not None and not waiting.isdisjoint(row.runs)
+            after = self._after.pop((life, log.name), 0)
             for part, size in in_grants(lots):
-                self._outbox.post(life, Grant(log.id, part, more), size)
+                self._outbox.post(life, Grant(log.id, part, more, after), size)
         for row in self._roster.others:
             account = self._accounts.get(row.life)
             if account is None:
@@ -505,5 +518,5 @@ class Dispatcher:
         """Raises:
         Bug: a grant was made and not said.
         """
-        if self._grants:
+        if self._grants or self._after:
             raise Bug("grants are left unsaid")

@@ -49,6 +49,7 @@ from ..schema.messages import (
     WorkAvailable,
 )
 from ..schema.values import Finished, JobId, Life, Progress, Run, ShardId
+from .starts import Starts
 
 UNSETTLED_MAX_COUNT = 100_000
 OVER_MAX_COUNT = 10_000
@@ -78,9 +79,11 @@ class Loans:
 
     Args:
         shards: of which this node is the home.
+        starts: hands what others lend to the executor, and stops runs.
     """
 
-    def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, shards: Shards) -> None:
+    def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, shards: Shards, starts: Starts) -> None:
+        self.starts = starts
         self._roster = roster
         self._majority = majority
         self._deciding = shards.deciding
@@ -244,7 +247,7 @@ class Loans:
             else:
                 back.append(job)
         self._count(sender, free - room)
-        self._outbox.start(begun)
+        self.starts.begin(begun, shard_id, message.after)
         if back:
             self._note_refused(runs, back)
             self._agenda.loans = True
@@ -410,7 +413,7 @@ class Loans:
                 continue
             loan = self._held.get(job)
             if loan is not None and loan.shard_id == message.shard_id:
-                self._outbox.stop(job)
+                self.starts.stop(job)
 
     def on_not_yours(self, sender: Life, message: NotYours) -> None:
         """A home does not wait for these: it has given this node up, or listens to another that runs them as well."""
@@ -423,7 +426,7 @@ class Loans:
         """Its end matters to nobody."""
         self._uncount(loan)
         loan.shard_id = None
-        self._outbox.stop(loan.run.job)
+        self.starts.stop(loan.run.job)
 
     def cannot_stop(self, job: JobId) -> bool:
         """The executor can't stop that one. Returns: whether it is this node's own."""

@@ -244,10 +244,12 @@ class Results:
     ) -> None:
         """Whoever waits for it is told, once copies know: at once where the one that counts has run it.
 
-        It keeps what it has reported until that is settled, and goes by it if it takes the job over.
+        It keeps what it has reported until that is settled, and goes by it if it takes the job over. But no journal
+        has that.
         """
         has_succeeded = outcome.status is Status.SUCCEEDED and parts is None  # other ends may be the home's own doing
-        has_run_it = has_succeeded and executor in log.followers and executor == log.only_backup(self._backups)
+        is_backup = log.written is None and executor in log.followers and executor == log.only_backup(self._backups)
+        has_run_it = has_succeeded and is_backup
         if has_run_it or log.is_committed(self._backups):
             self._waiters.on_ended(job, outcome, parts)
         else:

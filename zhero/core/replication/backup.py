@@ -265,6 +265,13 @@ class Replicas:
                 self._owe(shard_id)
                 break
 
+    def has_said(self, shard_id: ShardId, number: int) -> bool:
+        """Whether the receipt for that shard reaches that entry, which has come; True also where none will any more."""
+        if self._says_memory:
+            return True
+        replica = self._changing(shard_id)
+        return replica is None or not replica.is_whole or replica.written >= min(number, replica.number)
+
     def on_followers(self, sender: Life, message: Followers) -> None:
         replica = self._copies.get(message.shard_id)
         if replica is not None and message.shard_id.home == sender:

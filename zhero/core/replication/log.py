@@ -186,11 +186,11 @@ class ShardLog:
         return held if written is None or held < written else written
 
     def only_backup(self, copies: int) -> Life | None:
-        """The one member whose copy is all that an entry waits for, for so many; None: more is, or nothing.
+        """The one member whose copy an entry waits for, for so many; None: it waits for several, or for none.
 
         What that member does of its own it need not be waited for: it is as far as that itself.
         """
-        if self.written is not None or len(self.followers) != 1 or min(copies, self.others_count) != 1:
+        if len(self.followers) != 1 or min(copies, self.others_count) != 1:
             return None
         ((life, follower),) = self.followers.items()
         is_complete = follower.receipt >= 0 and follower.remembered is None

@@ -10,11 +10,14 @@ from dataclasses import field
 from ..lazy_dataclass import dataclass
 from .values import Life, Member, Pause, Rumour, TaskSpec
 
-PROTOCOL = 1
+PROTOCOL = 2
 """What this version understands that an earlier one does not.
 
 1: `Offer.copy`, `Enqueue.only`, `Enqueue.steps`, `Replaced`, `Saved`.
+2: `Grant.after`.
 """
+WAITS_FOR_JOURNAL = 2
+"""From this `PROTOCOL` on a member can be lent a job of which its journal has no copy yet."""
 
 
 @dataclass(slots=True)

@@ -128,11 +128,15 @@ class GrantedLot:
 
 @dataclass(slots=True)
 class Grant:
-    """Run these; `more`: there is more where they come from."""
+    """Run these; `more`: there is more where they come from.
+
+    `after`: they begin when the receipt of whoever is told so reaches this entry of the shard; 0: at once.
+    """
 
     shard_id: ShardId
     lots: list[GrantedLot]
     more: bool
+    after: int = 0
 
     @property
     def runs(self) -> list[Run]:
