@@ -8,6 +8,7 @@ import pytest
 
 from zhero.core.jobs.history import History
 from zhero.core.limits import TOMBSTONE_MS, Limits
+from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, JobId, Life, NodeId, Outcome, Status
 
 FAILED = Outcome(Status.FAILED)
@@ -149,3 +150,23 @@ def test_of_what_was_taken_over_no_more_is_known_than_there_may_be_jobs_outcomes
         memory.keep_taken([job])
         memory.forget(job)
     assert taken(memory) == [B, D]
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+def test_of_many_the_same_is_told_as_of_each(has_parts: bool) -> None:
+    memory = History(Limits())
+    jobs = [JobId(number) for number in range(1, 13)]
+    memory.keep_all(jobs[:3], [SUCCEEDED] * 3, 100, 50)
+    memory.keep_all(jobs[3:6], [Outcome(Status.SUCCEEDED, bytes([number])) for number in range(3)], 101, 60)
+    memory.keep(jobs[6], FAILED, {ME: FAILED} if has_parts else None, 102, 70)
+    memory.keep_id(jobs[0], 100)
+    memory.keep_id(jobs[7], 103)
+    memory.entomb(jobs[8], 104)
+    memory.drop(jobs[1])
+    asked = jobs[::2] + jobs[1::2]
+    each, many = Chunk(), Chunk()
+    for job in asked:
+        memory.tell(job, each)
+    memory.tell_all(asked, many)
+    assert (len(many.ended), len(many.ids), len(many.tombs)) == (6, 2, 1)
+    assert many == each

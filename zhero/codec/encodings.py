@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields
 from functools import cache
 from itertools import accumulate, repeat
-from operator import attrgetter, call, is_, lt
+from operator import attrgetter, call, is_, is_not, lt
 from typing import Any, NamedTuple, NoReturn
 
 from ..errors import ZheroError
@@ -319,7 +319,8 @@ def list_of(form: Form, where: str) -> Form:
         return Form(None, unpack, blank=[])
 
     def pack(value: list[Any]) -> list[Any]:
-        return list(map(pack_one, value))
+        is_blank = form.blank is None and not any(map(is_not, value, repeat(None)))  # so are whole columns of tables
+        return value[:] if is_blank else list(map(pack_one, value))
 
     return Form(pack, unpack, blank=[])
 

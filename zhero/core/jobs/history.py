@@ -23,7 +23,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import deque
 from collections.abc import Collection
-from itertools import islice, repeat
+from itertools import groupby, islice, repeat
 from operator import is_
 
 from ..limits import TOMBSTONE_MS, Limits
@@ -165,6 +165,21 @@ class History:
             to.tombs.append((job, self._tombs[job]))
             size += 40
         return size
+
+    def tell_all(self, jobs: Collection[JobId], to: Chunk) -> None:
+        """The same for many. Cost: one object for each that has ended, where `tell` takes five calls."""
+        outcomes = self._outcomes
+        for place, alike in groupby(jobs, outcomes.get):
+            if place is None:
+                continue
+            if place.results is not None or self._parts or self._spans:
+                to.ended += [self._remembered(job, place) for job in alike]
+            else:
+                outcome, at_ms, ttl_ms = place.outcome, place.forget_at_ms - place.ttl_ms, place.ttl_ms
+                to.ended += [Remembered(job, outcome, at_ms, ttl_ms) for job in alike]
+        for kept, told in ((self._ids, to.ids), (self._tombs, to.tombs)):
+            if kept:
+                told += [(job, kept[job]) for job in filter(kept.__contains__, jobs)]
 
     def jobs(self) -> list[JobId]:
         """All of which anything is remembered."""

@@ -15,7 +15,7 @@ Bounds: `Limits` names one for each container. The checks are the invariants.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from ...errors import Bug
@@ -150,6 +150,11 @@ class Store:
         if len(jobs) > 1 and self._has_none(jobs) and self.memory.has_none(jobs):
             return []
         return [job for job in jobs if job in self or job in self.memory]
+
+    def here(self, jobs: Mapping[JobId, object]) -> set[JobId]:
+        """Those that are live, or dead letters. Cost: no call of Python for any."""
+        places = (self.ready, self.delayed, self.claims, self._records, self.dead)
+        return set[JobId]().union(*[kept.keys() & jobs.keys() for kept in places if kept])
 
     def never_had(self, jobs: Collection[JobId]) -> bool:
         """Whether none of these is here, or `is_over`: most of the time none is, and that is seen soon."""

@@ -17,6 +17,7 @@ and what `JournalWriter` lets come together.
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import filterfalse
 from typing import assert_type
 
 from ..jobs.shard import Shard
@@ -173,15 +174,18 @@ class Compaction:
         changed, ended = self._changed, Chunk()
         pages = _Pages(shard)
         for queue, jobs in ((shard.ready, self._ready), (shard.delayed, self._delayed)):
-            still = [job for job in jobs if job not in changed] if changed else jobs
+            still = [*filterfalse(changed.__contains__, jobs)] if changed else jobs
             for first in range(0, len(still), STEP_COUNT):
                 elsewhere = pages.add_queued(queue, still[first : first + STEP_COUNT])
                 changed.update(dict.fromkeys(elsewhere))
-        came = {*self._ready, *self._delayed} if changed else set[JobId]()
-        for job in changed:
-            if not pages.add(job) and job not in came:
-                pages.add_gone(job)
-            shard.memory.tell(job, ended)
+        if changed:
+            here = shard.here(changed)
+            for job in filter(here.__contains__, changed) if here else ():
+                pages.add(job)
+            gone = [*filterfalse(here.union(self._ready, self._delayed).__contains__, changed)]
+            for first in range(0, len(gone), STEP_COUNT):
+                pages.add_gone(gone[first : first + STEP_COUNT])
+            shard.memory.tell_all(changed, ended)
         for job in shard.parts:
             pages.add_spread(job)
         self._write_again(shard, pages)
@@ -246,8 +250,8 @@ class _Pages:
                 self._chunk.keyed += [job for job, _ in found if job in keyed]
         return [] if len(found) == len(jobs) else [job for job in jobs if job not in queue]
 
-    def add(self, job: JobId) -> bool:
-        """The state of a job; an "all" job on its way comes by itself. Returns: whether it is there."""
+    def add(self, job: JobId) -> None:
+        """The state of a job, if it is there; an "all" job on its way comes by itself."""
         shard = self._shard
         held, is_ready = shard.ready.get(job), True
         if held is None:
@@ -255,20 +259,19 @@ class _Pages:
         if held is not None:
             self._grow(len(held) + 20)
             (self._chunk.ready if is_ready else self._chunk.delayed).append((job, held))
-        elif (record := shard.record(job)) is not None:
+        elif (record := shard.look_at(job)) is not None:
             if record.parent or record.state is State.SPREAD:
-                return True
+                return
             self._grow(RECORD_BYTES + record.size)
-            self._chunk.records.append(_still(record))
+            self._chunk.records.append(record if job in shard.claims else _still(record))  # that of a claim is new
         elif (dead := shard.dead.get(job)) is not None:
             self._grow(RECORD_BYTES + dead.size)
             self._chunk.dead.append(replace(dead))
-            return True
+            return
         else:
-            return False
+            return
         if job in shard.keyed:
             self._chunk.keyed.append(job)
-        return True
 
     def add_spread(self, job: JobId) -> None:
         """An "all" job on its way, with all its open parts: in one portion, as none of it has a meaning by itself."""
@@ -280,10 +283,10 @@ class _Pages:
         if job in shard.keyed:
             self._chunk.keyed.append(job)
 
-    def add_gone(self, job: JobId) -> None:
-        """It is not there any more."""
-        self._grow(17)
-        self._gone.append(job)
+    def add_gone(self, jobs: list[JobId]) -> None:
+        """They are not there any more."""
+        self._grow(17 * len(jobs))
+        self._gone += jobs
 
 
 def _still(record: Record) -> Record:
