@@ -128,6 +128,21 @@ def test_it_begins_once_where_its_home_dies_meanwhile() -> None:
     assert not cluster.repeats(jobs)
 
 
+def test_it_does_not_begin_where_its_executor_was_given_up_while_it_stood_still() -> None:
+    cluster, a, b = lends_all("a", "b", disks=True)
+    jobs = a.put("t")
+    cluster.run(1)
+    b.stopped = True
+    a.do(partial(a.engine.capacity, 1))
+    cluster.until(lambda: bool(cluster.runs_of(jobs)), 30_000)
+    b.stopped = False
+    b.do(partial(b.engine.persisted, 1 << 40))
+    assert held(b) == []
+    cluster.run(5_000)
+    assert not b.executing
+    assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 1}
+
+
 def test_it_does_not_begin_at_a_node_that_has_left() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes_ms = SLOW_MS

@@ -637,7 +637,7 @@ class Engine:
         self._settle_jobs(now_ms)
         if agenda.cluster:
             self._settle_questions(now_ms)
-        if self._starts.waiting:
+        if self._starts.waiting and not self._dispatcher.doubtful:
             self._starts.settle()
         if agenda.journal:
             self._journal.flush(self._ownership.known, now_ms)

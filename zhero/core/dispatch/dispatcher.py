@@ -121,7 +121,7 @@ class Dispatcher:
         if work not in roster.matched:
             return False
         is_committed = log.committed(copies) >= group.number
-        backup = None if is_committed else self._lent_with_copy(log, copies)
+        backup = None if is_committed or not log.followers else self._lent_with_copy(log, copies)
         row = self._whose_turn(work, now_ms) if is_committed or backup is not None else None
         if row is None or not (is_committed or row.life == backup):
             return self._holds_back_until_ms is None

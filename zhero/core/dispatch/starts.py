@@ -4,7 +4,8 @@ A home need not wait for the receipt of the one member that is to run a job: tha
 it keeps a journal, a run waits here until the receipt is said. So a job that kills its process is on the disk by then,
 and one that blocks its loop does not hold up its own enqueue.
 
-To all others such a run is held and has not begun, like one that waits for a slot.
+To all others such a run is held and has not begun, like one that waits for a slot. After a pause it waits on until
+this node knows that it still counts.
 
 State: the runs that wait, by grant. Bound: the loans of this node.
 """

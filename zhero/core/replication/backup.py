@@ -267,10 +267,10 @@ class Replicas:
 
     def has_said(self, shard_id: ShardId, number: int) -> bool:
         """Whether the receipt for that shard reaches that entry, which has come; True also where none will any more."""
-        if self._says_memory:
+        replica = self._changing(shard_id) if self.keeps_entries else None
+        if replica is None or not replica.is_whole or self._says_memory:
             return True
-        replica = self._changing(shard_id)
-        return replica is None or not replica.is_whole or replica.written >= min(number, replica.number)
+        return replica.written >= min(number, replica.number)
 
     def on_followers(self, sender: Life, message: Followers) -> None:
         replica = self._copies.get(message.shard_id)

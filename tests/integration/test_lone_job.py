@@ -1,0 +1,35 @@
+"""One job alone between two nodes, each on a loop of its own: what it is spared must not cost its caller anything."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import zhero
+
+PATIENCE_S = 10.0
+
+
+@pytest.mark.parametrize("has_journals", [False, True])
+def test_a_job_that_blocks_its_loop_does_not_hold_up_its_own_enqueue(has_journals: bool, tmp_path: Path) -> None:
+    accepted = threading.Semaphore(0)
+
+    @zhero.task
+    async def blocks() -> bool:
+        return accepted.acquire(timeout=PATIENCE_S)
+
+    with ExitStack() as stack:
+        for workers in (1, 0):
+            data_dir = tmp_path / str(workers) if has_journals else "none"
+            home = zhero.Node([blocks], workers=workers, cluster="lone", runtime_dir=tmp_path, data_dir=data_dir)
+            home.start()
+            stack.callback(home.stop)
+        until = time.monotonic() + 1  # they know one another's version by their first beats
+        while time.monotonic() < until:
+            job = home.enqueue_sync(blocks)
+            accepted.release()
+            assert job.result_sync(2 * PATIENCE_S) is True
