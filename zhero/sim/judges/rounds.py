@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from ...core.schema.entries import Advanced, Imported
 from ...core.schema.requests import Cancel, Enqueue, PauseJobs, StartTask, StopTask
 from ...core.schema.values import NO_JOB, Run, TaskSpec
 from ..processes.node import Node
@@ -52,6 +53,8 @@ class _Line:
         ran_us: when any round last began a run. With its last number lost to a power cut a schedule counts from an
             earlier one, so that may be one that was there before.
         touched_us: when a person last did something to the schedule.
+        maker: place of the process that has made the last round; empty: another has begun there.
+        met: number of another schedule of the task that this process has taken in.
     """
 
     number: int = 0
@@ -59,6 +62,8 @@ class _Line:
     begun_us: int = 0
     ran_us: int = 0
     touched_us: int = -1
+    maker: str = ""
+    met: int = 0
 
 
 class Rounds:
@@ -85,7 +90,8 @@ class Rounds:
         self._lines = {task: _Line() for task in self._kinds}
 
     def after(self, step: Step) -> None:
-        """Note what people do to schedules."""
+        """Note what people do to schedules, and which of them meet."""
+        self._note_meetings(step)
         if step.what == "define":
             self._touch(self._changed(step), step.at_us)
         for _, call in step.calls:
@@ -99,6 +105,18 @@ class Rounds:
                     self._touch(self._lines, step.at_us)  # it may be a round that is still to come
                 elif account.number:
                     self._touch([account.task], step.at_us)
+
+    def _note_meetings(self, step: Step) -> None:
+        """Of two schedules the higher number holds. Seed 91270174: one came in 15 s after a restart, out of a copy."""
+        for line in self._lines.values() if step.what == "recovered" else ():
+            if line.maker == step.node:
+                line.maker = ""
+        for _, entry in step.entries:
+            if isinstance(entry, Advanced) and entry.header.task in self._lines:
+                self._lines[entry.header.task].maker = step.node
+            for plan in entry.chunk.plans if isinstance(entry, Imported) else ():
+                if plan.task in self._lines and self._lines[plan.task].maker == step.node:
+                    self._lines[plan.task].met = plan.number
 
     def _changed(self, step: Step) -> Iterable[str]:
         """Tasks that somebody may have worked on. Who comes back from a journal with the same ones changes nothing."""
@@ -188,7 +206,7 @@ class Rounds:
             return ""
         if number <= line.number:
             return f"round {number} begins after {line.number}"
-        if number > line.number + 1:
+        if number not in (line.number + 1, line.met + 1):
             return f"round {number} follows {line.number}"
         ran = [it for it in last.ran if it.run.number][-1]  # one that a person has revived is no round any more
         if not ran.ended_us:
