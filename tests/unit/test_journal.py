@@ -39,7 +39,7 @@ from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import DeadLettered, Done, Due, Entry, Lent, LetterDropped, Moved, Planned, Put, RetryAt
 from zhero.core.schema.journal import Added, Checkpoint, Cleared, DiskFault, Noted, Shelf, Shelved
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, Header, JobId, Life, Member, NodeId, Outcome, Status
+from zhero.core.schema.values import SUCCEEDED, Header, JobId, Life, Member, NodeId, Outcome, Pace, Status
 from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.driver import journal_in
 from zhero.runtime.journal.data_dir import DATABASE, DataDir
@@ -142,6 +142,7 @@ def told(shard: Shard) -> tuple[object, ...]:
         sorted(shard.keyed),
         sorted((it.job, it.outcome.status.value, it.at_ms, it.ttl_ms) for it in remembered.ended),
         sorted(remembered.ids),
+        shard.paces,
         shard.last,
         shard.epoch,
     )
@@ -155,7 +156,7 @@ def test_what_was_given_comes_back(tmp_path: Path, level: str, count: int) -> No
     steps = [
         [put(1, count), Planned("tick", 1_000, False, 7, NOW_MS + 5)],
         [put(count + 1, 3, due_at_ms=NOW_MS + 50), put(count + 10, 1, keyed=True)],
-        [Lent(jobs[:6], LIFE)],
+        [Lent(jobs[:6], LIFE, [Pace("send_email()", b"", NOW_MS + 9_000)])],
         [Done(jobs[:4], [SUCCEEDED, Outcome(Status.CANCELLED), SUCCEEDED, SUCCEEDED], NOW_MS + 3)],
         [RetryAt(jobs[4], Outcome(Status.FAILED), NOW_MS + 500, True), Due([JobId(count + 1)])],
         [Lent([JobId(count + 10)], OTHER), Done([JobId(count + 10)], [SUCCEEDED], NOW_MS + 9)],
@@ -1097,3 +1098,15 @@ def test_added_entries_need_no_fold_to_come_back(tmp_path: Path) -> None:
     persist = home.decide(put(1, 5))
     assert persist is not None
     assert [type(step) for step in persist.steps] == [Shelved, Added]
+
+
+def test_a_fold_keeps_when_limits_let_the_next_job_begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "FOLD_COUNT", 1)
+    persist = Home().decide(put(1, 2), Lent([JobId(1)], LIFE, [Pace("send_email()", b"", NOW_MS + 9_000)]))
+    assert persist is not None
+    with opened(tmp_path) as kept:
+        kept.append(persist)
+        kept.wait(1)
+    with opened(tmp_path) as kept:
+        assert kept.journal.found.shelves[0].entries == []
+        assert rebuilt(kept.journal).paces == {("send_email()", b""): NOW_MS + 9_000}

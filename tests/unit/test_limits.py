@@ -10,8 +10,11 @@ from functools import partial
 import pytest
 
 from tests.unit.cluster import Begun, Cluster, T, formed
+from tests.unit.test_recovery import back, crash
 from zhero.codec.values import encode
+from zhero.core.journal import writer
 from zhero.core.schema.effects import Start
+from zhero.core.schema.entries import Replaced
 from zhero.core.schema.requests import Accepted, AskStatus, Cancel, ClusterStatus, Did, Leave, PauseJobs
 from zhero.core.schema.values import Finished, JobId, Limit, Outcome, Status, TaskSpec, Verdict
 
@@ -367,3 +370,36 @@ def test_a_pace_holds_for_those_that_come_before_anything_has_begun() -> None:
         node.tick_until_due()
         begun += node.started_jobs
     assert begun == jobs
+
+
+# --- slow rates over a restart ------------------------------------------------------------------------------------
+
+HOURLY = TaskSpec("hourly", limits=(Limit("hourly()", starts=1, per_ms=3_600_000),))
+
+
+def test_a_slow_rate_outlives_a_restart_also_where_the_journal_was_folded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "FOLD_COUNT", 1)
+    cluster = formed("a", disks=True, specs=(HOURLY,))
+    jobs = cluster.peers["a"].put("hourly", 2)
+    cluster.run(1_000)
+    crash(cluster, "a")
+    back(cluster, "a", specs=(HOURLY,))
+    cluster.run(10_000)
+    assert len(cluster.runs_of(jobs)) == 1
+
+
+def test_a_slow_rate_outlives_a_restart_also_where_a_job_was_replaced_between_two_starts() -> None:
+    """Seed 91280008 with `--limits --flows --cron`: steps of flows are given their params so."""
+    slow = TaskSpec("slow", limits=(Limit("slow()", starts=1, per_ms=5_000),))
+    cluster = formed("a", disks=True, specs=(slow,))
+    a = cluster.peers["a"]
+    jobs = a.put("slow", 3)
+    cluster.run(1_000)
+    assert a.engine.shards.delayed is not None
+    a.engine.shards.delayed.append(Replaced(jobs[2], of(1)))
+    cluster.until(lambda: len(cluster.runs_of(jobs)) == 2)
+    cluster.run(100)
+    crash(cluster, "a")
+    assert back(cluster, "a", specs=(slow,)).outcomes(jobs) == {"succeeded": 3}
+    _, second, third = cluster.runs_of(jobs)
+    assert third.at_ms - second.at_ms >= 5_000

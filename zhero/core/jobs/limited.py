@@ -202,6 +202,13 @@ class Limited:
             self._changed[place] = None
         return [it.pace for it in places]
 
+    def hear_pace(self, key: PlaceKey, until_ms: int) -> None:
+        """Starts were given away up to then. That is news where it comes from a journal, or from another home."""
+        place = self._places.get(key)
+        if place is not None and until_ms > place.is_over_at_ms:
+            place.ahead_us = 1_000 * until_ms
+            self._changed[place] = None
+
     # --- who is next ----------------------------------------------------------------------------------------------
 
     def is_settled(self, now_ms: int) -> bool:

@@ -422,6 +422,8 @@ class Store:
             self.paces[name, value] = max(until_ms, self.paces.pop((name, value), 0))
             if len(self.paces) > PACES_MAX_COUNT:
                 del self.paces[next(iter(self.paces))]
+            if self._limited is not None:
+                self._limited.hear_pace((name, value), until_ms)
 
     def _come_back(self, record: Record, *, has_begun: bool = True) -> None:
         """The same for one that is to run again."""

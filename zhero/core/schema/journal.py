@@ -72,7 +72,7 @@ class Checkpoint:
         taken: shards that are part of this one.
         headers: those that have come since the last fold, numbered from `first_header` on.
         portions: the next ones, numbered from `first_portion` on; those before `needed` are not needed any more.
-        plans: schedules and rounds, all of them.
+        plans: schedules, rounds and paces, all of them.
         dead: all dead letters, the oldest first: it makes room for the next one, which no entry says.
         ended: how jobs have ended since the last fold, to be forgotten at `forget_at_ms`; None: none has.
     """
@@ -187,6 +187,7 @@ def consistent(chunk: Chunk) -> Chunk:
         records=[it for it in chunk.records if not it.parent and it.state is not State.SPREAD],
         dead=chunk.dead,
         plans=chunk.plans,
+        paces=chunk.paces,
     )
     live = set(kept.jobs)
     tasks = {plan.task for plan in kept.plans}

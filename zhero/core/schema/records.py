@@ -217,6 +217,10 @@ class Chunk:
         """The live ones."""
         return [job for job, _ in (*self.ready, *self.delayed)] + [record.job for record in self.records]
 
+    def take_plans(self, of: Chunk) -> None:
+        """Have what that one says of the shard as a whole: schedules, their rounds, and when limits let jobs begin."""
+        self.plans, self.rounds, self.paces = of.plans, of.rounds, of.paces
+
     def ids_of_all(self) -> list[JobId]:
         """Of each job of which it says anything but that it has ended some time ago; some maybe twice."""
         others = [*[it.job for it in self.dead], *[it.job for it in self.ended]]

@@ -181,7 +181,7 @@ class Tables:
             if shelf in shelves and self.is_whole(crc, "entries", id_ ^ shelf << 20, body):
                 shelves[shelf].entries += _unpack_entries(body)
         for shelf, it in shelves.items():
-            it.chunk.plans, it.chunk.rounds = self._states[shelf].plans.plans, self._states[shelf].plans.rounds
+            it.chunk.take_plans(self._states[shelf].plans)
             if it.number >= 0:  # else a copy of which not all had come
                 found.shelves.append(it)
         return found

@@ -186,7 +186,7 @@ class Disk:
         kept.portions = {number: it for number, it in kept.portions.items() if number >= step.needed}
         kept.dead = step.dead
         head.portion = step.first_portion + len(step.portions)
-        chunk.plans, chunk.rounds = step.plans.plans, step.plans.rounds
+        chunk.take_plans(step.plans)
         if step.ended is not None:
             chunk.ended.extend(step.ended.ended)
             chunk.ids.extend(step.ended.ids)
@@ -197,7 +197,7 @@ def _found(kept: _Kept) -> Shelf:
     told = kept.head
     chunk = latest(reversed(kept.portions.values()), kept.dead)
     chunk.headers = list(told.chunk.headers)
-    chunk.plans, chunk.rounds = told.chunk.plans, told.chunk.rounds
+    chunk.take_plans(told.chunk)
     chunk.ended, chunk.ids, chunk.tombs = list(told.chunk.ended), list(told.chunk.ids), list(told.chunk.tombs)
     return Shelf(
         told.shelf,
