@@ -6,6 +6,7 @@ import pytest
 
 from zhero.sim.__main__ import main
 from zhero.sim.seeds import live
+from zhero.sim.world import Draw
 
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])
@@ -17,3 +18,9 @@ def test_no_promise_is_broken(seed: int) -> None:
 
 def test_the_command_runs_such_worlds() -> None:
     assert main(["--seeds", "2", "--jobs", "1", "--flows"]) == 0
+
+
+@pytest.mark.parametrize(("seed", "disks"), [(91280008, "some"), (91290051, "all"), (91290095, "all")])
+def test_nor_together_with_limits_and_journals(seed: int, disks: Draw) -> None:
+    lived = live(seed, disks, more=("limits", "flows", "cron"))
+    assert not lived.story, lived.failure()

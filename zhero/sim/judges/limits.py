@@ -74,7 +74,8 @@ class Limits:
             BrokenPromise: a limit has no place for it.
         """
         for place in self._of(run.header.task, run.params):
-            place.runs = {it: since for it, since in place.runs.items() if not it[1].is_over}
+            # Seed 91290095: a node that leaves in a hurry says farewell first, and ends what it runs then.
+            place.runs = {it: since for it, since in place.runs.items() if not (it[1].is_over or it[1].notes.left)}
             place.tries.pop(run.job, None)
             place.begun.add(run.job)
             place.runs[run.job, node] = at_us

@@ -37,6 +37,7 @@ class Remains:
         clean: processes that ended in a clean blackout.
         blackouts_us: when these were.
         took_over_us: when somebody last took over what another was home of.
+        late: place -> from when to when its journal was late, each time.
     """
 
     everywhere: bool = False
@@ -44,9 +45,13 @@ class Remains:
     clean: set[Node] = field(default_factory=set[Node])
     blackouts_us: list[int] = field(default_factory=list[int])
     took_over_us: int = -1
+    late: dict[str, list[tuple[int, int]]] = field(default_factory=dict[str, list[tuple[int, int]]])
 
     def lose(self, place: str, at_us: int, since_us: int = 0) -> None:
-        """A disk lost something."""
+        """A disk lost something. What a late journal wrote then was accepted earlier (seed 91290051)."""
+        for from_us, to_us in self.late.get(place, ()):
+            if from_us < since_us <= to_us:
+                since_us = from_us
         self.losses.append(Loss(place, at_us, since_us))
 
     def gone(self, account: Account) -> set[str]:

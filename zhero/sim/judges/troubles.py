@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from ...core.limits import SOLO_AFTER_MS
 from ...core.schema.effects import Tell
-from ...core.schema.facts import Degraded, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TookOver
+from ...core.schema.facts import Degraded, JournalLate, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TookOver
 from ...core.schema.values import JobId, Life, NodeId
 from ..processes.node import Node
 from ..story import Step
@@ -98,6 +98,9 @@ class Troubles:
                 self._whole_us[node] = step.at_us
             elif isinstance(fact, TookOver):
                 self.remains.took_over_us = step.at_us
+            elif isinstance(fact, JournalLate):
+                spans = self.remains.late.setdefault(node.place, [])
+                spans.append((spans.pop()[0] if fact.is_over else step.at_us, step.at_us))
 
     def on_end(self, node: Node, at_us: int) -> None:
         """A process is over."""
