@@ -136,9 +136,16 @@ async def enqueued(stage: Stage, turn: Turn, row: str, count: int, do: str, **wh
 
 
 async def spans_ms(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: float) -> Sequence[float]:
-    """Ms from the moment that the producer tells of a job to the start of the job."""
+    """Ms from the moment that the producer tells of a job to the start of the job.
+
+    Raises:
+        Wrong: another job has run.
+    """
     answer = await ran(stage, turn, row, count, do, **what)
-    return [(mark.at - answer["at"][mark.number]) * 1e3 for mark in stage.marks()]
+    marks = stage.marks()
+    if any(mark.number >= count for mark in marks):
+        raise Wrong(f"{stage.system.name}, {row}: a job of the row before has run late, or twice")
+    return [(mark.at - answer["at"][mark.number]) * 1e3 for mark in marks]
 
 
 async def ran(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: float) -> dict[str, Any]:
