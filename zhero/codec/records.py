@@ -147,7 +147,8 @@ def _outcome(form: Form) -> Form:
     """The same form, where a success takes one call: each job that returns something has an outcome of its own."""
     pack_any, unpack_any, status, nothing = form.pack, form.unpack, SUCCEEDED.status, SUCCEEDED.result
     assert pack_any is not None
-    word, _, _ = pack_any(SUCCEEDED)  # fails once it has another field
+    assert Outcome.__match_args__ == ("status", "result", "failure")  # another field has to be written below
+    word, *_ = pack_any(SUCCEEDED)
 
     def pack(value: Outcome) -> Any:
         return [word, value.result, None] if value.status is status and value.failure is None else pack_any(value)
