@@ -160,7 +160,7 @@ class Engine:
             key_of,
             self._replication.knows_all,
         )
-        self._starts = Starts(outbox, self._replicas.has_said)
+        self._starts = Starts(outbox, self._replicas.receipt_reaches)
         self._loans = Loans(roster, majority, outbox, shards, self._starts)
         self._schedule = Schedule(shards, roster.specs, outbox, self._loans.rounds, calendar, roster.pauses.tasks)
         self._dispatcher = Dispatcher(

@@ -121,7 +121,7 @@ class Dispatcher:
         if work not in roster.matched:
             return False
         is_committed = log.committed(copies) >= group.number
-        backup = None if is_committed or not log.followers else self._lent_with_copy(log, copies)
+        backup = None if is_committed or not log.followers else self._backup_to_lend_to(log, copies)
         row = self._whose_turn(work, now_ms) if is_committed or backup is not None else None
         if row is None or not (is_committed or row.life == backup):
             return self._holds_back_until_ms is None
@@ -129,7 +129,7 @@ class Dispatcher:
         self._lend_lone(log, row, group.jobs[0], now_ms, 0 if is_committed else group.number)
         return True
 
-    def _lent_with_copy(self, log: ShardLog, copies: int) -> Life | None:
+    def _backup_to_lend_to(self, log: ShardLog, copies: int) -> Life | None:
         """Who may be lent a job that waits for so many copies before it has said its receipt; None: nobody."""
         backup = log.only_backup(copies)
         if backup is None or log.written is None:
@@ -263,7 +263,7 @@ class Dispatcher:
         """
         for log in self._shards.logs:
             for copies in log.shard.withheld.copies() if not log.frozen else ():
-                backup = self._lent_with_copy(log, copies)
+                backup = self._backup_to_lend_to(log, copies)
                 if backup is not None and self._lend_with_copy(log, copies, backup, now_ms):
                     self._hand_on(log, now_ms)
 

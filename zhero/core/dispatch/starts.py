@@ -22,20 +22,20 @@ class Starts:
     """Hands runs to the executor, now or once their copies are written.
 
     Args:
-        has_copy: whether a receipt of this node for that shard reaches that entry, or it keeps no copy any more.
+        receipt_reaches: whether this node's receipt for a shard reaches an entry, or it keeps no copy any more.
 
     Attributes:
         waiting: shard, number of the entry that is waited for, runs; in the order of their grants.
     """
 
-    def __init__(self, outbox: Outbox, has_copy: Callable[[ShardId, int], bool]) -> None:
+    def __init__(self, outbox: Outbox, receipt_reaches: Callable[[ShardId, int], bool]) -> None:
         self._outbox = outbox
-        self._has_copy = has_copy
+        self._receipt_reaches = receipt_reaches
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
 
     def begin(self, runs: list[Run], shard_id: ShardId, number: int) -> None:
         """Begin these when the copy of that shard has that entry, and after those of it that wait already."""
-        if self.waiting or (number and not self._has_copy(shard_id, number)):
+        if self.waiting or (number and not self._receipt_reaches(shard_id, number)):
             self.waiting.append((shard_id, number, runs))
         else:
             self._outbox.start(runs)
@@ -45,7 +45,7 @@ class Starts:
         waiting, self.waiting = self.waiting, []
         behind: list[ShardId] = []
         for shard_id, number, runs in waiting:
-            if shard_id in behind or (number and not self._has_copy(shard_id, number)):
+            if shard_id in behind or (number and not self._receipt_reaches(shard_id, number)):
                 behind.append(shard_id)
                 self.waiting.append((shard_id, number, runs))
             else:

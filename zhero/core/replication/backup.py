@@ -265,7 +265,7 @@ class Replicas:
                 self._owe(shard_id)
                 break
 
-    def has_said(self, shard_id: ShardId, number: int) -> bool:
+    def receipt_reaches(self, shard_id: ShardId, number: int) -> bool:
         """Whether the receipt for that shard reaches that entry, which has come; True also where none will any more."""
         replica = self._changing(shard_id) if self.keeps_entries else None
         if replica is None or not replica.is_whole or self._says_memory:
