@@ -47,7 +47,20 @@ from msgpack import packb, unpackb
 from ...core.schema.values import SUCCEEDED, Failure, Header, JobId, Outcome, Progress, Run, Status
 from ...errors import TaskNotFound
 from . import main_module
-from .handlers import KEEP, PROGRESS_S, REPORT, RUNNING, Ending, Raised, Running, Source, attempted, failure, raised
+from .handlers import (
+    KEEP,
+    PROGRESS_S,
+    REPORT,
+    RUNNING,
+    Ending,
+    Raised,
+    Running,
+    Source,
+    attempted,
+    failure,
+    pending_save,
+    raised,
+)
 
 HEAD_BYTES = 4
 """Length of a frame, big-endian, before it."""
@@ -192,7 +205,7 @@ class _Voice:
 
     def keep(self, running: Running, state: bytes) -> concurrent.futures.Future[str]:
         """A `Keep`."""
-        kept: concurrent.futures.Future[str] = concurrent.futures.Future()
+        kept = pending_save()
         with self._lock:
             if running is not self.running:
                 kept.set_result("this run is over")

@@ -63,6 +63,7 @@ from .handlers import (
     Raised,
     Running,
     attempted,
+    pending_save,
     raised,
     veiled_progress,
 )
@@ -298,7 +299,7 @@ class Executor:
 
     def _keep(self, running: Running, state: bytes) -> concurrent.futures.Future[str]:
         """A `Keep`."""
-        kept: concurrent.futures.Future[str] = concurrent.futures.Future()
+        kept = pending_save()
         if self._active.get(running.run.job) is not running:
             kept.set_result(COUNTS_NO_MORE)
             return kept

@@ -342,6 +342,16 @@ PROGRESS_S = 0.25
 """So often others hear how far a run is."""
 
 
+def pending_save() -> concurrent.futures.Future[str]:
+    """Return the future for the reply to a `save`.
+
+    It cannot be cancelled: the request is under way, and its reply arrives even if the job stops waiting for it.
+    """
+    future: concurrent.futures.Future[str] = concurrent.futures.Future()
+    future.set_running_or_notify_cancel()
+    return future
+
+
 def _check_kept(why_not: str) -> None:
     if why_not:
         raise NotRunning(why_not)
