@@ -48,7 +48,7 @@ STAGES = {
     "JournalWriter.flush": "journal",
     "Engine.persisted": "journal",
     "Network.carry_out": "encode, send",
-    "Watch.look": "read, decode",
+    "WatchedSocket.drain": "read, decode",
     "Engine.receive": "copy, loan",
     "Executor._work": "run",
     "Engine.finished": "end",

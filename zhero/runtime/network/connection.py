@@ -13,18 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable
 
 import zmq
 
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
-from ...core.limits import DRAIN_TURN_MAX_MS
 from ...core.schema.messages import Frame, Message
 from ...core.schema.values import Life
 from ...errors import NotReached
 from .sockets import MESSAGE_MAX_BYTES, Complaints, Context
+from .watched import Socket, WatchedSocket
 
 _HANDSHAKE_MS = 5_000
 _RECONNECT_MS = 50
@@ -60,12 +59,11 @@ class Connection:
         self._me = me
         self._tag = tag
         self._loop = asyncio.get_running_loop()
-        self._continues: asyncio.Handle | None = None
         self._gathered: list[Message] = []  # until the next turn of the loop
         self._closed = False
         self._lost: Callable[[], None] | None = None
         self._keyring, self._key = keyring, key
-        self._socket = context.socket(zmq.DEALER)
+        socket = context.socket(zmq.DEALER)
         for option, value in (
             (zmq.LINGER, 0),
             (zmq.MAXMSGSIZE, MESSAGE_MAX_BYTES),
@@ -77,11 +75,13 @@ class Connection:
             (zmq.TCP_KEEPALIVE, 1),
             (zmq.IPV6, 1 if "[" in endpoint else 0),
         ):
-            self._socket.setsockopt(option, value)
-        keyring.speak(self._socket, key)
+            socket.setsockopt(option, value)
+        keyring.speak(socket, key)
+        self._socket = WatchedSocket(socket, self._read)
         self._complaints = Complaints(context, self._socket, lambda why: self._refuse(why), self._on_lost)
         try:
-            self._socket.connect(endpoint)
+            with self._socket.access() as socket:
+                socket.connect(endpoint)
         except zmq.ZMQError as error:
             self._complaints.close()
             self._socket.close(0)
@@ -97,16 +97,13 @@ class Connection:
         a connection was up and is not any more; it is tried again all the while.
         """
         self._hear, self._refuse, self._lost = hear, refuse, lost
-        self._loop.add_reader(self._socket.fileno(), self._drain)
+        self._socket.start()
 
     def close(self, linger_ms: int) -> None:
         """End it; what has been said gets that long to leave."""
         self._send_gathered()
         self._closed = True
         self._complaints.close()
-        self._loop.remove_reader(self._socket.fileno())
-        if self._continues is not None:
-            self._continues.cancel()
         self._socket.close(linger_ms)
 
     def send(self, messages: list[Message]) -> None:
@@ -118,11 +115,8 @@ class Connection:
         if self._gathered:
             self._send_gathered()
         data = wire.encode(Frame(self._me, self.peer, messages), self._tag)
-        try:
-            self._socket.send(data, zmq.NOBLOCK)
-        except zmq.Again:
-            pass
-        self._look_again()  # a send may have swallowed the edge that announces what has arrived
+        with contextlib.suppress(zmq.Again):
+            self._socket.send(data)
 
     def send_soon(self, message: Message) -> None:
         """The same for a small message, in one frame with others of this turn, and before all later ones."""
@@ -142,23 +136,8 @@ class Connection:
         if self._lost is not None and not self._closed:
             self._lost()
 
-    def _look_again(self) -> None:
-        if self._continues is None and not self._closed:
-            self._continues = self._loop.call_soon(self._drain)
-
-    def _drain(self) -> None:
-        """Read all that has arrived, for a bounded time. A frame has one part; other parts are no frames."""
-        self._continues = None
-        until = time.monotonic() + DRAIN_TURN_MAX_MS / 1000
-        while not self._closed and time.monotonic() < until:
-            try:
-                data = self._socket.recv(zmq.NOBLOCK)
-            except zmq.Again:
-                return
-            self._take(data)
-        self._look_again()
-
-    def _take(self, data: bytes) -> None:
+    def _read(self, socket: Socket) -> None:
+        data = socket.recv(zmq.NOBLOCK)
         try:
             frame = wire.decode(data, self._tag)
         except wire.WireInvalid:

@@ -41,7 +41,8 @@ from ...cluster.secrets import DOMAIN, Keyring
 from .descriptors import limit
 from .inflow import Inflow, close_inherited
 from .listening import Listening, Reserve, has_room
-from .sockets import HANDSHAKE_MS, Context, Socket, read_parts
+from .sockets import HANDSHAKE_MS, Context, read_parts
+from .watched import Socket
 
 TELL_S = 60.0
 SETTLED_S = HANDSHAKE_MS / 1000 + 1

@@ -36,7 +36,8 @@ from ...core.schema.messages import Frame
 from ...core.schema.values import Life
 from .gate import Gate
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
-from .sockets import ANOTHERS_NAME, Context, Drops, Messages, Watch, bind, connect, new_socket, read_parts
+from .sockets import ANOTHERS_NAME, Context, Drops, Messages, bind, connect, monitor, new_socket, read_parts
+from .watched import Socket, WatchedSocket
 
 HINT_S = 0.25
 REST_S = 0.1
@@ -124,31 +125,28 @@ class Listener:
         self._lives_at: dict[str, list[Life]] = {}
         self._hinted_at: dict[str, float] = {}
         self._hints: dict[str, asyncio.TimerHandle] = {}
-        self._socket = new_socket(context, zmq.SUB, send_max=0, receive_max=_QUEUED_BEATS_MAX, linger_ms=0)
-        self._socket.setsockopt(zmq.SUBSCRIBE, b"")
-        self._socket.monitor(_MONITOR + mark, zmq.EVENT_DISCONNECTED)
-        self._monitor = context.socket(zmq.PAIR)
-        self._monitor.setsockopt(zmq.RCVHWM, 0)
-        self._monitor.connect(_MONITOR + mark)
-        self._messages = Messages(self._socket, 1)
-        self._beats = Watch(self._socket, self._read, rest_s=REST_S)
-        self._watches = (self._beats, Watch(self._monitor, self._read_event))
+        self._messages = Messages(1)
+        socket = new_socket(context, zmq.SUB, send_max=0, receive_max=_QUEUED_BEATS_MAX, linger_ms=0)
+        socket.setsockopt(zmq.SUBSCRIBE, b"")
+        self._beats = WatchedSocket(socket, self._read, batch_s=REST_S)
+        self._monitor = monitor(context, self._beats, _MONITOR + mark, zmq.EVENT_DISCONNECTED, self._read_event)
+        self._beats.start()
 
     def connect(self, life: Life, endpoint: str, key: str = "") -> None:
         """Hear this life; again: it has moved, if the endpoint is another. `key`: see `Member`."""
         if self._endpoint_of.get(life) == endpoint:
             return
         self.disconnect(life)
-        if endpoint in self._lives_at:
-            # Another process may listen there by now, and the next try to reach it be seconds away.
-            self._socket.disconnect(endpoint)
-        self._keyring.speak(self._socket, key)
-        if not connect(self._socket, endpoint, self._rng):
-            self._drop("bad endpoint")
-            return
+        with self._beats.access() as socket:
+            if endpoint in self._lives_at:
+                # Another process may listen there by now, and the next reconnect may be seconds away.
+                socket.disconnect(endpoint)
+            self._keyring.speak(socket, key)
+            if not connect(socket, endpoint, self._rng):
+                self._drop("bad endpoint")
+                return
         self._endpoint_of[life] = endpoint
         self._lives_at.setdefault(endpoint, []).append(life)
-        self._look_again()
 
     def disconnect(self, life: Life) -> None:
         """Do not hear it any more, unless another life is there."""
@@ -163,37 +161,32 @@ class Listener:
             hint = self._hints.pop(endpoint, None)
             if hint is not None:
                 hint.cancel()
-            self._socket.disconnect(endpoint)
-            self._look_again()
+            with self._beats.access() as socket:
+                socket.disconnect(endpoint)
 
     def catch_up(self) -> None:
         """Read at once what has arrived."""
-        self._beats.look()
+        self._beats.drain()
 
     def close(self) -> None:
         """Hear nothing any more."""
-        for watch in self._watches:
-            watch.close()
         for hint in self._hints.values():
             hint.cancel()
-        self._socket.disable_monitor()
-        self._monitor.close(0)
-        self._socket.close(0)
+        with self._beats.access() as socket:
+            socket.disable_monitor()
+        self._monitor.close()
+        self._beats.close()
         self._endpoint_of.clear()
         self._lives_at.clear()
 
-    def _look_again(self) -> None:
-        for watch in self._watches:
-            watch.look_again()
-
-    def _read(self) -> None:
+    def _read(self, socket: Socket) -> None:
         """All that has arrived, of each member only the last: a loop that is late would else hear old news for as long
         as it takes to catch up, and ask others about what is long settled.
         """
         last: dict[bytes, bytes] = {}
         try:
             for _ in range(READ_TOGETHER_COUNT):
-                parts = self._messages.read()
+                parts = self._messages.read(socket)
                 if len(parts) == 1:
                     last[parts[0][:SENDER_BYTES]] = parts[0]
                 elif parts:
@@ -217,9 +210,9 @@ class Listener:
         else:
             self._drop("no beat")
 
-    def _read_event(self) -> None:
+    def _read_event(self, socket: Socket) -> None:
         """Only one kind of event is asked for, so its endpoint is all there is to know."""
-        endpoint = read_parts(self._monitor, 2)[-1].decode(errors="replace")
+        endpoint = read_parts(socket, 2)[-1].decode(errors="replace")
         if endpoint not in self._lives_at or endpoint in self._hints:
             return
         wait_s = self._hinted_at.get(endpoint, 0.0) + HINT_S - self._loop.time()
@@ -231,6 +224,6 @@ class Listener:
     def _hint(self, endpoint: str) -> None:
         self._hints.pop(endpoint, None)
         self._hinted_at[endpoint] = self._loop.time()
-        self._beats.look()  # what was said before the loss must not be taken for what was said after it
+        self._beats.drain()  # what was said before the loss must not be taken for what was said after it
         for life in list(self._lives_at.get(endpoint, ())):
             self._lost(life)

@@ -29,7 +29,8 @@ from ...codec import frames as wire
 from ...core.schema.messages import Frame, Rejected
 from ...core.schema.values import Life
 from ...views.log import told_by_others
-from .sockets import Complaints, Context, Drops, Messages, Socket, Watch, connect, encoded, new_socket
+from .sockets import Complaints, Context, Drops, Messages, connect, encoded, new_socket
+from .watched import WatchedSocket
 
 KNOCK_S = 5.0
 """How long a connection stays that was only made to knock."""
@@ -48,27 +49,19 @@ Rejection = Callable[[str, str], None]
 class _Dealer:
     """One connection, to speak only."""
 
-    def __init__(
-        self,
-        socket: Socket,
-        endpoint: str,
-        hear: Callable[[str, list[bytes]], None],
-        complaints: Complaints | None = None,
-    ) -> None:
+    def __init__(self, socket: WatchedSocket, endpoint: str, complaints: Complaints | None) -> None:
         self.endpoint = endpoint
         self.closes: asyncio.TimerHandle | None = None  # only of one that has knocked
         self._complaints = complaints
         self._socket = socket
-        messages = Messages(socket, 1)
-        self._watch = Watch(socket, lambda: hear(endpoint, messages.read()))
+        socket.start()
 
     def send(self, data: bytes) -> bool:
         """False: the queue is full."""
         try:
-            self._socket.send(data, zmq.NOBLOCK)
+            self._socket.send(data)
         except zmq.Again:
             return False
-        self._watch.look_again()
         return True
 
     def stay(self) -> None:
@@ -82,7 +75,6 @@ class _Dealer:
 
     def close(self) -> None:
         self.stay()
-        self._watch.close()
         self._socket.close()
 
 
@@ -202,8 +194,11 @@ class Peers:
         Raises:
             zmq.ZMQError: no descriptor is left.
         """
-        socket = new_socket(self._context, zmq.DEALER, send_max=_QUEUED_FRAMES_MAX, receive_max=_ANSWERS_MAX)
-        self._keyring.speak(socket, key)
+        messages = Messages(1)
+        socket = WatchedSocket(
+            new_socket(self._context, zmq.DEALER, send_max=_QUEUED_FRAMES_MAX, receive_max=_ANSWERS_MAX),
+            lambda raw: self._hear(endpoint, messages.read(raw)),
+        )
         complaints: Complaints | None = None
         if knocks:
             try:
@@ -211,8 +206,11 @@ class Peers:
             except zmq.ZMQError:
                 socket.close(0)
                 raise
-        if connect(socket, endpoint, self._rng):
-            return _Dealer(socket, endpoint, self._hear, complaints)
+        with socket.access() as raw:
+            self._keyring.speak(raw, key)
+            is_connecting = connect(raw, endpoint, self._rng)
+        if is_connecting:
+            return _Dealer(socket, endpoint, complaints)
         if complaints is not None:
             complaints.close()
         socket.close(0)

@@ -1,37 +1,33 @@
-"""What all sockets of a node have in common: their options, the watch over what arrives, the frames that leave.
+"""What all sockets of a node have in common: options, handshake errors, and reading and encoding messages.
 
 The options are the answers to what is known of libzmq: a frame has a limit, or a peer could fill the memory; a
 connection is given up that does not get through in time; the first try to connect again comes after a random span, or
 all would come at once after a split; keepalive lets connections to vanished hosts end. There are no heartbeats of
 libzmq's own, which can end the process (libzmq 3937, 4767), and no routing ids, which can be taken twice (2019).
 
-A socket lives on the driver's loop, watched by its descriptor and read with plain non-blocking calls: a tenth of the
-price of `zmq.asyncio` per message. The descriptor is edge-triggered, so a socket is read until it is empty, in turns of
-bounded length, and looked at again after sends. One that brings many small messages which can wait rests between reads.
+Sockets are used with plain non-blocking calls, which cost a tenth of `zmq.asyncio` per message. See `watched`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import itertools
 import struct
-import time
 from collections.abc import Callable, Iterable, Iterator
 from random import Random
 
 import zmq
 
 from ...codec import frames as wire
-from ...core.limits import DRAIN_TURN_MAX_MS, FRAME_MAX_BYTES
+from ...core.limits import FRAME_MAX_BYTES
 from ...core.schema.messages import Frame
 from ...errors import BindFailed
 from .inflow import Inflow
+from .watched import Socket, WatchedSocket
 
 ANOTHERS_NAME = "denied: another's name"
 """A frame of somebody who has proved to be another."""
 
-Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 
 MESSAGE_MAX_BYTES = FRAME_MAX_BYTES + 64
@@ -58,8 +54,6 @@ CONNECTIONS_MAX_COUNT = 10_000
 _HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )
-_POLLIN = int(zmq.POLLIN)
-"""As a number: a flag of Python's costs as much here as it does to read a small frame."""
 KEEPALIVE_IDLE_S, KEEPALIVE_EVERY_S, KEEPALIVE_COUNT = 60, 30, 3
 
 
@@ -136,6 +130,21 @@ def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
     return True
 
 
+def monitor(
+    context: Context, watched: WatchedSocket, endpoint: str, events: int, read: Callable[[Socket], None]
+) -> WatchedSocket:
+    """Start reading the connection events of a socket through an inproc endpoint, on the running loop."""
+    with watched.access() as socket:
+        socket.monitor(endpoint, events)
+    pair = context.socket(zmq.PAIR)
+    pair.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait for a blocked loop
+    pair.setsockopt(zmq.LINGER, 0)
+    pair.connect(endpoint)
+    reader = WatchedSocket(pair, read)
+    reader.start()
+    return reader
+
+
 class Complaints:
     """Tells when whoever listens refuses a handshake, or speaks another way; on the running loop.
 
@@ -148,27 +157,27 @@ class Complaints:
     _numbers = itertools.count()
 
     def __init__(
-        self, context: Context, socket: Socket, hear: Callable[[str], None], lost: Callable[[], None] | None = None
+        self,
+        context: Context,
+        socket: WatchedSocket,
+        hear: Callable[[str], None],
+        lost: Callable[[], None] | None = None,
     ) -> None:
         self._hear = hear
         self._lost = lost
         self._watched = socket
         endpoint = f"inproc://zhero-complaints-{next(self._numbers)}"
-        socket.monitor(endpoint, _HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if lost is not None else 0))
-        self._monitor = context.socket(zmq.PAIR)
-        self._monitor.setsockopt(zmq.RCVHWM, 0)
-        self._monitor.setsockopt(zmq.LINGER, 0)
-        self._monitor.connect(endpoint)
-        self._watch = Watch(self._monitor, self._read)
+        events = _HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if lost is not None else 0)
+        self._monitor = monitor(context, socket, endpoint, events, self._read)
 
     def close(self) -> None:
-        """Hear no more; before the socket is closed."""
-        self._watch.close()
-        self._watched.disable_monitor()
-        self._monitor.close(0)
+        """Stop monitoring. Call this before the socket is closed."""
+        with self._watched.access() as socket:
+            socket.disable_monitor()
+        self._monitor.close()
 
-    def _read(self) -> None:
-        event, value = struct.unpack("=hi", read_parts(self._monitor, 2)[0])
+    def _read(self, socket: Socket) -> None:
+        event, value = struct.unpack("=hi", read_parts(socket, 2)[0])
         if event == zmq.EVENT_DISCONNECTED:
             if self._lost is not None:
                 self._lost()
@@ -189,91 +198,6 @@ class Drops:
 
     def __call__(self, why: str) -> None:
         self.counts[why] = self.counts.get(why, 0) + 1
-
-
-class Watch:
-    """Reads a socket on the running loop whenever something has arrived.
-
-    Args:
-        read: reads and handles one message; raises `zmq.Again` where there is none.
-        rest_s: after something was read nobody looks for so long, and what arrives meanwhile is read together. To be
-            woken costs several times what it costs to read a small message.
-        inflow: is told whenever there is nothing more to read.
-    """
-
-    def __init__(
-        self, socket: Socket, read: Callable[[], None], *, rest_s: float = 0.0, inflow: Inflow | None = None
-    ) -> None:
-        self._socket = socket
-        self._read = read
-        self._rest_s = rest_s
-        self._inflow = inflow
-        self._loop = asyncio.get_running_loop()
-        self._descriptor = int(socket.getsockopt(zmq.FD))
-        self._again: asyncio.Handle | None = None
-        self._is_resting = False
-        self._closed = False
-        self._more: bool | None = None  # whether another waits behind the last message; None: nobody has looked
-        self._loop.add_reader(self._descriptor, self.look)
-        self.look_again()
-
-    def look_again(self) -> None:
-        """Have a look soon if something has arrived: a send may have swallowed the edge that announces it."""
-        if self._again is None and not self._closed and self._has_more():
-            self._again = self._loop.call_soon(self._look_after)
-
-    def close(self) -> None:
-        """Watch no longer; before the socket is closed."""
-        self._closed = True
-        self._loop.remove_reader(self._descriptor)
-        if self._again is not None:
-            self._again.cancel()
-
-    def look(self) -> None:
-        """Read all that is there, up to a limit of time; the rest soon."""
-        has_read, until = False, time.monotonic() + DRAIN_TURN_MAX_MS / 1000
-        while not self._closed:
-            self._more = None
-            try:
-                self._read()
-            except zmq.Again:
-                break
-            has_read = True
-            if self._closed or not self.has_more():  # half the price of being told by the next read
-                break
-            if time.monotonic() >= until:
-                self.look_again()
-                return
-        if self._inflow is not None:
-            self._inflow.emptied += 1
-        if self._rest_s:
-            self._rest(has_read)
-
-    def has_more(self) -> bool:
-        """Whether another message waits behind the one that is just being read."""
-        if self._more is None:
-            self._more = self._has_more()
-        return self._more
-
-    def _has_more(self) -> bool:
-        return bool(int(self._socket.getsockopt(zmq.EVENTS)) & _POLLIN)
-
-    def _look_after(self) -> None:
-        self._again = None
-        self.look()
-
-    def _rest(self, has_read: bool) -> None:
-        """Rest, or after a rest in which nothing arrived be woken again by what does."""
-        if self._again is not None or self._closed:
-            return
-        if has_read:
-            self._again = self._loop.call_later(self._rest_s, self._look_after)
-        if has_read is not self._is_resting:
-            self._is_resting = has_read
-            if has_read:
-                self._loop.remove_reader(self._descriptor)
-            else:
-                self._loop.add_reader(self._descriptor, self.look)
 
 
 def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
@@ -305,8 +229,7 @@ class Messages:
     State: routing id -> descriptor of its connection; bound: `CONNECTIONS_MAX_COUNT`, beyond which all are asked anew.
     """
 
-    def __init__(self, socket: Socket, parts_max: int, inflow: Inflow | None = None, *, named: bool = False) -> None:
-        self._socket = socket
+    def __init__(self, parts_max: int, inflow: Inflow | None = None, *, named: bool = False) -> None:
         self._parts_max = parts_max
         self._inflow = inflow
         self._named = named
@@ -315,16 +238,16 @@ class Messages:
         self._has_rest = False
         self.user = ""
 
-    def read(self) -> list[bytes]:
+    def read(self, socket: Socket) -> list[bytes]:
         """The next one; empty where there was only the rest of one to throw away.
 
         Raises:
             zmq.Again: there is none.
         """
         if self._has_rest:
-            self._skip()
+            self._skip(socket)
             return []
-        socket, inflow = self._socket, self._inflow
+        inflow = self._inflow
         first = socket.recv(zmq.NOBLOCK)
         parts = [first]
         self._descriptor = descriptor = self._descriptors.get(first, -1)
@@ -349,10 +272,10 @@ class Messages:
             inflow.read(descriptor)
         return parts
 
-    def _skip(self) -> None:
+    def _skip(self, socket: Socket) -> None:
         for _ in range(SKIPPED_COUNT):
-            self._socket.recv()
-            if not self._socket.getsockopt(zmq.RCVMORE):
+            socket.recv()
+            if not socket.getsockopt(zmq.RCVMORE):
                 self._has_rest = False
                 return
         if self._inflow is not None:

@@ -32,10 +32,10 @@ from .gate import Gate
 from .heartbeats import Listener, Publisher
 from .inflow import Inflow
 from .peers import Peers, Rejection
-from .sockets import ANOTHERS_NAME, Drops, Messages, Watch, bind, encoded, new_context, new_socket
+from .sockets import ANOTHERS_NAME, Drops, Messages, bind, encoded, new_context, new_socket
+from .watched import Socket, WatchedSocket
 
 _QUEUED_FRAMES_MAX = 10_000
-_FIRST_PART = int(zmq.SNDMORE | zmq.NOBLOCK)
 
 
 def _ignore_life(life: Life) -> None:
@@ -105,14 +105,19 @@ class Transport:
         self._me = me
         self._context = new_context()
         self.gate = Gate(self._context, self._keyring, self._log)
-        self._inbox = new_socket(self._context, zmq.ROUTER, send_max=_QUEUED_FRAMES_MAX, receive_max=_QUEUED_FRAMES_MAX)
-        self._inbox.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        self._keyring.serve(self._inbox)
-        inflow = self._inflow = Inflow()
-        self._messages = Messages(self._inbox, 2, inflow, named=self._keyring.named)
+        inflow = Inflow()
+        self._messages = Messages(2, inflow, named=self._keyring.named)
+        self._inbox = WatchedSocket(
+            new_socket(self._context, zmq.ROUTER, send_max=_QUEUED_FRAMES_MAX, receive_max=_QUEUED_FRAMES_MAX),
+            self._read,
+            inflow=inflow,
+        )
         try:
-            with self.gate.watching(self._inbox, inflow):
-                return bind(self._inbox, endpoint, "can't listen at")
+            with self._inbox.access() as socket:
+                socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+                self._keyring.serve(socket)
+                with self.gate.watching(socket, inflow):
+                    return bind(socket, endpoint, "can't listen at")
         except BaseException:
             self._inbox.close(0)
             self.gate.close()
@@ -122,7 +127,8 @@ class Transport:
     def open_door(self, endpoint: str) -> bool:
         """Listen there, too, and hear the same. Returns False if somebody else does."""
         try:
-            bind(self._inbox, endpoint, "can't listen at")
+            with self._inbox.access() as socket:
+                bind(socket, endpoint, "can't listen at")
         except BindFailed:
             return False
         return True
@@ -142,14 +148,13 @@ class Transport:
         self._listeners: dict[str, Listener] = {}  # by key; bound: those that are allowed
         if not self._keyring.named:
             self._listener("")
-        self._watch = Watch(self._inbox, self._read, inflow=self._inflow)
+        self._inbox.start()
         self._open = True
 
     def close(self) -> None:
         """Close all sockets; what has been said gets a moment to leave, until `term` returns."""
         if self._open:
             self._open = False
-            self._watch.close()
             for listener in self._listeners.values():
                 listener.close()
             self._listeners.clear()
@@ -205,12 +210,10 @@ class Transport:
             return
         for data in encoded(frame, self._tag, self._drop):
             self._put(connection, data, to)
-        self._watch.look_again()
 
     def _put(self, connection: bytes, data: bytes, to: Life) -> None:
         try:
-            self._inbox.send(connection, _FIRST_PART)
-            self._inbox.send(data, zmq.NOBLOCK)
+            self._inbox.send(data, connection)
         except zmq.Again:
             self._drop("receiver is slow")
         except zmq.ZMQError:
@@ -219,9 +222,9 @@ class Transport:
 
     # --- in -------------------------------------------------------------------------------------------------------
 
-    def _read(self) -> None:
+    def _read(self, socket: Socket) -> None:
         """One message: the routing id of its connection, then one part."""
-        connection, *parts = self._messages.read() or (b"",)
+        connection, *parts = self._messages.read(socket) or (b"",)
         if len(parts) > 1:
             self._drop("extra parts")
         elif parts and parts[0]:
@@ -243,7 +246,7 @@ class Transport:
             self._connections[frame.sender] = connection
             if len(self._connections) > CLIENTS_MAX_COUNT:
                 del self._connections[next(iter(self._connections))]
-        self._receive(frame, self._watch.has_more())
+        self._receive(frame, self._inbox.has_more())
 
     def _reject(self, connection: bytes, why: str) -> None:
         data = wire.encode(Frame(self._me, None, [Rejected(why)]), self._tag)

@@ -1,0 +1,76 @@
+"""A watched socket delivers a waiting message, whichever call has consumed its wake-up."""
+
+import asyncio
+import contextlib
+import select
+
+import pytest
+import zmq
+
+from tests.unit.test_transport import until
+from zhero.runtime.network.watched import WatchedSocket
+
+
+@contextlib.contextmanager
+def connected(handle):
+    """Yield a watched ROUTER that passes payloads to `handle`, and a DEALER that is connected to it."""
+    with zmq.Context() as context, context.socket(zmq.DEALER) as sender:
+        sender.setsockopt(zmq.LINGER, 0)
+        watched = WatchedSocket(context.socket(zmq.ROUTER), lambda it: handle(it.recv_multipart(zmq.NOBLOCK)[1]))
+        try:
+            with watched.access() as socket:
+                socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+                socket.bind("inproc://inbox")
+            sender.connect("inproc://inbox")
+            watched.start()
+            yield watched, sender
+        finally:
+            watched.close(0)
+
+
+def bind_in_use(watched):
+    with pytest.raises(zmq.ZMQError), watched.access() as socket:
+        socket.bind("inproc://inbox")
+
+
+def bind_another(watched):
+    with watched.access() as socket:
+        socket.bind("inproc://other")
+
+
+def send_to_nobody(watched):
+    with pytest.raises(zmq.ZMQError):
+        watched.send(b"lost", b"nobody")
+
+
+@pytest.mark.parametrize("call", [bind_in_use, bind_another, send_to_nobody])
+def test_message_is_read_after_a_call_consumes_the_wake_up(call):
+    async def scenario():
+        received = []
+        with connected(received.append) as (watched, sender):
+            with watched.access() as socket:
+                descriptor = socket.getsockopt(zmq.FD)
+            sender.send(b"hello")
+            assert select.select([descriptor], [], [], 10)[0]
+            call(watched)
+            assert not select.select([descriptor], [], [], 0)[0]
+            await until(lambda: received == [b"hello"])
+
+    asyncio.run(scenario())
+
+
+def test_reading_continues_after_a_handler_raises():
+    received, errors = [], []
+
+    def handle(data):
+        received.append(int(data))
+
+    async def scenario():
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
+        with connected(handle) as (_, sender):
+            sender.send(b"not a number")
+            sender.send(b"7")
+            await until(lambda: received == [7])
+
+    asyncio.run(scenario())
+    assert [type(error) for error in errors] == [ValueError]

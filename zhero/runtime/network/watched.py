@@ -1,0 +1,147 @@
+"""A ZeroMQ socket that is read on an event loop and never misses a wake-up.
+
+The descriptor of a ZeroMQ socket is edge-triggered. Any call on the socket (send, bind, connect, disconnect, even
+reading an option) can consume the edge that announces an incoming message, and no further edge comes until that message
+has been read. `WatchedSocket` therefore owns its socket, and checks for input after every use. Keep no other reference
+to the socket. Sockets that are read through `zmq.Poller` (the gate) or never read (the publisher) do not need this.
+
+See `ZMQ_FD` in zmq_getsockopt(3).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+import zmq
+
+from ...core.limits import DRAIN_TURN_MAX_MS
+from .inflow import Inflow
+
+Socket = zmq.Socket[bytes]
+
+# Plain integers: an operation on an enum flag costs as much as reading a small frame.
+_POLLIN = int(zmq.POLLIN)
+_FIRST_PART = int(zmq.SNDMORE | zmq.NOBLOCK)
+
+
+class WatchedSocket:
+    """Owns a socket and, after `start`, reads it on the running loop whenever a message has arrived.
+
+    Args:
+        read: reads and handles one message; raises `zmq.Again` if there is none.
+        batch_s: after a read, wait this long and then read all that has arrived. A wake-up costs several times as much
+            as reading a small message.
+        inflow: counts how often the socket was read until it was empty.
+    """
+
+    def __init__(
+        self, socket: Socket, read: Callable[[Socket], None], *, batch_s: float = 0.0, inflow: Inflow | None = None
+    ) -> None:
+        self._socket = socket
+        self._read = read
+        self._batch_s = batch_s
+        self._inflow = inflow
+        self._descriptor = int(socket.getsockopt(zmq.FD))
+        self._scheduled: asyncio.Handle | None = None
+        self._is_reading = False
+        self._is_batching = False
+        self._more: bool | None = None  # cached result of `has_more` for the current message
+
+    def start(self) -> None:
+        """Start reading on the running loop."""
+        self._loop = asyncio.get_running_loop()
+        self._is_reading = True
+        self._loop.add_reader(self._descriptor, self.drain)
+        self._check()
+
+    def close(self, linger_ms: int | None = None) -> None:
+        """Stop reading and close the socket. `linger_ms` overrides how long queued messages may take to leave."""
+        if self._is_reading:
+            self._is_reading = False
+            self._loop.remove_reader(self._descriptor)
+            if self._scheduled is not None:
+                self._scheduled.cancel()
+        self._socket.close(linger_ms)
+
+    @contextmanager
+    def access(self) -> Generator[Socket]:
+        """Provide the socket for the duration of the block, to bind, connect or set options."""
+        try:
+            yield self._socket
+        finally:
+            self._check()
+
+    def send(self, data: bytes, routing_id: bytes | None = None) -> None:
+        """Send one message without blocking. A ROUTER socket needs the `routing_id` of the connection.
+
+        Raises:
+            zmq.Again: the queue is full.
+            zmq.ZMQError: the connection no longer exists.
+        """
+        try:
+            if routing_id is not None:
+                self._socket.send(routing_id, _FIRST_PART)
+            self._socket.send(data, zmq.NOBLOCK)
+        finally:
+            self._check()
+
+    def drain(self) -> None:
+        """Read all waiting messages, for a limited time. Any that remain are read in the next turn of the loop."""
+        has_read, until = False, time.monotonic() + DRAIN_TURN_MAX_MS / 1000
+        while self._is_reading:
+            self._more = None
+            try:
+                self._read(self._socket)
+            except zmq.Again:
+                break
+            except BaseException:
+                # No edge will announce the messages behind the one whose handler failed.
+                self._schedule()
+                raise
+            has_read = True
+            if not (self._is_reading and self.has_more()):  # half the cost of a read that raises `Again`
+                break
+            if time.monotonic() >= until:
+                self._schedule()
+                return
+        if self._inflow is not None:
+            self._inflow.emptied += 1
+        if self._batch_s:
+            self._batch(has_read)
+
+    def has_more(self) -> bool:
+        """Return whether another message waits behind the one that is being handled."""
+        if self._more is None:
+            self._more = self._is_readable()
+        return self._more
+
+    def _is_readable(self) -> bool:
+        return bool(int(self._socket.getsockopt(zmq.EVENTS)) & _POLLIN)
+
+    def _check(self) -> None:
+        if self._scheduled is None and self._is_reading and self._is_readable():
+            self._schedule()
+
+    def _schedule(self) -> None:
+        if self._scheduled is None and self._is_reading and not self._loop.is_closed():
+            self._scheduled = self._loop.call_soon(self._drain_scheduled)
+
+    def _drain_scheduled(self) -> None:
+        self._scheduled = None
+        self.drain()
+
+    def _batch(self, has_read: bool) -> None:
+        """Read by timer while messages keep arriving, and by descriptor after an interval without any."""
+        if self._scheduled is not None or not self._is_reading:
+            return
+        if has_read:
+            self._scheduled = self._loop.call_later(self._batch_s, self._drain_scheduled)
+        if has_read is not self._is_batching:
+            self._is_batching = has_read
+            if has_read:
+                self._loop.remove_reader(self._descriptor)
+            else:
+                self._loop.add_reader(self._descriptor, self.drain)
