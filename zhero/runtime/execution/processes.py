@@ -52,6 +52,7 @@ class Processes:
     def __init__(self, loop: asyncio.AbstractEventLoop, result_max_bytes: int) -> None:
         self._loop = loop
         self._result_max_bytes = result_max_bytes
+        self._directory = _working_directory(os.sep)
         self._keeper: WorkerThread | None = None
         self._processes: set[Process] = set()  # the keeper's
         self._children: set[_Child] = set()
@@ -144,13 +145,17 @@ class Processes:
     # --- in the keeper --------------------------------------------------------------------------------------------
 
     def _spawn(self) -> tuple[Process, socket.socket]:
+        # A deploy tool may have deleted the working directory, or replaced it with a new one at the same path.
+        self._directory = directory = _working_directory(self._directory)
+        import_path = os.pathsep.join(os.path.join(directory, entry) if entry else directory for entry in sys.path)
         ours, theirs = socket.socketpair()
         try:
             process = subprocess.Popen(
                 [sys.executable, "-P", "-c", _START, str(theirs.fileno()), str(os.getpid())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(entry or os.getcwd() for entry in sys.path)},
+                env={**os.environ, "PYTHONPATH": import_path},
+                cwd=directory if os.path.isdir(directory) else os.sep,
                 process_group=0,
             )
         except BaseException:
@@ -257,6 +262,13 @@ class _Child(asyncio.Protocol):
         if self._answer is not None and not self._answer.done():
             text = f"the child process that ran the job {_told(code)}"
             self._answer.set_result(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
+
+
+def _working_directory(last_known: str) -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return last_known
 
 
 def _kill(process: Process) -> None:
