@@ -18,20 +18,18 @@ leaving:
 
 What no task can do is done by threads. The heart notices that its loop was closed under the node, as notebooks do, and
 closes the node then (`on_failure`). Where a program ends and nobody has stopped its nodes, that is done for it, after
-the last of its threads (`_end_with_program`). In a child that was forked the node is FORKED: it works in the parent.
+the last of its threads (`program_exit`). In a child that was forked the node is FORKED: it works in the parent.
 
-State: a life's own, guarded by one lock; `_lives`: those that have begun and not ended, for forks and for the end.
+State: a life's own, guarded by one lock.
 """
 
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import logging
 import math
 import os
-import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -44,6 +42,7 @@ from typing import TypeVar
 from ..core.schema.requests import Left
 from ..errors import Bug, NotRunning
 from ..logger import LOG
+from . import program_exit
 from .blocking import in_thread
 from .driver import Driver
 
@@ -204,14 +203,14 @@ class Lifecycle:
 
     def _begin(self) -> bool:
         """Whether the caller is the one who has to begin."""
-        _lives.add(self)  # first, so that a fork finds whoever has the lock
+        program_exit.register(self)  # first, so that a fork finds whoever has the lock
         with self._lock:
             if self.state is State.NEW:
                 self._step(State.STARTING)
                 self._new()
                 return True
             if self.state in (State.CLOSED, State.FORKED):
-                _lives.discard(self)
+                program_exit.unregister(self)
             return False
 
     def _live_in_thread(self, opened: Future[None]) -> None:
@@ -229,7 +228,7 @@ class Lifecycle:
                 return
             ended = self._ended
             self._step(State.NEW)
-            _lives.discard(self)
+            program_exit.unregister(self)
         opened.set_exception(error or GivenUp(f"the start of node {self.name} was given up"))
         ended.set_result(0)
 
@@ -296,7 +295,7 @@ class Lifecycle:
             self._log.warning("! node %s stopped with %d jobs that will not run", self.name, lost)
         with self._lock:
             self._step(State.CLOSED)
-            _lives.discard(self)
+            program_exit.unregister(self)
         if failure is None or isinstance(failure, asyncio.CancelledError):
             self._ended.set_result(lost)
         else:
@@ -424,13 +423,16 @@ class Lifecycle:
         thread.start()
         self._thread = thread  # now that it can be waited for
 
-    def end_with_program(self) -> None:
-        """The program has ended, and nobody has stopped this node."""
+    def begin_exit(self) -> None:
+        """Start draining, because the program has ended without stopping this node."""
+        if self.stop_within(self._drain_s) is not None and self._loop is not None and not self._loop.is_running():
+            self._turn_idle_loop(self._loop)
+
+    def finish_exit(self) -> None:
+        """Wait for the drain that `begin_exit` started."""
         ended = self.stop_within(self._drain_s)
         if ended is None:
             return
-        if self._loop is not None and not self._loop.is_running():
-            self._turn_idle_loop(self._loop)
         with contextlib.suppress(TimeoutError):
             ended.exception(SAY_AFTER_S)
         if not ended.done():
@@ -452,40 +454,3 @@ async def _result_of(future: Future[T]) -> T:
     here = asyncio.wrap_future(future)
     here.add_done_callback(lambda it: it.cancelled() or it.exception())  # else it is reported where nobody looks
     return await asyncio.shield(here)
-
-
-# --- all of this process ------------------------------------------------------------------------------------------
-
-_lives: set[Lifecycle] = set()
-
-
-def _in_child() -> None:
-    for life in list(_lives):
-        life.forked()
-    _lives.clear()
-
-
-def _on_main_end() -> None:
-    """The main thread has ended. What waits is a thread that is no daemon, so the interpreter waits for it."""
-    if _lives:
-        try:
-            threading.Thread(target=_end_with_program, name="zhero-exit").start()
-        except RuntimeError:  # Python 3.12.0 and 3.12.1 let no thread begin so late
-            atexit.register(_end_with_program)
-
-
-def _end_with_program() -> None:
-    """Wait for the threads of the program, which may still enqueue, and stop its nodes."""
-    apart = {threading.current_thread(), threading.main_thread()}
-    while others := [it for it in threading.enumerate() if not it.daemon and it not in apart]:
-        for thread in others:
-            thread.join()
-    for life in list(_lives):
-        life.end_with_program()
-
-
-if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_in_child)
-# Functions of `atexit` come too late: from Python 3.12 on no thread can be started there, and jobs need them.
-with contextlib.suppress(RuntimeError):  # the program ends already
-    getattr(threading, "_register_atexit", atexit.register)(_on_main_end)

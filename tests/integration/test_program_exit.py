@@ -1,0 +1,101 @@
+"""Jobs that run while their process exits can still use thread pools and process pools."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+APP = """
+import asyncio, os, pathlib, threading, time
+import zhero
+
+@zhero.task
+def upload() -> None:
+    pathlib.Path("started").touch()
+    while node.state == "running":
+        time.sleep(0.01)
+    from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+    with ThreadPoolExecutor() as threads, ProcessPoolExecutor(1) as processes:
+        results = [threads.submit(abs, -1).result(), processes.submit(abs, -2).result()]
+    results.append(asyncio.run(asyncio.to_thread(abs, -3)))
+    pathlib.Path("finished").write_text(str(results))
+
+node = zhero.Node(tasks=[upload], drain_timeout=20)
+
+def application(environ, start_response): ...
+
+def start():
+    node.start()
+    upload.enqueue_soon().wait_accepted(10)
+    while not os.path.exists("started"):
+        time.sleep(0.01)
+"""
+POOL = "from concurrent.futures import ThreadPoolExecutor; pool = ThreadPoolExecutor(); pool.submit(int); "
+PROGRAMS = {
+    "pools imported by the job": "import app; app.start()",
+    "pool imported first": POOL + "import app; app.start()",
+    "pool imported last": "import app; app.start(); " + POOL,
+    "enqueued by a pool": POOL
+    + "import app, time; app.node.start(); pool.submit(lambda: (time.sleep(1), app.start()))",
+    "enqueued after the main thread": "import app, threading as t; app.node.start(); "
+    "t.Thread(target=lambda: (t.main_thread().join(), app.start())).start()",
+    "multiprocessing child": "import app, multiprocessing as m; p = m.Process(target=app.start); p.start(); p.join()",
+}
+SERVERS = {
+    "gunicorn": "--bind 127.0.0.1:0 wsgi",
+    "granian": "--interface wsgi --uds {folder}/socket wsgi:application",
+    "uwsgi": "--http-socket 127.0.0.1:0 --master --enable-threads --lazy-apps --die-on-term --module wsgi",
+}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_job_uses_pools_after_the_script_has_ended(name, tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    ran = subprocess.run([sys.executable, "-c", PROGRAMS[name]], cwd=tmp_path, capture_output=True, timeout=60)
+    assert ran.returncode == 0, ran.stderr
+    assert (tmp_path / "finished").exists(), ran.stderr
+    assert (tmp_path / "finished").read_text() == "[1, 2, 3]"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SERVERS)
+def test_job_uses_pools_while_the_server_stops(name, tmp_path):
+    program = Path(sys.executable).with_name(name)
+    if not program.exists():
+        pytest.skip(f"{name} is not installed")
+    (tmp_path / "app.py").write_text(APP)
+    (tmp_path / "wsgi.py").write_text("from app import *\nstart()\n")
+    command = [program, *SERVERS[name].format(folder=tmp_path).split()]
+    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.DEVNULL, start_new_session=True) as server:
+        try:
+            deadline = time.monotonic() + 30
+            while not (tmp_path / "started").exists():
+                assert time.monotonic() < deadline
+                time.sleep(0.05)
+            time.sleep(1)  # a worker installs its signal handlers after it has loaded the application
+            server.terminate()
+            server.wait(30)
+        finally:
+            if server.poll() is None:
+                os.killpg(server.pid, signal.SIGKILL)
+    assert (tmp_path / "finished").read_text() == "[1, 2, 3]"
+
+
+def test_process_job_runs_after_the_working_directory_is_deleted(tmp_path):
+    (tmp_path / "release").mkdir()
+    (tmp_path / "jobs.py").write_text("import zhero\n@zhero.task(executor='process')\ndef answer(): return 42\n")
+    program = """
+import os, sys, zhero
+sys.path.append(os.path.dirname(os.getcwd()))
+from jobs import answer
+node = zhero.Node(tasks=[answer])
+node.start()
+os.rmdir(os.getcwd())
+print(node.result_sync(node.enqueue_sync(answer).id, timeout=30))
+"""
+    ran = subprocess.run([sys.executable, "-c", program], cwd=tmp_path / "release", capture_output=True, timeout=60)
+    assert ran.stdout == b"42\n", ran.stderr

@@ -1,0 +1,191 @@
+"""Drain running nodes when the program ends, before Python shuts down what their jobs need.
+
+At exit, Python calls `threading._shutdown`, which stops the pools of `concurrent.futures` and joins non-daemon threads,
+and only then the functions of `atexit`. A `multiprocessing` child (a granian worker) calls `threading._shutdown` too,
+and then `os._exit`. No public hook runs early enough, so this module wraps that function. The order becomes:
+
+    1. the threading exit hooks of other libraries run, and the main thread ends
+    2. the program's non-daemon threads end, and its pools finish their work; both may still enqueue
+    3. the nodes drain; jobs can start threads, use pools, and import `concurrent.futures` for the first time
+    4. the pools shut down, and the functions of `atexit` run
+
+A program without a running node exits exactly as it would without this module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Generator
+from typing import Any, Protocol
+
+POLL_S = 0.02
+_THREAD_POOLS, _PROCESS_POOLS = "concurrent.futures.thread", "concurrent.futures.process"
+_BEFORE_ALL_FINALIZERS = 1_000
+"""Exit priority in `multiprocessing`, whose own finalizers use at most 20."""
+
+_threading: Any = threading  # for its private names
+_python_shutdown: Callable[[], None] = _threading._shutdown
+
+
+class RunningNode(Protocol):
+    """What this module needs of a node's lifecycle."""
+
+    def begin_exit(self) -> None: ...
+
+    def finish_exit(self) -> None: ...
+
+    def forked(self) -> None: ...
+
+
+_nodes: set[RunningNode] = set()
+_finalizer_pid = 0
+
+
+def register(node: RunningNode) -> None:
+    """Drain the node at exit, and notify it in the child after a fork."""
+    global _finalizer_pid
+    _nodes.add(node)
+    process = sys.modules.get("multiprocessing.process")
+    if process is not None and process.parent_process() is not None and _finalizer_pid != os.getpid():
+        from multiprocessing.util import Finalize
+
+        _finalizer_pid = os.getpid()
+        Finalize(None, _before_multiprocessing_exit, exitpriority=_BEFORE_ALL_FINALIZERS)
+
+
+def unregister(node: RunningNode) -> None:
+    """Forget a node that has stopped."""
+    _nodes.discard(node)
+
+
+def _after_fork() -> None:
+    for node in list(_nodes):
+        node.forked()
+    _nodes.clear()
+
+
+def _before_multiprocessing_exit() -> None:
+    """Drain before a `multiprocessing` child closes its queues and pools, which it does before it joins its threads."""
+    # Other threads may wait for the main thread to end, so they cannot be joined here. `_shutdown` drains after them.
+    if _nodes and all(_is_pool_thread(thread) for thread in _program_threads()):
+        _drain()
+
+
+def _shutdown() -> None:
+    """Replace `threading._shutdown`: postpone the exit hooks of the pools until the nodes have drained."""
+    if not _nodes:
+        _python_shutdown()
+        return
+    hooks: list[Callable[[], None]] = _threading._threading_atexits
+    postponed = [hook for hook in hooks if _is_pool_hook(hook)]
+
+    def postpone() -> None:
+        # The first import of a pool module registers a hook, which Python refuses while this flag is set.
+        _threading._SHUTTING_DOWN = False
+        _threading._threading_atexits = postponed
+        # Not a daemon, so Python waits for it. The main thread must end first: other threads may be waiting for that.
+        threading.Thread(target=_drain_and_run, args=(postponed,), name="zhero-exit", daemon=False).start()
+
+    # Python runs the hooks in reverse order.
+    _threading._threading_atexits = [postpone, *(hook for hook in hooks if hook not in postponed)]
+    with _new_threads_allowed():
+        _python_shutdown()
+
+
+def _is_pool_hook(hook: Any) -> bool:
+    """Return whether the hook stops the pools of `concurrent.futures`. It is a partial, or a closure from 3.13 on."""
+    wrapped = [getattr(hook, "func", None), *(cell.cell_contents for cell in getattr(hook, "__closure__", None) or ())]
+    return any(getattr(it, "__module__", None) in (_THREAD_POOLS, _PROCESS_POOLS) for it in wrapped)
+
+
+def _drain_and_run(hooks: list[Callable[[], None]]) -> None:
+    try:
+        _drain()
+    finally:
+        _threading._SHUTTING_DOWN = True
+        while hooks:
+            hooks.pop()()
+
+
+def _drain() -> None:
+    while busy := [thread for thread in _program_threads() if not _is_idle_pool_thread(thread)]:
+        for thread in busy:
+            while thread.is_alive() and not _is_idle_pool_thread(thread):
+                time.sleep(POLL_S)
+        # Jobs may keep giving work to the program's pools, so do not wait for all of them to be idle at once.
+        if all(map(_is_pool_thread, [*busy, *_program_threads()])):
+            break
+    nodes = list(_nodes)
+    for node in nodes:  # all at once: the server's time limit is for the process
+        node.begin_exit()
+    for node in nodes:
+        node.finish_exit()
+
+
+def _program_threads() -> list[threading.Thread]:
+    excluded = (threading.current_thread(), threading.main_thread())
+    return [thread for thread in threading.enumerate() if not thread.daemon and thread not in excluded]
+
+
+def _pool_threads(module: str, registry: str) -> Any:
+    return getattr(sys.modules.get(module), registry, {})
+
+
+def _is_pool_thread(thread: threading.Thread) -> bool:
+    """Return whether the thread belongs to a pool. Such a thread ends only when the pool's exit hook runs."""
+    workers = _pool_threads(_THREAD_POOLS, "_threads_queues")
+    return thread in workers or thread in _pool_threads(_PROCESS_POOLS, "_threads_wakeups")
+
+
+def _is_idle_pool_thread(thread: Any) -> bool:
+    if thread in _pool_threads(_PROCESS_POOLS, "_threads_wakeups"):
+        return not thread.pending_work_items
+    queue = _pool_threads(_THREAD_POOLS, "_threads_queues").get(thread)
+    if queue is None or not queue.empty():
+        return False
+    frame = sys._current_frames().get(thread.ident)  # pyright: ignore[reportPrivateUsage]
+    return frame is None or (frame.f_code.co_name == "_worker" and frame.f_globals["__name__"] == _THREAD_POOLS)
+
+
+@contextlib.contextmanager
+def _new_threads_allowed() -> Generator[None]:
+    """Allow new threads and forks on CPython 3.12.0 to 3.12.2, which refuse them once the main thread has ended.
+
+    Later releases fixed this (CPython issue 113964). The three affected ones offer no way around it but to clear the
+    interpreter's flag. Their memory layout is fixed, and the flag is written only if it and its neighbours look right.
+    """
+    if sys.implementation.name != "cpython" or not (3, 12, 0) <= sys.version_info[:3] <= (3, 12, 2):
+        yield
+        return
+    import ctypes
+
+    class InterpreterState(ctypes.Structure):  # the start of `struct _is` in pycore_interp.h
+        _fields_ = (
+            ("next", ctypes.c_void_p),
+            ("id", ctypes.c_int64),
+            ("id_refcount", ctypes.c_int64),
+            ("requires_idref", ctypes.c_int),
+            ("id_mutex", ctypes.c_void_p),
+            ("initialized", ctypes.c_int),
+            ("finalizing", ctypes.c_int),
+        )
+
+    address = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyInterpreterState_Get", ctypes.pythonapi))()
+    state = InterpreterState.from_address(address)
+    if (state.id, state.initialized, state.finalizing) != (0, 1, 1):
+        yield
+        return
+    state.finalizing = 0
+    try:
+        yield
+    finally:
+        state.finalizing = 1
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_after_fork)
+_threading._shutdown = _shutdown
