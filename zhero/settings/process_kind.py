@@ -12,16 +12,53 @@ BECOMES_S = 60.0
 """A program that has served for so long does not begin to watch files."""
 LOOK_S = 0.1
 DJANGO = ("manage.py", "django-admin", "django")
+RUN_VARIABLE = "_ZHERO_TEST_RUN"
+"""Passes the id of a test run to subprocesses. It is not a setting, so it does not start with `ZHERO_`."""
 
 
 def is_test() -> bool:
-    """Whether this process runs the tests of an application: pytest says so, others have their own command."""
+    """Return whether this process is a test runner, or was started by one."""
+    return "PYTEST_VERSION" in os.environ or RUN_VARIABLE in os.environ or _is_unittest()
+
+
+def id_of_test_run() -> str:
+    """Return the id that a test runner shares with its subprocesses. Each worker of a parallel run has its own."""
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        return f"{os.environ.get('PYTEST_XDIST_TESTRUNUID', '')[:8]}-{os.environ['PYTEST_XDIST_WORKER']}"
     if "PYTEST_VERSION" in os.environ:
-        return True
+        return str(_pytest_pid())
+    if getattr(sys.modules.get("django.test.runner"), "_worker_id", 0):  # `manage.py test --parallel`
+        os.environ[RUN_VARIABLE] = str(os.getpid())
+    return os.environ.setdefault(RUN_VARIABLE, str(os.getpid()))
+
+
+def _is_unittest() -> bool:
     spec = getattr(sys.modules.get("__main__"), "__spec__", None)
-    if spec is not None and spec.name == "unittest.__main__":
-        return True
-    return sys.argv[1:2] == ["test"] and _command() in DJANGO
+    return (spec is not None and spec.name == "unittest.__main__") or django_command() == "test"
+
+
+def _pytest_pid() -> int:
+    """Return the process id of pytest, or 0 on a system without /proc, where all runs of a project share a cluster.
+
+    pytest may never import zhero, so it cannot be asked to export an id. It sets PYTEST_VERSION after it has started,
+    which makes it the nearest ancestor that was started without that variable.
+    """
+    pid = os.getpid()
+    try:
+        while True:
+            parent = int(_proc(pid, "stat").rpartition(b")")[2].split()[1])
+            was_started_by_pytest = b"\0PYTEST_VERSION=" in b"\0" + _proc(pid, "environ")
+            # A fork of pytest shows the same initial environment and command as pytest itself.
+            if not parent or not (was_started_by_pytest or _proc(pid, "cmdline") == _proc(parent, "cmdline")):
+                return pid
+            pid = parent
+    except OSError:
+        return pid if os.path.exists("/proc/self") else 0
+
+
+def _proc(pid: int, name: str) -> bytes:
+    with open(f"/proc/{pid}/{name}", "rb") as file:
+        return file.read()
 
 
 def django_command() -> str | None:
@@ -67,3 +104,8 @@ def _command() -> str:
     """What was typed: of `python -m flask` it is the name of the package."""
     folder, name = os.path.split(sys.argv[0] if sys.argv else "")
     return os.path.basename(folder) if name == "__main__.py" else name.removesuffix(".exe")
+
+
+# On import, because a test may start a subprocess before it reads any settings.
+if _is_unittest():
+    os.environ.setdefault(RUN_VARIABLE, str(os.getpid()))
