@@ -731,3 +731,12 @@ def test_whom_a_node_hears_it_does_not_suspect_because_others_do() -> None:
     cluster.run(10)
     assert c.engine.members(c.clock_ms)[1].standing is Standing.ALIVE
     assert {to for to, it in _refutations(b) if it.count == 2} >= {a.life, c.life}  # it was told, and refutes it
+
+
+def test_node_that_leaves_before_its_join_is_answered_is_not_declared_dead() -> None:
+    cluster, *peers = three()
+    brief = cluster.start("brief", "a")
+    brief.ask(Leave(0))
+    cluster.run(40_000)
+    assert [peer.told(PeerDied) for peer in peers] == [[], [], []]
+    assert [it.member.name for it in peers[0].told(PeerLeft)] == ["brief"]

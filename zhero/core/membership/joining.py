@@ -75,6 +75,7 @@ class Joining:
         self._joined = joined
         self._solo_after_ms = solo_after_ms
         self._seeds: dict[str, None] = {}
+        self._asked: dict[str, None] = {}  # seeds that were sent a join request
         self._solo_at_ms: int | None = None
         self._found_at_ms = 0
         self._retry_at_ms: int | None = None
@@ -116,6 +117,7 @@ class Joining:
         # Several may have given this node a number each; from this count on there is one.
         self._roster.number(mine, min(mine.count + 1, NUMBER_MAX), number)
         self._solo_at_ms = None
+        self._asked.clear()
         self._retry_at_ms = self._next_retry_ms(now_ms)
         if not self._roster.is_crowd:
             self._swim.spread(mine.rumour)
@@ -141,11 +143,20 @@ class Joining:
             self._retry_at_ms = self._next_retry_ms(now_ms)
         else:
             tried = tried[: self._asked_count]
+            self._asked.update(dict.fromkeys(tried))
             self._asked_count *= 2
             self._retry_at_ms = now_ms + self._retry_span_ms
             self._retry_span_ms = min(4 * self._profile.beat_ms, 2 * self._retry_span_ms)
         for endpoint in tried:
             self._knock(endpoint, self._sync(wanted=True))
+
+    def withdraw(self) -> None:
+        """Send the leave message to seeds that have not replied: they may have admitted this node already."""
+        known = {row.member.endpoint for row in self._roster.others}
+        for endpoint in self._asked:
+            if endpoint not in known:
+                self._knock(endpoint, Rumours([self._roster.mine.rumour]))
+        self._asked.clear()
 
     def _knock(self, endpoint: str, message: Message) -> None:
         self._outbox.want(Knock(endpoint, Frame(self._swim.me, None, [message])))

@@ -340,8 +340,9 @@ class Membership:
         self._on_reborn(before, now_ms)
 
     def leave(self) -> None:
-        """Say farewell."""
+        """Send the leave message to every node that may count this one as a member."""
         self._swim.leave()
+        self._joining.withdraw()
 
     def statuses(self, owner: Life | None, degraded: int, now_ms: int) -> list[MemberStatus]:
         """What is known of each member, in the order in which they joined."""
