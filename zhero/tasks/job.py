@@ -366,7 +366,12 @@ def enqueue_soon(
     Raises:
         ParamsInvalid: before anything is queued. What is refused later is raised by `Job.wait_accepted` and logged.
     """
-    call = _call_of(channel, task, encode_params(channel, task, params), job_options)
+    return enqueue_encoded_soon(channel, task, encode_params(channel, task, params), job_options)
+
+
+def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
+    """Like `enqueue_soon`, for arguments that are already encoded."""
+    call = _call_of(channel, task, data, job_options)
     if not (channel.around or job_options.around):
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
     with enqueuing(call, (*channel.around, *job_options.around)):

@@ -1,0 +1,46 @@
+"""A job whose arguments are checked and encoded now, and which is enqueued later."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..codec.values import encode
+from ..errors import NotBound
+from .job import Channel, Job, encode_params, enqueue_encoded, enqueue_encoded_soon
+from .task import Task
+
+
+class PreparedJob:
+    """A snapshot of one call of a task.
+
+    Args:
+        params: the arguments by name, as `Task.params_of` returns them.
+        node: where to enqueue; by default, where `task.enqueue` would.
+
+    Raises:
+        ParamsInvalid: an argument cannot be encoded, or the arguments are too large.
+    """
+
+    def __init__(self, task: Task, params: Mapping[str, Any], node: Channel | None = None) -> None:
+        self.name = task.name
+        self._task = task
+        self._node = node
+        with task.hiding(params):
+            try:
+                self._data = encode_params(self.node, self.name, params)
+            except NotBound:  # A node may still start before the enqueue; it then checks the size.
+                self._data = encode(params, "params")
+
+    @property
+    def node(self) -> Channel:
+        """The node or client that takes the job. Raises `NotBound` if there is none."""
+        return self._node or self._task._node()  # pyright: ignore[reportPrivateUsage]
+
+    async def enqueue(self) -> Job[Any]:
+        """Enqueue the job and wait until it is accepted."""
+        return await enqueue_encoded(self.node, self.name, self._data, self._task.job_options)
+
+    def enqueue_soon(self) -> Job[Any]:
+        """Enqueue the job from any thread without waiting. A later refusal is logged."""
+        return enqueue_encoded_soon(self.node, self.name, self._data, self._task.job_options)
