@@ -24,17 +24,18 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Annotated, Any, cast
 
-import fastapi
 from fastapi import APIRouter, Depends, HTTPException, Request
+from fastapi.requests import HTTPConnection
 from fastapi.responses import StreamingResponse
 
 from . import node as nodes
 from .cluster.project import find_project
-from .errors import JobFailed, JobNotFound, ParamsInvalid
+from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
 from .logger import LOG
 from .tasks.decorator import task
 from .tasks.function_names import function_name
 from .tasks.loader import load
+from .tasks.prepared import PreparedJob
 from .tasks.task import Task
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
@@ -69,6 +70,8 @@ def lifespan(
         node = nodes.Node([*_listed(tasks), _run_function, _run_coroutine], **options)
         async with nullcontext() if around is None else around(app) as state, node:
             app.state.zhero = node
+            # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.
+            app.router.zhero_node = node
             yield state
 
     return live
@@ -81,8 +84,8 @@ def _listed(tasks: Any) -> Iterable[Any]:
     return load(cast("Iterable[Any]", tasks if several else [tasks]))
 
 
-def _node(request: Request) -> nodes.Node:
-    node = getattr(request.app.state, "zhero", None)
+def _node(connection: HTTPConnection) -> nodes.Node:
+    node = getattr(connection.app.state, "zhero", None) or getattr(connection.scope.get("router"), "zhero_node", None)
     if node is None:
         raise RuntimeError("this application has no node: FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[...]))")
     return cast("nodes.Node", node)
@@ -96,33 +99,44 @@ Node = Annotated[nodes.Node, Depends(_node)]
 
 
 class _Background:
-    """Collects functions, and enqueues them when the response has been sent."""
+    """Collects jobs and enqueues them after the route returns, before the response is sent."""
 
-    def __init__(self, request: Request, background: fastapi.BackgroundTasks) -> None:
-        self._node = _node(request)
-        self._background = background
-        self._calls: list[tuple[Task, dict[str, Any]]] = []
+    def __init__(self, connection: HTTPConnection) -> None:
+        self._node = _node(connection)
+        self._jobs: list[PreparedJob] = []
+        # A WebSocket has no response to wait for.
+        self._is_collecting = connection.scope["type"] == "http"
+        # This is the stack of Depends(scope="function"). Declaring that scope instead would make FastAPI reject
+        # every dependency with `yield` that uses BackgroundTasks.
+        connection.scope["fastapi_function_astack"].push_async_exit(self._on_route_exit)
 
     def add_task(self, func: Callable[..., Any] | Task, *args: Any, **kwargs: Any) -> None:
-        """Run a function, or a task, in the background. The job survives this worker.
+        """Run a function or a task in the background. The job survives this worker.
 
         Raises:
-            TaskInvalid, ParamsInvalid: other processes can't find the function, or the params can't be sent.
+            TaskInvalid: the function cannot be a task.
+            ParamsInvalid: other processes cannot import the function, or its arguments cannot be sent.
         """
         called = func if isinstance(func, Task) else _task_of(func)
         params = called.params_of(args, kwargs)
         if called is not func:
             params, called = {"function": called.name, "params": params}, _runner_of(called)
-        if not self._calls:
-            self._background.add_task(self._send)
-        self._calls.append((called, params))
+        job = PreparedJob(called, params, self._node)
+        if self._is_collecting:
+            self._jobs.append(job)
+        else:
+            job.enqueue_soon()
 
-    async def _send(self) -> None:
-        for called, params in self._calls:
+    async def _on_route_exit(self, error_type: type[BaseException] | None, *_: object) -> None:
+        self._is_collecting = False
+        if error_type is not None:  # As in FastAPI, a route that raises runs no background tasks.
+            return
+        for job in self._jobs:
             try:
-                await self._node.enqueue(called, params)
-            except Exception:  # the response has been sent: nobody else hears of it
-                LOG.exception("! a background task was not enqueued: %s", called.name)
+                await job.enqueue()
+            except (QueueFull, NotRunning, NotReached, NotAccepted) as error:
+                LOG.error("! background task not accepted task=%s error=%s", job.name, error)
+                raise HTTPException(503, "background task not accepted") from error
 
 
 BackgroundTasks = Annotated[_Background, Depends(_Background)]

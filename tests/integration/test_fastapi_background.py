@@ -1,0 +1,63 @@
+"""A successful response means that its background tasks were accepted."""
+
+import pytest
+from fastapi import FastAPI, HTTPException, Response, WebSocket
+from fastapi.testclient import TestClient
+from starlette.background import BackgroundTask
+
+import zhero
+from zhero.fastapi import BackgroundTasks, Node, lifespan
+
+
+@zhero.task
+def send(value) -> None: ...
+
+
+inner = FastAPI()
+
+
+@inner.post("/{how}")
+def add(how: str, background: BackgroundTasks):
+    background.add_task(send, {"object": object(), "large": "x" * 2_000_000}.get(how, how))
+    if how == "raise":
+        raise HTTPException(409)
+    return Response(background=BackgroundTask(int)) if how == "response" else None
+
+
+@inner.websocket("/socket")
+async def socket(socket: WebSocket, node: Node, background: BackgroundTasks):
+    await socket.accept()
+    background.add_task(send, "socket")
+    await socket.send_json([job.params for job in (await node.all_jobs()).values()])
+
+
+@pytest.fixture
+def client():
+    app = FastAPI(lifespan=lifespan([send], workers=0, data_dir="none", max_jobs=2))
+    app.mount("/v2", inner)
+    with TestClient(app, raise_server_exceptions=False) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("how", "status", "count"),
+    [("plain", 200, 1), ("response", 200, 1), ("raise", 409, 0), ("object", 500, 0), ("large", 500, 0)],
+)
+def test_job_exists_only_after_success(client, how, status, count):
+    assert client.post(f"/v2/{how}").status_code == status
+    assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
+
+
+def test_full_queue_answers_503(client):
+    assert [client.post("/v2/plain").status_code for _ in range(3)] == [200, 200, 503]
+
+
+def test_stopped_node_answers_503(client):
+    client.portal.call(client.app.state.zhero.aclose)
+    assert client.post("/v2/plain").status_code == 503
+
+
+def test_mounted_websocket_route_has_the_node(client):
+    client.post("/v2/plain")
+    with client.websocket_connect("/v2/socket") as socket:
+        assert {"value": "plain"} in socket.receive_json()
