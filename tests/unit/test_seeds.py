@@ -167,4 +167,18 @@ def test_a_name_is_looked_up_each_time_and_keeps_what_it_stood_for_while_it_is_n
         assert await named.look(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
 
     asyncio.run(main())
-    assert len(caplog.records) == 2  # once each time that it stopped being known
+    assert [it.levelname for it in caplog.records].count("WARNING") == 1  # when it stopped resolving, not at the start
+
+
+def test_name_that_never_resolves_is_one_warning(monkeypatch, caplog) -> None:
+    def unknown(*_, **__):
+        raise socket.gaierror("unknown name")
+
+    async def look_twice() -> None:
+        seeds = Seeds(["tcp://typo.invalid:7040"], None, NodeId(bytes(16)), 1, logging.getLogger("zhero"), Random(1))
+        assert await seeds.look(()) == await seeds.look(()) == []
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    monkeypatch.setattr("zhero.cluster.seeds.UNRESOLVED_WARN_S", 0.0)
+    asyncio.run(look_twice())
+    assert [it.levelname for it in caplog.records] == ["WARNING"]

@@ -23,6 +23,8 @@ from .meeting import Meeting
 
 LOOK_AFTER_S = (0.5, 1.0, 2.0)
 LOOK_EVERY_S = 5.0
+UNRESOLVED_WARN_S = 30.0
+"""A service name often resolves only after its first node is ready, so a new name gets this long before a warning."""
 SEEDS_MAX_COUNT = 1_000
 TRIED_AT_ONCE = 8
 """Entries that are tried together. Where one of them is alive the rest is for the next look: it is only tidied up, and
@@ -54,6 +56,7 @@ class Seeds:
         self._stood_for: dict[str, list[str]] = {}  # seed -> what it stood for last
         self._sound: dict[tuple[NodeId, int], float] = {}  # node and boot -> when it did not refuse; bound: the entries
         self._warned: set[str] = set()  # bound: `join`
+        self._warn_at = time.monotonic() + UNRESOLVED_WARN_S
         self._has_looked = False
         self.has_elder = False  # a neighbour was there at the last look that was started before this node
 
@@ -64,6 +67,7 @@ class Seeds:
             known: node and boot of members that are alive; their entries are not tried.
         """
         found = await self._named() if self._join else await self._neighbours(known)
+        self._has_looked = True
         return list(dict.fromkeys(found))[:SEEDS_MAX_COUNT]
 
     async def _named(self) -> list[str]:
@@ -73,7 +77,10 @@ class Seeds:
                 self._stood_for[seed] = await resolve(seed)
                 self._warned.discard(seed)
             except OSError as error:
-                if seed not in self._warned:
+                if seed not in self._stood_for and time.monotonic() < self._warn_at:
+                    if not self._has_looked:
+                        self._log.info("· seed %s does not resolve yet (%s); retrying", seed, error)
+                elif seed not in self._warned:
                     self._warned.add(seed)
                     self._log.warning("! seed %s is not known (%s); it is looked up again", seed, error)
             found += self._stood_for.get(seed, [])
@@ -85,7 +92,6 @@ class Seeds:
         self._sound = {key: at for key, at in self._sound.items() if key in others and now - at < SOUND_S}
         strangers = [entry for key, entry in others.items() if key not in known and key not in self._sound]
         enough = [] if self._has_looked else [entry.endpoint for entry in strangers if self._is_elder(entry)]
-        self._has_looked = True
         for first in range(0, len(strangers), TRIED_AT_ONCE):
             batch = strangers[first : first + TRIED_AT_ONCE]
             vacant = await all_vacant([entry.endpoint for entry in batch], NEARBY_S, enough)
