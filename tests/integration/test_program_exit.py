@@ -22,6 +22,8 @@ def upload() -> None:
     with ThreadPoolExecutor() as threads, ProcessPoolExecutor(1) as processes:
         results = [threads.submit(abs, -1).result(), processes.submit(abs, -2).result()]
     results.append(asyncio.run(asyncio.to_thread(abs, -3)))
+    from asgiref.sync import async_to_sync
+    results.append(async_to_sync(asyncio.sleep)(0, 4))
     pathlib.Path("finished").write_text(str(results))
 
 node = zhero.Node(tasks=[upload], drain_timeout=20)
@@ -58,7 +60,7 @@ def test_job_uses_pools_after_the_script_has_ended(name, tmp_path):
     ran = subprocess.run([sys.executable, "-c", PROGRAMS[name]], cwd=tmp_path, capture_output=True, timeout=60)
     assert ran.returncode == 0, ran.stderr
     assert (tmp_path / "finished").exists(), ran.stderr
-    assert (tmp_path / "finished").read_text() == "[1, 2, 3]"
+    assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
 @pytest.mark.slow
@@ -82,7 +84,7 @@ def test_job_uses_pools_while_the_server_stops(name, tmp_path):
         finally:
             if server.poll() is None:
                 os.killpg(server.pid, signal.SIGKILL)
-    assert (tmp_path / "finished").read_text() == "[1, 2, 3]"
+    assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
 def test_process_job_runs_after_the_working_directory_is_deleted(tmp_path):
