@@ -11,6 +11,18 @@ from __future__ import annotations
 import logging
 
 
+def printable(text: str) -> str:
+    """Return the text as one line, with escapes for every character that a terminal would act on."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape", "surrogatepass").decode() for c in text)
+
+
+def indented(text: str) -> str:
+    """Return the lines of the text, printable and indented so that none looks like a new log record."""
+    return "\n".join(f"  {printable(line)}" for line in text.split("\n"))
+
+
 class Log(logging.Logger):
     """Writes as the logger of that name does, also where that was disabled."""
 
@@ -31,6 +43,8 @@ class Log(logging.Logger):
 
         Python shows only warnings then, and whoever writes `api.log("done")` wants to see it.
         """
+        first, _, rest = message.partition("\n")
+        message = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)
         extra = {"colour": colour}
         unseen = not self.hasHandlers() and self._named.level <= level and level >= logging.INFO
         if unseen and logging.lastResort is not None and self.manager.disable < level:

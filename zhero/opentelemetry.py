@@ -1,27 +1,31 @@
-"""Traces of OpenTelemetry that go on in jobs: `zhero.Node(middleware=[Tracing()])`.
+"""OpenTelemetry traces and metrics for jobs: `zhero.Node(middleware=[Tracing()])`.
 
-An enqueue is a span `enqueue NAME`, each run a span `process NAME`, with the attributes that the semantic conventions
-have for messages. The context travels as the application's propagator writes it, `traceparent` by default.
+An enqueue is a span `enqueue NAME` and each run is a span `process NAME`, following the semantic conventions for
+messaging. The context travels as the application's propagator writes it, `traceparent` by default.
 
-A job that is to run at once is part of the trace that enqueued it. One that runs later, is one of many, or is tried
-again begins a trace of its own, which links to that one: else a trace would stay open for days.
+A `process` span always links to its `enqueue` span. A job that runs immediately is also its child. A delayed job, a job
+of a batch and a retry start a new trace, because otherwise a trace could stay open for days.
 """
 
 from __future__ import annotations
 
+import asyncio
+import time
+import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 try:
     from opentelemetry import context as contexts
-    from opentelemetry import propagate, trace
+    from opentelemetry import metrics, propagate, trace
 except ImportError as error:
     raise ImportError(f'{error}: pip install "zhero[opentelemetry]"', name=error.name) from error
 
 from ._version import __version__
-from .errors import Signal
-from .runtime.execution.handlers import Context, current
+from .core.schema.values import Status
+from .errors import JobTimedOut, Signal
+from .runtime.execution.handlers import RUNNING, Context, current
 from .tasks.middleware import EnqueueContext, Middleware
 
 if TYPE_CHECKING:
@@ -30,68 +34,97 @@ if TYPE_CHECKING:
 __all__ = ["Tracing"]
 
 APART = "zhero-apart"
-"""A header: the run is to begin a trace of its own."""
+"""Header that makes the run start a new trace."""
+
+_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10)
 
 
 class Tracing(Middleware):
-    """Makes the spans.
+    """Record spans and metrics for enqueues and runs.
 
     Args:
-        provider: of tracers; default: the one that the application has set.
+        provider: the tracer provider; by default the global one.
+        meter_provider: the meter provider; by default the global one.
     """
 
-    def __init__(self, provider: trace.TracerProvider | None = None) -> None:
+    def __init__(
+        self, provider: trace.TracerProvider | None = None, *, meter_provider: metrics.MeterProvider | None = None
+    ) -> None:
         self._tracer = trace.get_tracer("zhero", __version__, provider)
+        meter = metrics.get_meter("zhero", __version__, meter_provider)
+        self._sent = meter.create_counter("messaging.client.sent.messages", "{message}", "Jobs sent for enqueueing.")
+        self._consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Runs started.")
+        self._send_s = _histogram(meter, "messaging.client.operation.duration", "Duration of an enqueue.")
+        self._process_s = _histogram(meter, "messaging.process.duration", "Duration of a run.")
 
     @contextmanager
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
-        """A span of kind producer, until the job is accepted."""
-        count = len(context.job_ids)
-        attributes = _attributes("send", "enqueue", context.task)
-        if count == 1:
-            attributes["messaging.message.id"] = context.job_ids[0]
-        else:
-            attributes["messaging.batch.message_count"] = count
-        with self._span(f"enqueue {context.task}", trace.SpanKind.PRODUCER, attributes):
-            propagate.inject(context.headers)
-            if context.delayed or count > 1:
-                context.headers[APART] = "1"
-            yield
+        """Record a producer span that ends when the jobs are accepted."""
+        count, labels = len(context.job_ids), _labels("send", "enqueue", context.task)
+        details: dict[str, AttributeValue] = (
+            {"messaging.message.id": context.job_ids[0]} if count == 1 else {"messaging.batch.message_count": count}
+        )
+        started = time.monotonic()
+        try:
+            with self._span(f"enqueue {context.task}", trace.SpanKind.PRODUCER, labels | details) as span:
+                _inject(context)
+                if context.delayed or count > 1:
+                    context.headers[APART] = "1"
+                try:
+                    yield
+                except BaseException as error:
+                    labels["error.type"] = _record_error(span, error)
+                    raise
+        finally:
+            self._sent.add(count, labels)
+            self._send_s.record(time.monotonic() - started, labels)
 
     @contextmanager
     def run(self) -> Generator[None]:
-        """A span of kind consumer, until the task has ended."""
-        job = current()
-        attributes = _attributes("process", "process", job.task)
-        attributes["messaging.message.id"] = job.job_id
-        attributes["zhero.attempt"] = job.attempt
-        within, links = _origin(job)
-        token = contexts.attach(within)
+        """Record a consumer span that ends when the task returns or raises."""
+        job, running = current(), RUNNING.get()
+        labels = _labels("process", "process", job.task)
+        details: dict[str, AttributeValue] = {"messaging.message.id": job.job_id, "zhero.attempt": job.attempt}
+        parent, links = _origin(job)
+        self._consumed.add(1, dict(labels))
+        token, started = contexts.attach(parent), time.monotonic()
         try:
-            with self._span(f"process {job.task}", trace.SpanKind.CONSUMER, attributes, links):
-                yield
+            with self._span(f"process {job.task}", trace.SpanKind.CONSUMER, labels | details, links) as span:
+                try:
+                    yield
+                except Signal:  # the task decides what happens to its job; nothing has gone wrong
+                    raise
+                except BaseException as error:
+                    if running.stop is Status.CANCELLED and isinstance(error, asyncio.CancelledError):
+                        span.set_attribute("zhero.cancelled", True)
+                    elif running.stop is not Status.TIMED_OUT:
+                        labels["error.type"] = _record_error(span, error)
+                    raise
+                finally:
+                    if running.stop is Status.TIMED_OUT:  # also for a thread that returned too late
+                        labels["error.type"] = _set_error(span, JobTimedOut, "the job timed out")
         finally:
+            self._process_s.record(time.monotonic() - started, labels)
             contexts.detach(token)
 
     @contextmanager
     def _span(
         self, name: str, kind: trace.SpanKind, attributes: dict[str, AttributeValue], links: tuple[trace.Link, ...] = ()
-    ) -> Generator[None]:
+    ) -> Generator[trace.Span]:
         with self._tracer.start_as_current_span(
             name, kind=kind, attributes=attributes, links=links, record_exception=False, set_status_on_exception=False
         ) as span:
-            try:
-                yield
-            except Signal:  # the task says what is to become of its job, and nothing has gone wrong
-                raise
-            except BaseException as error:
-                span.set_attribute("error.type", f"{type(error).__module__}.{type(error).__qualname__}")
-                span.record_exception(error)
-                span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
-                raise
+            yield span
 
 
-def _attributes(kind: str, name: str, task: str) -> dict[str, AttributeValue]:
+def _histogram(meter: metrics.Meter, name: str, description: str) -> metrics.Histogram:
+    try:
+        return meter.create_histogram(name, "s", description, explicit_bucket_boundaries_advisory=_BUCKETS_S)
+    except TypeError:  # older versions of the API take no buckets
+        return meter.create_histogram(name, "s", description)
+
+
+def _labels(kind: str, name: str, task: str) -> dict[str, AttributeValue]:
     return {
         "messaging.system": "zhero",
         "messaging.operation.type": kind,
@@ -100,11 +133,44 @@ def _attributes(kind: str, name: str, task: str) -> dict[str, AttributeValue]:
     }
 
 
+def _inject(context: EnqueueContext) -> None:
+    carrier: dict[str, str] = {}
+    propagate.inject(carrier)
+    context.add_baggage(carrier.pop("baggage", ""))
+    context.headers.update(carrier)
+    context.optional.update(carrier)  # a caller controls their size, and must not be able to fail the enqueue
+
+
+def _record_error(span: trace.Span, error: BaseException) -> str:
+    """Record an exception without the values of sensitive params, and return its `error.type`."""
+    try:
+        message = str(error)
+    except Exception:
+        message = ""
+    stack = "".join(traceback.format_exception(error))
+    running = RUNNING.get(None)
+    if running is not None and (veil := running.veil()) is not None:
+        message, stack = veil.over(message), veil.over(stack)
+    name = _set_error(span, type(error), message)
+    # Not `record_exception`, which would export the original texts.
+    event = {"exception.type": name.removeprefix("builtins."), "exception.message": message}
+    span.add_event("exception", {**event, "exception.stacktrace": stack})
+    return name
+
+
+def _set_error(span: trace.Span, kind: type[BaseException], message: str) -> str:
+    name = f"{kind.__module__}.{kind.__qualname__}"
+    span.set_attribute("error.type", name)
+    span.set_status(trace.Status(trace.StatusCode.ERROR, message))
+    return name
+
+
 def _origin(job: Context) -> tuple[contexts.Context, tuple[trace.Link, ...]]:
-    """The context for a run, which is never that in which the node was started, and what its span links to."""
+    """Return the parent context of a run, never the one in which the node started, and the links of its span."""
     headers = job.headers
     sent = propagate.extract(headers, contexts.Context())
     origin = trace.get_current_span(sent).get_span_context()
-    if not origin.is_valid or (job.attempt == 1 and APART not in headers):
+    if not origin.is_valid:
         return sent, ()
-    return trace.set_span_in_context(trace.INVALID_SPAN, sent), (trace.Link(origin),)
+    is_child = job.attempt == 1 and APART not in headers
+    return sent if is_child else trace.set_span_in_context(trace.INVALID_SPAN, sent), (trace.Link(origin),)

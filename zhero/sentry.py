@@ -1,62 +1,244 @@
-"""Errors of jobs at Sentry, with the job and the request that they are from: `zhero.Node(middleware=[Sentry()])`.
+"""Errors, queue spans and check-ins for Sentry: `zhero.Node(middleware=[Sentry()])`.
 
-Each run has a scope of its own, so tags and breadcrumbs of one job are not told of the next one in its thread. The
-trace of a request travels with its jobs, so Sentry shows their errors together.
+Each run has its own scope, so tags and breadcrumbs do not leak into the next job of a thread. The trace of a request
+travels with its jobs. Exceptions are captured where they are raised; all other failures arrive from
+`views.failure_reports`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from contextlib import contextmanager
+import functools
+import re
+import time
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, cast
 
 try:
     import sentry_sdk
-    from sentry_sdk.integrations import logging as told_by_logs
+    from sentry_sdk.crons import capture_checkin
+    from sentry_sdk.scope import add_global_event_processor
+    from sentry_sdk.utils import event_from_exception
 except ImportError as error:
     raise ImportError(f'{error}: pip install "zhero[sentry]"', name=error.name) from error
 
+from .core.schema.values import Status
 from .errors import Signal
-from .logger import LOG
-from .runtime.execution.handlers import current
+from .runtime.cron import parted
+from .runtime.execution.handlers import RUNNING, Context, Running, current
 from .tasks.middleware import EnqueueContext, Middleware
+from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
+from .views.redaction import Veil
 
 __all__ = ["Sentry"]
 
+_sdk: Any = sentry_sdk  # its span API differs between major versions
+_HAS_TRANSACTIONS = hasattr(sentry_sdk, "start_transaction")  # version 2
+_ORIGIN = "auto.queue.zhero"
+_FRAME = re.compile(r'^  File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
+_FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", "fingerprint")
+
 
 class Sentry(Middleware):
-    """Reports what goes wrong in jobs; `sentry_sdk.init(...)` is the application's own.
+    """Report each failed run to Sentry once. The application calls `sentry_sdk.init(...)` itself.
 
-    The log of zhero tells of the same failures, so from then on Sentry takes no events from there. What a task says of
-    its job (`Retry`, `Snooze`, `Discard`) is no error. Params are not sent.
+    `Retry`, `Snooze` and `Discard` are not errors. Frame variables are not sent, and the values of `sensitive` params
+    are redacted from every event that a job captures.
+
+    Args:
+        monitors: whether runs of periodic tasks send check-ins to Sentry Crons.
     """
 
-    def __init__(self) -> None:
-        # Since version 3 the older name is about something else.
-        ignore = getattr(told_by_logs, "ignore_logger_for_events", told_by_logs.ignore_logger)
-        ignore(LOG.name)
+    def __init__(self, *, monitors: bool = True) -> None:
+        self._monitors = monitors
+        _install()
 
     @contextmanager
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
-        """Has the trace travel."""
-        told = {"sentry-trace": sentry_sdk.get_traceparent(), "baggage": sentry_sdk.get_baggage()}
-        context.headers.update({name: value for name, value in told.items() if value})
-        yield
+        """Record a `queue.publish` span and attach the trace to the jobs."""
+        data: dict[str, object] = {"messaging.system": "zhero", "messaging.destination.name": context.task}
+        if len(context.job_ids) == 1:
+            data["messaging.message.id"] = context.job_ids[0]
+        else:
+            data["messaging.batch.message_count"] = len(context.job_ids)
+        is_traced = sentry_sdk.get_current_span() is not None
+        with _span("queue.publish", context.task, data) if is_traced else nullcontext():
+            if parent := sentry_sdk.get_traceparent():
+                context.headers["sentry-trace"] = parent
+            context.add_baggage(sentry_sdk.get_baggage() or "")
+            yield
 
     @contextmanager
     def run(self) -> Generator[None]:
-        """A scope, and a report of what is raised."""
-        job = current()
-        with sentry_sdk.isolation_scope() as scope:
-            scope.clear_breadcrumbs()
-            sentry_sdk.continue_trace(job.headers)
-            scope.set_transaction_name(job.task, source="task")
-            scope.set_tag("zhero.task", job.task)
-            scope.set_tag("zhero.job_id", job.job_id)
-            scope.set_tag("zhero.attempt", str(job.attempt))
-            try:
-                yield
-            except Signal:
-                raise
-            except Exception as error:
-                sentry_sdk.capture_exception(error)
-                raise
+        """Run the job in its own scope and `queue.process` span, and capture what it raises."""
+        job, running = current(), RUNNING.get()
+        with _job_scope(job.task, job.job_id, job.attempt) as scope:
+            scope.add_event_processor(functools.partial(_redact_event, running))
+            is_monitored = self._monitors and job.number > 0
+            with _process_span(job, running), _check_in(job, running) if is_monitored else nullcontext():
+                try:
+                    yield
+                except Signal:
+                    raise
+                except Exception as error:
+                    if running.stop is not Status.TIMED_OUT:  # the worker reports the timeout instead
+                        _capture(error, running)
+                    raise
+
+
+@functools.cache
+def _install() -> None:
+    REPORTERS.add(_capture_report)
+    add_global_event_processor(_drop_job_log)
+
+
+def _drop_job_log(event: Any, hint: Any) -> Any:
+    """Drop the event made from the log line of a failed job. Other error logs of zhero remain events."""
+    return None if hint and hasattr(hint.get("log_record"), JOB_FINISHED) else event
+
+
+@contextmanager
+def _job_scope(task: str, job_id: str, attempt: int) -> Generator[Any]:
+    with sentry_sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        sentry_sdk.get_current_scope().span = None  # a span that was open when the node started
+        scope.set_transaction_name(task, source="task")
+        sentry_sdk.get_current_scope().set_transaction_name(task, source="task")
+        scope.set_tags({"zhero.task": task, "zhero.job_id": job_id, "zhero.attempt": str(attempt)})
+        yield scope
+
+
+def _capture(error: Exception, running: Running) -> None:
+    client = sentry_sdk.get_client()
+    if not client.is_active():
+        return
+    options = {"client_options": client.options} if _HAS_TRANSACTIONS else {}
+    event, hint = event_from_exception(error, mechanism={"type": "zhero", "handled": False}, **options)
+    running.reported = True
+    sentry_sdk.capture_event(event, hint=hint)
+    if running.node is None:  # a child process can be killed as soon as it has replied
+        sentry_sdk.flush()
+
+
+def _capture_report(report: FailureReport) -> None:
+    failure = report.failure
+    exception: dict[str, Any] = {
+        "type": failure.kind,
+        "value": failure.message,
+        "mechanism": {"type": "zhero", "handled": False},
+    }
+    last_traceback = failure.traceback.rpartition("Traceback (most recent call last):")[2]
+    frames = [{"filename": at[0], "lineno": int(at[1]), "function": at[2]} for at in _FRAME.findall(last_traceback)]
+    if frames:
+        exception["stacktrace"] = {"frames": frames}
+    with _job_scope(report.task, report.job_id, report.attempt):
+        sentry_sdk.continue_trace(dict(report.headers))
+        sentry_sdk.capture_event(
+            {
+                "level": "error",
+                "exception": {"values": [exception]},
+                "extra": {"traceback": failure.traceback} if failure.traceback else {},
+                "fingerprint": ["{{ default }}", report.task],  # all timeouts have the same text
+            }
+        )
+
+
+def _redact_event(running: Running, event: Any, hint: Any) -> Any:
+    """Remove frame variables, which hold params, and redact the fields that hold the application's text."""
+    exceptions = event.get("exception", {}).get("values", [])
+    for holder in (event, *exceptions, *event.get("threads", {}).get("values", [])):
+        for frame in holder.get("stacktrace", {}).get("frames", []):
+            frame.pop("vars", None)
+    veil = running.veil()
+    if veil is None:
+        return event
+    _redact_fields(veil, event, _FREE_FORM_FIELDS)
+    _redact_fields(veil, event.get("contexts", {}), tuple(event.get("contexts", {}).keys() - {"trace", "runtime"}))
+    for exception in exceptions:
+        _redact_fields(veil, exception, ("value",))
+    if "breadcrumbs" in event:  # copied, because the scope keeps the originals
+        event["breadcrumbs"]["values"] = [dict(crumb) for crumb in event["breadcrumbs"]["values"]]
+        for crumb in event["breadcrumbs"]["values"]:
+            _redact_fields(veil, crumb, ("message", "data"))
+    for span in event.get("spans", []):
+        _redact_fields(veil, span, ("description", "data", "tags"))
+    return event
+
+
+def _redact_fields(veil: Veil, holder: dict[str, Any], names: tuple[str, ...]) -> None:
+    for name in holder.keys() & names:
+        holder[name] = veil.over_data(holder[name])
+
+
+@contextmanager
+def _span(op: str, name: str, data: Mapping[str, object], **options: Any) -> Generator[Any]:
+    if not _HAS_TRANSACTIONS:
+        with _sdk.start_span(
+            name=name, attributes={"sentry.op": op, "sentry.origin": _ORIGIN, **data}, **options
+        ) as span:
+            yield span
+        return
+    with _sdk.start_span(op=op, name=name, origin=_ORIGIN) as span:
+        for key, value in data.items():
+            span.set_data(key, value)
+        yield span
+
+
+@contextmanager
+def _process_span(job: Context, running: Running) -> Generator[None]:
+    data: dict[str, object] = {
+        "messaging.system": "zhero",
+        "messaging.destination.name": job.task,
+        "messaging.message.id": job.job_id,
+        "messaging.message.body.size": len(running.run.params),
+        "messaging.message.retry.count": job.attempt - 1,
+        "messaging.message.receive.latency": max(0, time.time_ns() // 1_000_000 - job.enqueued_at_ms),
+    }
+    root: AbstractContextManager[Any] = nullcontext()
+    if _HAS_TRANSACTIONS:
+        root = _sdk.start_transaction(_sdk.continue_trace(job.headers, op="queue.task", name=job.task, source="task"))
+    else:
+        sentry_sdk.continue_trace(job.headers)
+        data["sentry.segment.name.source"] = "task"
+    signal: Signal | None = None
+    with root, _span("queue.process", job.task, data, parent_span=None) as span:
+        try:
+            yield
+        except Signal as raised:  # raised again outside, or the span would count as failed
+            signal = raised
+        if running.stop is Status.TIMED_OUT:  # a thread that returned too late
+            if _HAS_TRANSACTIONS:
+                span.set_status("deadline_exceeded")
+            else:
+                span.status = "error"
+    if signal is not None:
+        raise signal
+
+
+@contextmanager
+def _check_in(job: Context, running: Running) -> Generator[None]:
+    slug = re.sub(r"[^a-z0-9_-]+", "-", job.task.lower()).strip("-")[-50:]  # the limits of Sentry's slugs
+    config = cast("Any", _monitor_config(job))
+    check_in_id = capture_checkin(slug, status="in_progress", monitor_config=config)
+    started, is_ok = time.monotonic(), False
+    try:
+        yield
+        is_ok = True
+    except Signal:
+        is_ok = True
+        raise
+    finally:
+        status = "ok" if is_ok and running.stop is None else "error"
+        capture_checkin(slug, check_in_id, status, time.monotonic() - started, config)
+
+
+def _monitor_config(job: Context) -> dict[str, object] | None:
+    """Return the schedule from which Sentry creates the monitor, or None if Sentry cannot express it."""
+    task = None if job.node is None else job.node.find_task(job.task)
+    if task is None:
+        return None
+    expression, zone = parted(task.spec.cron)
+    if expression:
+        return {"schedule": {"type": "crontab", "value": expression}, "timezone": zone}
+    minutes, rest_ms = divmod(task.spec.frequency_ms, 60_000)
+    return {"schedule": {"type": "interval", "value": minutes, "unit": "minute"}} if minutes and not rest_ms else None

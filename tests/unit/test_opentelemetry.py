@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, context, propagate, trace
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -80,6 +83,7 @@ def test_a_job_that_runs_at_once_is_part_of_the_trace() -> None:
     assert [parent_of(span) for span in ordered[1:]] == [span.get_span_context().span_id for span in ordered[:-1]]
     sent, ran = ordered[1], ordered[2]
     assert (sent.kind, ran.kind) == (trace.SpanKind.PRODUCER, trace.SpanKind.CONSUMER)
+    assert [link.context.span_id for link in ran.links] == [sent.get_span_context().span_id]
     told = {**(ran.attributes or {})}
     assert told.pop("messaging.message.id") == (sent.attributes or {})["messaging.message.id"]
     assert told == {
@@ -125,3 +129,75 @@ def test_a_periodic_task_is_in_no_trace_of_the_start_of_its_node() -> None:
     rounds = spans_of(lambda node: node.stats())["process tick"]
     assert len({trace_of(ran) for ran in rounds}) == len(rounds) == 2
     assert {(ran.parent, len(ran.links)) for ran in rounds} == {(None, 0)}
+
+
+@zhero.task
+async def read_baggage() -> dict[str, object]:
+    return dict(baggage.get_all())
+
+
+class Padding(zhero.Middleware):
+    def enqueue(self, context: zhero.EnqueueContext) -> Any:
+        context.headers["padding"] = "x" * 2_000
+        return super().enqueue(context)
+
+
+def test_oversized_baggage_is_trimmed_to_whole_members() -> None:
+    sent = {f"key{number}": "a" * 240 for number in range(20)} | {"tenant": "7"}
+
+    async def main() -> dict[str, object]:
+        async with TestNode([read_baggage], middleware=[Tracing(TracerProvider()), Padding()]) as node:
+            context.attach(propagate.extract({"baggage": ",".join(map("=".join, sent.items()))}))
+            job = await read_baggage.enqueue()
+            await node.advance()
+            return await job.result()
+
+    received = asyncio.run(main())
+    assert {("key0", "a" * 240), ("tenant", "7")} <= received.items() < sent.items()
+
+
+@zhero.task(timeout=0.05)
+async def slow_coroutine() -> None:
+    await asyncio.Event().wait()
+
+
+@zhero.task(timeout=0.05)
+def slow_thread() -> None:
+    while not zhero.current().cancelled:
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("task", [slow_coroutine, slow_thread])
+def test_timeout_is_an_error(task: Any) -> None:
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+
+    async def main() -> None:
+        async with asyncio.timeout(30), zhero.Node(tasks=[task], middleware=[Tracing(provider)], data_dir="none"):
+            with pytest.raises(zhero.JobTimedOut):
+                await (await task.enqueue()).result()
+            while len(exporter.get_finished_spans()) < 2:
+                await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+    (span,) = [it for it in exporter.get_finished_spans() if it.kind is trace.SpanKind.CONSUMER]
+    assert span.status.status_code is trace.StatusCode.ERROR
+    assert span.attributes["error.type"].endswith(".JobTimedOut")
+
+
+def test_metrics_count_enqueues_and_runs() -> None:
+    reader = InMemoryMetricReader()
+
+    async def main() -> None:
+        async with TestNode([flaky], middleware=[Tracing(meter_provider=MeterProvider([reader]))]) as node:
+            await flaky.enqueue()
+            await node.advance(5)
+
+    asyncio.run(main())
+    (scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
+    points = {metric.name: metric.data.data_points for metric in scope.metrics}
+    assert [it.value for it in points["messaging.client.sent.messages"]] == [1]
+    assert [it.value for it in points["messaging.client.consumed.messages"]] == [2]
+    assert [it.count for it in points["messaging.client.operation.duration"]] == [1]
+    runs = {it.attributes.get("error.type"): it.count for it in points["messaging.process.duration"]}
+    assert runs == {"builtins.ConnectionError": 1, None: 1}

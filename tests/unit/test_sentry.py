@@ -1,31 +1,53 @@
-"""What Sentry is told of jobs; its transport is one that keeps all, so nothing leaves the process."""
+"""Events, spans and check-ins that Sentry receives, through an in-memory transport."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
+import threading
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 import zhero
+from zhero.core.schema.facts import DiskFailed, JobEnded
+from zhero.core.schema.values import Failure, JobId, Status
+from zhero.logger import LOG
+from zhero.runtime.log_limit import Telling
 from zhero.sentry import Sentry
 from zhero.testing import TestNode
 
 EVENTS: list[Any] = []
+CHECK_INS: list[Any] = []
+SPANS: dict[str, dict[str, Any]] = {}
+RELEASE = threading.Event()
 
 
 class Kept(Transport):
     def capture_envelope(self, envelope: Any) -> None:
         EVENTS.extend(item.payload.json for item in envelope.items if item.type == "event")
+        for item in envelope.items:
+            if item.type == "check_in":
+                CHECK_INS.append(item.payload.json)
+            elif item.type == "transaction":  # version 2
+                SPANS.update({it["op"]: {**it["data"], "trace": it["trace_id"]} for it in item.payload.json["spans"]})
+            elif item.type == "span":
+                for span in item.payload.json["items"]:
+                    data = {key: it["value"] for key, it in span["attributes"].items()}
+                    SPANS[data.get("sentry.op")] = {**data, "trace": span["trace_id"]}
 
 
 @pytest.fixture(autouse=True)
 def client() -> Iterator[None]:
-    EVENTS.clear()
-    sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Kept, default_integrations=True)
+    for kept in (EVENTS, CHECK_INS, SPANS, RELEASE):
+        kept.clear()
+    logs = LoggingIntegration(event_level=logging.ERROR)
+    sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Kept, integrations=[logs], traces_sample_rate=1.0)
     yield
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
@@ -42,7 +64,7 @@ async def gives_up() -> None:
     raise zhero.Discard("not wanted any more")
 
 
-def test_an_error_is_told_once_with_its_job_and_the_trace_of_its_request() -> None:
+def test_error_is_reported_once_with_its_job_and_trace() -> None:
     async def main() -> None:
         async with TestNode([charge], workers=1, middleware=[Sentry()]) as node:
             for order in (17, 18):
@@ -61,7 +83,7 @@ def test_an_error_is_told_once_with_its_job_and_the_trace_of_its_request() -> No
         assert [it["message"] for it in event["breadcrumbs"]["values"]] == [f"charges {order}"]
 
 
-def test_what_a_task_says_of_its_job_is_no_error() -> None:
+def test_discard_is_not_an_error() -> None:
     async def main() -> None:
         async with TestNode([gives_up], middleware=[Sentry()]) as node:
             await gives_up.enqueue()
@@ -69,3 +91,121 @@ def test_what_a_task_says_of_its_job_is_no_error() -> None:
 
     asyncio.run(main())
     assert EVENTS == []
+
+
+@zhero.task(timeout=0.05)
+async def coroutine_times_out() -> None:
+    await asyncio.Event().wait()
+
+
+@zhero.task(timeout=0.05)
+def thread_times_out() -> None:
+    RELEASE.wait(30)
+    raise ValueError("too late")
+
+
+@zhero.task(executor="process")
+def child_raises() -> None:
+    raise ValueError("no")
+
+
+@zhero.task(executor="process", retries=1, backoff=0)
+def child_crashes() -> None:
+    os._exit(3)
+
+
+@zhero.task(retries=2, backoff=0)
+async def runs_out_of_retries() -> None:
+    raise zhero.Retry()
+
+
+@zhero.task
+def exits() -> None:
+    raise SystemExit(1)
+
+
+def reported() -> list[str]:
+    return [event["exception"]["values"][-1]["type"] for event in EVENTS]
+
+
+@pytest.mark.parametrize(
+    ("task", "expected"),
+    [
+        (coroutine_times_out, ["JobTimedOut"]),
+        (thread_times_out, ["JobTimedOut"]),
+        (child_raises, ["ValueError"]),
+        (child_crashes, ["JobCrashed", "JobCrashed"]),
+        (runs_out_of_retries, ["Retry"]),
+        (exits, ["SystemExit"]),
+    ],
+)
+def test_failure_outside_the_middleware_is_reported_once(task: Any, expected: list[str]) -> None:
+    async def main() -> None:
+        async with zhero.Node(tasks=[task], middleware=[Sentry()], data_dir="none"):
+            with pytest.raises(zhero.JobFailed):
+                await (await task.enqueue()).result(timeout=30)
+            RELEASE.set()
+
+    asyncio.run(main())
+    assert reported() == expected
+    assert {event["tags"]["zhero.task"] for event in EVENTS} == {task.name}
+    assert not EVENTS[-1]["exception"]["values"][-1]["mechanism"]["handled"]
+
+
+def test_poisoned_and_lost_jobs_are_reported_once() -> None:
+    Sentry()
+    log = Telling(LOG)
+    log.tell(JobEnded(JobId(1), "charge", True, 3, Status.CRASHED, 0, Failure("Poisoned", "3 members died")))
+    log.tell(JobEnded(JobId(2), "charge", True, 1, Status.LOST, 0, None))
+    assert reported() == ["Poisoned", "JobLost"]
+
+
+def test_other_error_logs_remain_events() -> None:
+    Sentry()
+    Telling(LOG).tell(DiskFailed("disk on fire"))
+    (event,) = EVENTS
+    assert "disk on fire" in event["logentry"]["message"]
+
+
+def test_queue_spans_continue_the_trace_of_the_request() -> None:
+    async def main() -> str:
+        async with TestNode([gives_up], middleware=[Sentry()]) as node:
+            with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(name="request"):
+                job = await gives_up.enqueue()
+            await node.advance()
+            return job.id
+
+    job_id = asyncio.run(main())
+    sentry_sdk.flush()
+    published, processed = SPANS["queue.publish"], SPANS["queue.process"]
+    assert published["trace"] == processed["trace"]
+    for span in (published, processed):
+        assert (span["messaging.message.id"], span["messaging.destination.name"]) == (job_id, "gives_up")
+    assert processed["messaging.message.retry.count"] == 0
+
+
+@zhero.task(cron="*/5 * * * *", tz="Europe/Berlin")
+async def report() -> None: ...
+
+
+@zhero.task(frequency=300_000)
+async def sweep() -> None:
+    raise ValueError("no broom")
+
+
+@pytest.mark.parametrize(
+    ("task", "status", "config"),
+    [
+        (report, "ok", {"schedule": {"type": "crontab", "value": "*/5 * * * *"}, "timezone": "Europe/Berlin"}),
+        (sweep, "error", {"schedule": {"type": "interval", "value": 5, "unit": "minute"}}),
+    ],
+)
+@pytest.mark.parametrize("monitors", [True, False])
+def test_periodic_run_checks_in(task: Any, status: str, config: dict[str, Any], monitors: bool) -> None:
+    async def main() -> None:
+        async with TestNode([task], middleware=[Sentry(monitors=monitors)]) as node:
+            await node.advance(301)
+
+    asyncio.run(main())
+    seen = [(it["monitor_slug"], it["status"], it["monitor_config"]) for it in CHECK_INS[:2]]
+    assert seen == ([(task.name, "in_progress", config), (task.name, status, config)] if monitors else [])

@@ -20,6 +20,8 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from pathlib import PurePath
+from typing import cast
 
 from ..client import Client
 from ..cluster.identity import make_key_file
@@ -110,9 +112,15 @@ async def _ask(args: argparse.Namespace) -> bool:
 def _show_config(*, as_json: bool) -> None:
     explained = settings.resolve().explain()
     if as_json:
-        show_json({name: {"value": value, "origin": origin} for name, value, origin in explained})
+        show_json({name: {"value": _with_text_paths(value), "origin": origin} for name, value, origin in explained})
     else:
         show_table(("SETTING", "VALUE", "ORIGIN"), explained)
+
+
+def _with_text_paths(value: object) -> object:
+    if isinstance(value, list | tuple):
+        return [_with_text_paths(item) for item in cast("list[object]", value)]
+    return str(value) if isinstance(value, PurePath) else value
 
 
 def _code(error: Exception) -> int:

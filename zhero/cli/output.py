@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import datetime
@@ -20,10 +21,18 @@ from ..views.redaction import without_keys
 CELL_MAX_LENGTH = 60
 """Characters of a cell; the rest is left out."""
 
+_NOT_ASCII = re.compile(r"[^\x00-\x7e]")
+
 
 def show_json(value: object, indent: int | None = 2) -> None:
     """One JSON document; parts that JSON can't hold as their `repr`. `indent`: None: all on one line."""
-    print(json.dumps(plain(value), indent=indent, ensure_ascii=False), flush=indent is None)
+    text = json.dumps(plain(value), indent=indent, ensure_ascii=False)
+    # JSON escapes only C0 controls. Terminals also act on C1 controls and bidirectional overrides.
+    print(_NOT_ASCII.sub(_escape_unprintable, text), flush=indent is None)
+
+
+def _escape_unprintable(match: re.Match[str]) -> str:
+    return match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1]
 
 
 def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

@@ -63,6 +63,7 @@ SAME_HASH_MAX = 100
 """Keys of a dict, or elements of a set, that have the same hash."""
 
 _SMALL_BYTES = 4_096  # at most some hundred keys, so nobody needs to look at their hashes
+_PATH_MAX_STEPS = 12
 _PATH_MAX_LENGTH = 200
 _KEY_MAX_LENGTH = 40
 _BUFFER_BYTES = 512  # to begin with; it grows
@@ -472,5 +473,7 @@ def _path(place: _Place) -> str:
     while above is not None:
         steps.append(above.step)
         above = above.above
+    if len(steps) > _PATH_MAX_STEPS:  # `steps` ends at the root
+        steps = ["...", *steps[-_PATH_MAX_STEPS:]]
     text = "".join(reversed(steps))
     return text if len(text) <= _PATH_MAX_LENGTH else text[:_PATH_MAX_LENGTH] + "..."

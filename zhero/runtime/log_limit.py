@@ -18,6 +18,7 @@ from ..core.schema.facts import (
     Doubted,
     Fact,
     FunctionMissing,
+    JobEnded,
     Joined,
     MajorityFound,
     MajorityLost,
@@ -40,7 +41,8 @@ from ..core.schema.facts import (
     TookOver,
 )
 from ..core.schema.values import Life
-from ..views.log import line
+from ..views.failure_reports import JOB_FINISHED, report_finished
+from ..views.log import line, printable
 
 TELL_S = 60.0
 LINES_MAX_COUNT = 1_000
@@ -83,15 +85,19 @@ class Telling:
         self._count = self._left_out = 0
 
     def tell(self, fact: Fact) -> None:
-        """Say it, if it is to be said."""
+        """Log the event if it has a line, and pass crashed and lost jobs to error trackers."""
+        extra = None
+        if isinstance(fact, JobEnded):
+            report_finished(fact)
+            extra = {JOB_FINISHED: True}
         said = line(fact)
         if said is not None and self._log.isEnabledFor(said[0]) and not self._is_too_much(fact):
-            self._log.log(*said)
+            self._log.log(*said, extra=extra)
 
     def warn(self, text: str) -> None:
         """Say something else that others can cause."""
         if not self._is_beyond(self._now_s()):
-            self._log.warning("%s", text)
+            self._log.warning("%s", printable(text))
 
     def close(self) -> None:
         """Say what was left out so far."""

@@ -37,12 +37,22 @@ class EnqueueContext:
         job_ids: the id of each, as `job.id` has it.
         delayed: whether they are to run later.
         headers: what travels with them, name -> text: put there what their runs are to know. 4 KiB at most.
+        optional: names of headers that are left out, largest first, if the headers would not fit otherwise.
     """
 
     task: str
     job_ids: tuple[str, ...]
     delayed: bool
     headers: dict[str, str] = field(default_factory=dict[str, str])
+    optional: set[str] = field(default_factory=set[str])
+
+    def add_baggage(self, baggage: str) -> None:
+        """Merge members into the W3C `baggage` header, which tracers share. Members that do not fit are left out."""
+        members = f"{self.headers.get('baggage', '')},{baggage}".split(",")
+        by_key = {member.partition("=")[0].strip(): member for member in members if member}
+        if by_key:
+            self.headers["baggage"] = ",".join(by_key.values())
+            self.optional.add("baggage")
 
 
 class Middleware:
@@ -185,15 +195,33 @@ def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None
 
 
 def _carried(context: EnqueueContext) -> Carried:
-    carried: list[tuple[str, str]] = []
     for name, value in cast("dict[object, object]", context.headers).items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values are texts")
-        carried.append((name, value))
-    size = size_of(tuple(carried))
+    headers = dict(context.headers)
+    size = size_of(tuple(headers.items()))
+    for name in sorted(context.optional & headers.keys(), key=lambda name: -len(headers[name])):
+        if size <= CARRIED_MAX_BYTES:
+            break
+        value = headers.pop(name)
+        size -= size_of(((name, value),))
+        if name == "baggage" and (kept := _trim_baggage(value, CARRIED_MAX_BYTES - size - len(name))):
+            headers[name] = kept
+            size += size_of(((name, kept),))
     if size > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {context.task}: its headers have {size} bytes, more than the {CARRIED_MAX_BYTES} allowed: "
             "pass what is large as a param"
         )
-    return tuple(carried)
+    return tuple(headers.items())
+
+
+def _trim_baggage(baggage: str, max_bytes: int) -> str:
+    """Keep the members that fit. The W3C standard allows dropping members, but not cutting one."""
+    kept: list[str] = []
+    for member in baggage.split(","):
+        size = len(member.encode(errors="replace")) + 1
+        if size <= max_bytes:
+            kept.append(member)
+            max_bytes -= size
+    return ",".join(kept)

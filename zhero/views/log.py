@@ -49,8 +49,11 @@ from ..core.schema.facts import (
     VerdictIgnored,
 )
 from ..core.schema.values import Member, Status, job_text, shown_id
+from ..logger import indented, printable
 from ..runtime.cron import parted, shown
 from .pauses import where_text
+
+__all__ = ["TOLD_MAX_LENGTH", "line", "printable", "told_by_others"]
 
 MemberFact = (
     Confirmed
@@ -83,11 +86,6 @@ TOLD_MAX_LENGTH = 200
 _FINE = (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED)
 
 
-def printable(text: str) -> str:
-    """The text on one line, without anything that a terminal would act on."""
-    return "".join(c if c.isprintable() else c.encode("unicode_escape", "surrogatepass").decode() for c in text)
-
-
 def told_by_others(text: str) -> str:
     """The same of what strangers say, cut to `TOLD_MAX_LENGTH`."""
     shown = printable(text[:TOLD_MAX_LENGTH])
@@ -95,7 +93,20 @@ def told_by_others(text: str) -> str:
 
 
 def line(fact: Fact) -> tuple[int, str] | None:
-    """The line of a fact and its `logging` level, or None: it is not to be said."""
+    """Return the `logging` level and text for an event, or None if it is not logged.
+
+    The text is one line without control characters. A traceback follows it indented, so it cannot forge a log line.
+    """
+    entry = _unescaped_line(fact)
+    if entry is None:
+        return None
+    level, text = entry[0], printable(entry[1])
+    if level >= logging.ERROR and isinstance(fact, JobEnded) and fact.failure is not None and fact.failure.traceback:
+        text += "\n" + indented(fact.failure.traceback.rstrip())
+    return level, text
+
+
+def _unescaped_line(fact: Fact) -> tuple[int, str] | None:
     match fact:
         case JobQueued(job, task, announce, run_in_ms, key):
             return _said(announce, f"· queued {task} id={shown_id(job, key)} run_in={run_in_ms}ms")
@@ -110,8 +121,7 @@ def line(fact: Fact) -> tuple[int, str] | None:
             if status in _FINE:
                 return _said(announce, f"· {what}")
             why = f" why={failure.kind}: {failure.message}" if failure is not None else ""
-            trace = f"\n{failure.traceback.rstrip()}" if failure is not None and failure.traceback else ""
-            return logging.ERROR, f"! {what}{why}{trace}"
+            return logging.ERROR, f"! {what}{why}"
         case JobRetried(job, task, announce, attempt, run_in_ms, snoozed, failure, key):
             why = f" why={failure.kind}: {failure.message}" if failure is not None else ""
             what = f"{task} id={shown_id(job, key)} attempt={attempt} run_in={run_in_ms}ms{why}"

@@ -3,7 +3,8 @@
     where                                   what is done
     a view of a job, the command line       `veiled`: the value is replaced by `HIDDEN`
     what a run raised, as text              `Veil.over`: each place where the text has a value of such a param
-    why params can't be sent                the same
+    why params can't be sent                `Veil.over`
+    spans, Sentry events                    `Veil.over` and `Veil.over_data`, from `Running.veil`
 
 An exception leaves its process only as text, and that text goes everywhere: into the log, events, dead letters, to
 whoever waits. So it is gone over where a run becomes a verdict (`Handler.verdict`), and nothing after that has to think
@@ -20,9 +21,11 @@ error (`without_keys`).
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, cast
+from urllib.parse import quote, quote_plus
 
 HIDDEN = "(hidden)"
 """What stands in the place of a value."""
@@ -30,6 +33,8 @@ WHOLE_LENGTH = 4
 """A text that is shorter is looked for as a whole word only."""
 LEAVES_MAX_COUNT = 1_000
 """Leaves of a value that are looked for; of a value with more, all of the text is hidden."""
+DATA_MAX_LEVELS = 10
+"""Depth to which nested data is searched; anything deeper is hidden."""
 
 
 _KEYS = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  # a shorter one may be the name of a file
@@ -91,6 +96,24 @@ class Veil:
         found.append((0, rest) if cut == "begin" else (len(text) - rest, len(text)))
         return _without(text, sorted(found))
 
+    def over_data(self, value: object, levels: int = DATA_MAX_LEVELS) -> Any:
+        """Return a redacted copy of nested data. An object whose text shows a value is replaced by redacted text."""
+        if isinstance(value, str):
+            return self.over(value)
+        if not levels:
+            return HIDDEN
+        if isinstance(value, Mapping):
+            items = cast("Mapping[object, object]", value).items()
+            return {self.over(str(key)): self.over_data(item, levels - 1) for key, item in items}
+        if isinstance(value, list | tuple | set | frozenset):
+            return [self.over_data(item, levels - 1) for item in cast("list[object]", value)]
+        try:
+            text = repr(value)
+        except Exception:  # it cannot be checked
+            return HIDDEN
+        redacted = self.over(text)
+        return value if redacted == text else redacted
+
 
 def _pattern(text: str) -> str:
     whole = rf"(?<!\w){re.escape(text)}(?!\w)"
@@ -125,6 +148,11 @@ def _shown(leaf: object) -> Iterator[str]:
         yield leaf
         yield repr(leaf)[1:-1]
         yield from leaf.splitlines()
+        yield json.dumps(leaf)[1:-1]
+        # HTTP clients put URLs into their errors and breadcrumbs.
+        data = leaf.encode(errors="replace")
+        yield from (quote(data), quote(data, safe=""), quote_plus(data))
+        yield repr(data)[2:-1]
     elif isinstance(leaf, int):
         if not isinstance(leaf, bool):
             yield text_of(leaf)

@@ -11,10 +11,10 @@ Said on the connection, each with four bytes of length before it, all in msgpack
 
     node -> child, once    sys.path, PYTHONPATH or nil, sys.argv, name of the main module or nil
     node -> child          job, task, key, headers, attempt, tries, epoch, number, enqueued_at_ms, params,
-                           result_max_bytes, saved, zone, module or nil, path or nil, attribute
+                           result_max_bytes, saved, zone, sensitive, module or nil, path or nil, attribute
     node -> child          "kept", number, why not or empty: to what it wanted to be saved
     child -> node          "returned", result, nil or why there is none: kind, message
-                           "raised", kind, message, traceback, then, status, delay_ms or nil
+                           "raised", kind, message, traceback, then, status, delay_ms or nil, reported
                            "progress", done, total, text; before one of these, a few times a second at most
                            "save", number, state; the same
 
@@ -84,7 +84,7 @@ def pack_welcome() -> bytes:
 
 def pack_request(running: Running, source: Source, result_max_bytes: int) -> bytes:
     run = running.run
-    where = (run.saved, running.zone, source.module, source.path, source.attribute)
+    where = (run.saved, running.zone, running.sensitive, source.module, source.path, source.attribute)
     counted = (run.attempt, run.tries, run.epoch, run.number, run.enqueued_at_ms)
     return framed(
         [
@@ -101,11 +101,12 @@ def pack_request(running: Running, source: Source, result_max_bytes: int) -> byt
 
 
 def _unpack_request(data: bytes) -> tuple[Running, Source, int]:
-    job, task, key, headers, *counted, params, result_max_bytes, saved, zone, module, path, attribute = unpackb(data)
+    *about_run, zone, sensitive, module, path, attribute = unpackb(data)
+    job, task, key, headers, *counted, params, result_max_bytes, saved = about_run
     attempt, tries, epoch, number, enqueued_at_ms = counted
     header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]))
     run = Run(JobId(int.from_bytes(job)), header, params, attempt, tries, epoch, enqueued_at_ms, number, saved)
-    return Running(run, None, zone), Source(module, path, attribute, task), result_max_bytes
+    return Running(run, None, zone, tuple(sensitive)), Source(module, path, attribute, task), result_max_bytes
 
 
 def _pack_ending(ending: Ending) -> bytes:
@@ -113,9 +114,8 @@ def _pack_ending(ending: Ending) -> bytes:
         why = None if ending.failure is None else [ending.failure.kind, ending.failure.message]
         return framed(["returned", ending.result, why])
     told = ending.failure
-    return framed(
-        ["raised", told.kind, told.message, told.traceback, ending.then, ending.status.value, ending.delay_ms]
-    )
+    disposition = (ending.then, ending.status.value, ending.delay_ms)
+    return framed(["raised", told.kind, told.message, told.traceback, *disposition, ending.reported])
 
 
 class ToKeep(NamedTuple):
@@ -150,8 +150,8 @@ def unpack_told(data: bytes) -> Ending | Progress | ToKeep:
         if why is not None:
             return Outcome(Status.SUCCEEDED, result, Failure(*why))
         return SUCCEEDED if result == SUCCEEDED.result else Outcome(Status.SUCCEEDED, result)
-    kind, message, traceback, then, status, delay_ms = rest
-    return Raised(Failure(kind, message, traceback), then, Status(status), delay_ms)
+    kind, message, traceback, then, status, delay_ms, reported = rest
+    return Raised(Failure(kind, message, traceback), then, Status(status), delay_ms, reported)
 
 
 # --- the process --------------------------------------------------------------------------------------------------
@@ -315,6 +315,8 @@ def _run(
         return raised(error)
     ending = attempted(partial(_call, found[source]), running.run.params, result_max_bytes)
     assert isinstance(ending, Outcome | Raised)
+    if isinstance(ending, Raised):
+        ending.reported = running.reported
     return ending
 
 

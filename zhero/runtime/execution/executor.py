@@ -49,6 +49,8 @@ from typing import Any
 from ...core.limits import MIB
 from ...core.schema.requests import SPANS_MS, Answer, Did, Refused, Save
 from ...core.schema.values import Failure, Finished, JobId, Outcome, Progress, Run, Status, Verdict, shown_id
+from ...views.failure_reports import report_run
+from ...views.log import printable
 from . import stacks
 from .caller_thread import CallerThread
 from .coroutines import Coroutines, Suspended
@@ -110,6 +112,8 @@ class _Active(Holder):
         self.run = run
         self.node = node
         self.zone = handler.zone
+        self.sensitive = handler.sensitive
+        self.reported = False
         self.stop = None
         self.slot = True
         self.waits = 0
@@ -523,7 +527,9 @@ class Executor:
     def _refuse(self, run: Run) -> None:
         """The task was removed while its job waited here."""
         why = Failure("TaskNotFound", f"this node has no task {run.header.task} any more")
-        self.finished.append(Finished(run.job, run.attempt, Verdict.DEAD, Outcome(Status.FAILED, failure=why)))
+        finished = Finished(run.job, run.attempt, Verdict.DEAD, Outcome(Status.FAILED, failure=why))
+        report_run(run, finished)
+        self.finished.append(finished)
         self._tell()
 
     def _report(self, active: _Active, ending: Ending) -> None:
@@ -533,8 +539,10 @@ class Executor:
         finished = active.handler.verdict(run, ending, stop, self._rng)
         if finished.verdict is Verdict.DONE and finished.outcome.failure is not None:
             self._log.warning(
-                "! %s has done its work, and has no result: %s", _name(run), finished.outcome.failure.message
+                "! %s has done its work, and has no result: %s", _name(run), printable(finished.outcome.failure.message)
             )
+        if not (active.reported or (isinstance(ending, Raised) and ending.reported)):
+            report_run(run, finished)
         if not active.shown and finished.verdict is not Verdict.DONE:
             self._show(active)
         self.finished.append(finished)
@@ -646,7 +654,7 @@ def _in_thread(active: _Active, result_max_bytes: int) -> Attempt:
 
 
 def _name(run: Run) -> str:
-    return f"job {shown_id(run.job, run.header.key)} ({run.header.task})"
+    return printable(f"job {shown_id(run.job, run.header.key)} ({run.header.task})")
 
 
 def _let_go(coming: concurrent.futures.Future[None]) -> None:

@@ -107,12 +107,14 @@ class Raised:
             never again.
         status: how the run ended.
         delay_ms: the wait before the next run; None: by the backoff.
+        reported: whether middleware in a child process has sent the error to an error tracker.
     """
 
     failure: Failure
     then: Literal["retry", "snooze", "rest", "dead"] = "retry"
     status: Status = Status.FAILED
     delay_ms: int | None = None
+    reported: bool = False
 
 
 class Final(BaseException):
@@ -192,15 +194,30 @@ class Handler:
 
 
 class Running:
-    """One run in progress. `stop`: why it is to end before its time, or None; `zone`: as in its `Handler`."""
+    """A run in progress.
 
-    __slots__ = ("node", "run", "stop", "zone")
+    Attributes:
+        stop: why it must end early, or None.
+        zone, sensitive: as in its `Handler`.
+        reported: whether middleware has sent its error to an error tracker.
+    """
 
-    def __init__(self, run: Run, node: Any, zone: str = "") -> None:
+    __slots__ = ("node", "reported", "run", "sensitive", "stop", "zone")
+
+    def __init__(self, run: Run, node: Any, zone: str = "", sensitive: tuple[str, ...] = ()) -> None:
         self.run = run
         self.node = node
         self.zone = zone
+        self.sensitive = sensitive
+        self.reported = False
         self.stop: Status | None = None
+
+    def veil(self) -> Veil | None:
+        """Return the redactor for the sensitive params of this run, or None if it has none."""
+        if not self.sensitive:
+            return None
+        values = decoded(self.run.params)
+        return None if isinstance(values, Raised) else Veil(values, self.sensitive)
 
 
 Report = Callable[[Running, Progress], None]

@@ -1,0 +1,70 @@
+"""Failures that middleware cannot see, passed to error trackers.
+
+Middleware sees only exceptions raised inside it. It misses timeouts, errors in child processes and jobs that end
+because their node died. Each such failure is reported by one node: the worker reports a failed run, and the primary
+reports a job that finished as crashed or lost, because its worker may no longer exist.
+
+Reporters are registered for the whole process, as the clients of error trackers are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..core.lazy_dataclass import dataclass
+from ..core.schema.facts import JobEnded
+from ..core.schema.values import Carried, Failure, Finished, Run, Status, Verdict, shown_id
+from ..logger import LOG
+
+JOB_FINISHED = "zhero_job_finished"
+"""Attribute of log records about a finished job, so that a tracker can avoid reporting its failure twice."""
+
+_REPORTED_BY_PRIMARY = {
+    Status.CRASHED: Failure("JobCrashed", "the process that ran the job died"),
+    Status.LOST: Failure("JobLost", "the job was lost with its node and will not run again"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class FailureReport:
+    """A failed run or job. The texts in `failure` are already redacted."""
+
+    task: str
+    job_id: str
+    attempt: int
+    failure: Failure
+    headers: Carried = ()
+
+
+REPORTERS: set[Callable[[FailureReport], None]] = set()
+
+
+def report_run(run: Run, finished: Finished) -> None:
+    """Report a run on this worker if it failed."""
+    status, failure = finished.outcome.status, finished.outcome.failure
+    if failure is None:
+        return
+    if finished.verdict is Verdict.DEAD:
+        is_due = status is not Status.DISCARDED and status not in _REPORTED_BY_PRIMARY
+    else:
+        # A task that raises `Retry` has not failed until it runs out of retries.
+        is_requested = failure.kind == "Retry" or (status is Status.FAILED and not failure.traceback)
+        is_due = finished.verdict is Verdict.RETRY and not is_requested
+    if is_due:
+        header = run.header
+        _send(FailureReport(header.task, shown_id(run.job, header.key), run.attempt, failure, header.carried))
+
+
+def report_finished(event: JobEnded) -> None:
+    """Report a job of this primary if it crashed or was lost."""
+    default = _REPORTED_BY_PRIMARY.get(event.status)
+    if default is not None:
+        _send(FailureReport(event.task, shown_id(event.job, event.key), event.attempt, event.failure or default))
+
+
+def _send(report: FailureReport) -> None:
+    for reporter in tuple(REPORTERS):
+        try:
+            reporter(report)
+        except Exception:  # a broken tracker must not stop the node
+            LOG.exception("! could not report the failure of a job of task %s", report.task)
