@@ -18,7 +18,7 @@ try:
     import sentry_sdk
     from sentry_sdk.crons import capture_checkin
     from sentry_sdk.scope import add_global_event_processor
-    from sentry_sdk.utils import event_from_exception
+    from sentry_sdk.utils import current_stacktrace, event_from_exception
 except ImportError as error:
     raise ImportError(f'{error}: pip install "zhero[sentry]"', name=error.name) from error
 
@@ -145,6 +145,10 @@ def _capture_report(report: FailureReport) -> None:
 
 def _redact_event(running: Running, event: Any, hint: Any) -> Any:
     """Remove frame variables, which hold params, and redact the fields that hold the application's text."""
+    has_stack = event.keys() & {"exception", "stacktrace", "threads"}
+    if not has_stack and "type" not in event and sentry_sdk.get_client().options["attach_stacktrace"]:
+        # The SDK would add this stack, with its variables, after all processors have run.
+        event["threads"] = {"values": [{"stacktrace": current_stacktrace(), "crashed": False, "current": True}]}
     exceptions = event.get("exception", {}).get("values", [])
     for holder in (event, *exceptions, *event.get("threads", {}).get("values", [])):
         for frame in holder.get("stacktrace", {}).get("frames", []):

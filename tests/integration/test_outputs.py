@@ -49,7 +49,7 @@ def envelopes() -> Iterator[list[str]]:
         def capture_envelope(self, envelope: Any) -> None:
             sent.append(envelope.serialize().decode())
 
-    sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Memory, traces_sample_rate=1.0)
+    sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Memory, traces_sample_rate=1.0, attach_stacktrace=True)
     yield sent
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
@@ -224,3 +224,13 @@ async def test_cancelled_save_logs_no_error(task: Any, caplog: pytest.LogCapture
     async with zhero.Node(tasks=[task]), zhero.Node(tasks=[task]) as node:
         assert await (await node.enqueue(task)).result(PATIENCE_S) == 2
     assert [record for record in caplog.records if record.exc_info] == []
+
+
+async def test_error_for_deep_nesting_has_a_short_path() -> None:
+    nested: list[Any] = []
+    for _ in range(1_100):
+        nested = [nested]
+    async with zhero.Node(tasks=[echo]):
+        with pytest.raises(zhero.ParamsInvalid, match="nested deeper") as caught:
+            await echo.enqueue(datetime.date(2026, 3, 4), nested)
+    assert str(caught.value).count("[0]") <= 12
