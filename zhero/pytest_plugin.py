@@ -23,7 +23,7 @@ from .tasks.loader import load
 from .testing import TestNode
 
 Enqueued = Callable[..., list[dict[str, Any]]]
-"""Takes the name of a task, or nothing."""
+"""Takes a task, the name of a task, or nothing."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

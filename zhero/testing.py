@@ -26,6 +26,7 @@ from .cluster.secrets import generate
 from .core.limits import SPAN_MAX_MS
 from .core.schema.requests import Answer, Call, Enqueue
 from .core.schema.values import TaskSpec, after, shown_id
+from .errors import TaskNotFound
 from .node import Node
 from .runtime.clock import Clock
 from .runtime.driver import Driver
@@ -96,6 +97,7 @@ class TestNode(Node):
             middleware=middleware,
         )
         self._lock = threading.Lock()
+        self._enqueue_order: dict[str, None] = {}  # Job IDs, as an ordered set.
         self._asking: Counter[str] = Counter()  # job -> its questions that have no answer yet
         self._caller: CallerThread | None = None  # of a synchronous test
 
@@ -180,22 +182,37 @@ class TestNode(Node):
             raise RuntimeError("advance_sync() would block the loop of this node: await node.advance() here")
         return self.wait(self._advance_there(driver, seconds, timeout), None)
 
-    def enqueued(self, name: str | None = None) -> list[dict[str, Any]]:
-        """Params of the jobs that wait, the oldest first: with `workers=0` all that was enqueued.
+    def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
+        """Return the arguments of the waiting jobs, oldest first. With `workers=0`, these are all enqueued jobs.
 
-        From any thread but that of the node's own loop, so in each test whose node was started with `start()`.
+        Scheduled runs of periodic tasks are left out. Call this from any thread except the node's event loop.
 
         Args:
-            name: only those of this task.
+            name: a task or its name; by default, all tasks.
 
         Raises:
-            RuntimeError: called on the node's own loop: `await node.all_jobs()` there.
+            TaskNotFound: the node has no such task.
+            RuntimeError: called on the node's event loop; use `await node.all_jobs()` there.
         """
         driver = self._running()
         if driver.is_here:
             raise RuntimeError("enqueued() would block the loop of this node: await node.all_jobs() here")
+        name = name.name if isinstance(name, Task) else name
+        if name is not None and name not in self.tasks:
+            raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
         jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(name), driver.loop).result(ANSWER_S)
-        return [dict(job.params) for job in sorted(jobs.values(), key=lambda job: job.id)]
+        periodic = {spec.name for spec in self._specs() if spec.is_periodic}
+        with self._lock:
+            ordered = [jobs.pop(job) for job in self._enqueue_order if job in jobs]
+        # What remains was created by the node: workflow steps and scheduled runs.
+        ordered += [job for _, job in sorted(jobs.items()) if job.name not in periodic]
+        return [dict(job.params) for job in ordered]
+
+    def _record(self, call: Call) -> None:
+        """Remember the order of enqueues, which IDs chosen by the application do not reveal."""
+        if isinstance(call, Enqueue):
+            with self._lock:
+                self._enqueue_order.update(dict.fromkeys(shown_id(job, call.key) for job, _ in call.jobs))
 
     def _advance_there(
         self, driver: Driver, seconds: float | timedelta, timeout: float
@@ -206,6 +223,7 @@ class TestNode(Node):
         """As that of `Node`; it is known which jobs wait for an answer."""
         asker = _asker()
         self._count(asker, 1)
+        self._record(call)
         try:
             answer = await super().ask(call)
         finally:
@@ -218,6 +236,7 @@ class TestNode(Node):
         """The same from any thread."""
         asker = _asker()
         self._count(asker, 1)
+        self._record(call)
         future = super().ask_soon(call)
         future.add_done_callback(lambda _: self._count(asker, -1))
         if self._runs_inline(call) and not self._running().is_here:

@@ -242,3 +242,22 @@ async def test_an_instant_is_measured_by_the_time_that_the_test_has_chosen() -> 
 async def test_a_time_without_a_zone_is_no_start() -> None:
     with pytest.raises(ValueError, match="no time zone"):
         TestNode([note], now=datetime(2026, 1, 1))
+
+
+def test_enqueued_takes_a_task_and_rejects_unknown_names() -> None:
+    @zhero.task
+    def send(order: str) -> None: ...
+
+    @zhero.task(cron="0 3 * * *")
+    def nightly() -> None: ...
+
+    node = TestNode([send, nightly], workers=0)
+    node.start()
+    try:
+        for order in "ba":
+            node.enqueue_sync(send, {"order": order}, id=order)
+        assert node.enqueued(send) == node.enqueued() == [{"order": "b"}, {"order": "a"}]
+        with pytest.raises(zhero.TaskNotFound):
+            node.enqueued("sned")
+    finally:
+        node.stop(0)
