@@ -36,7 +36,7 @@ from .tasks.decorator import task
 from .tasks.function_names import function_name
 from .tasks.loader import load
 from .tasks.prepared import PreparedJob
-from .tasks.task import Task
+from .tasks.task import Task, internals
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 
@@ -118,7 +118,7 @@ class _Background:
             ParamsInvalid: other processes cannot import the function, or its arguments cannot be sent.
         """
         called = func if isinstance(func, Task) else _task_of(func)
-        params = called.params_of(args, kwargs)
+        params = internals(called).params_of(args, kwargs)
         if called is not func:
             params, called = {"function": called.name, "params": params}, _runner_of(called)
         job = PreparedJob(called, params, self._node)
@@ -170,7 +170,7 @@ def _is_own(module: str) -> bool:
 
 
 def _runner_of(called: Task) -> Task:
-    return _run_coroutine if called.is_async else _run_function
+    return _run_coroutine if internals(called).is_async else _run_function
 
 
 def _found(name: str) -> Task:

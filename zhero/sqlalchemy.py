@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from .logger import LOG
 from .tasks.prepared import PreparedJob
-from .tasks.task import Task, running_nodes
+from .tasks.task import Task, internals, running_nodes
 from .testing import TestNode
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def enqueue_after_commit(
     Raises:
         ParamsInvalid: the arguments do not fit the task, cannot be encoded or are too large.
     """
-    job = PreparedJob(task, task.params_of(args, kwargs))
+    job = PreparedJob(task, internals(task).params_of(args, kwargs))
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
     sync = cast("Session", getattr(current, "sync_session", current))
     transaction = _innermost(sync) or sync.begin()

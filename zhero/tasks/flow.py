@@ -29,7 +29,7 @@ from . import options
 from .function_task import FunctionTask
 from .job import NO_OPTIONS, Channel, Job, ask_to_enqueue, encode_params
 from .middleware import enqueuing
-from .task import Async, Runs, Task, node_for
+from .task import Async, Runs, Task, internals, node_for
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -166,7 +166,7 @@ class Flow:
         name = task if isinstance(task, str) else task.name
         results = {key: value for key, value in kwargs.items() if _results(value)}
         if len(items) == 1 and not isinstance(task, str):
-            each = task.first_param()
+            each = internals(task).first_param()
         elif not items and len(results) == 1:
             (each,) = results
         else:
@@ -209,9 +209,9 @@ class Flow:
             given = {key: found for key, value in kwargs.items() if (found := _results(value))}
             params: Mapping[str, Any] = {key: value for key, value in kwargs.items() if key not in given}
         else:
-            bound = task.bound_params(args, kwargs)
+            bound = internals(task).bound_params(args, kwargs)
             given = {key: found for key, value in bound.items() if (found := _results(value))}
-            params = task.sent_params({key: value for key, value in bound.items() if key not in given})
+            params = internals(task).sent_params({key: value for key, value in bound.items() if key not in given})
             _check_options(task)
         strange = next((it for steps, _ in given.values() for it in steps if it.flow._steps is not self._steps), None)
         if strange is not None:
@@ -250,7 +250,7 @@ class Flow:
     def _typed(self, job: Job[Any]) -> Job[Any]:
         last = self._steps[self._last()]
         if last.found is not None:
-            last.found.typed([job])
+            internals(last.found).typed([job])
         load = job.load
         if last.each and load is not None:
             job.load = lambda results: [load(result) for result in results]
@@ -323,7 +323,7 @@ def _check_options(task: Task) -> None:
     """Raises:
     ParamsInvalid: an option makes no sense for a step.
     """
-    given = task.job_options
+    given = internals(task).job_options
     said = {"id": given.key, "run_at": given.run_at_ms, "unique": given.unique}
     wrong = next((name for name, value in said.items() if value is not None), None)
     if wrong is not None:
@@ -334,7 +334,7 @@ def _new(node: Channel, made: _Made, number: int, number_of: Mapping[int, int]) 
     given = [
         Given(name, tuple([number_of[it] for it in steps]), is_list) for name, (steps, is_list) in made.given.items()
     ]
-    its = NO_OPTIONS if made.found is None else made.found.job_options
+    its = NO_OPTIONS if made.found is None else internals(made.found).job_options
     step = Step(
         NO_JOB,
         number,

@@ -13,7 +13,7 @@ from ..codec.values import decode, encode
 from ..core.schema.requests import Enqueue, PauseJobs
 from ..core.schema.values import JobId
 from ..errors import ParamsInvalid
-from .task import Task
+from .task import Task, internals
 
 
 def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
@@ -27,8 +27,8 @@ def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | 
         its = tasks.get(new.task)
         if its is not None:
             given = _table_of(new.params)
-            its.sent_params(given)
-            its.bound_params((), {**given, **{one.name: None for one in new.step.given}})
+            internals(its).sent_params(given)
+            internals(its).bound_params((), {**given, **{one.name: None for one in new.step.given}})
     return _pause(call, task) if isinstance(call, PauseJobs) else _jobs(call, task)
 
 
@@ -36,7 +36,7 @@ def _pause(call: PauseJobs, task: Task | None) -> PauseJobs:
     where = _table_of(call.where)
     if task is None:
         return call
-    meant = task.some_params(task.read_typed(where, call.typed or {}))
+    meant = internals(task).some_params(internals(task).read_typed(where, call.typed or {}))
     return replace(call, where=encode({**meant}, "params"), typed=None)
 
 
@@ -45,9 +45,9 @@ def _jobs(call: Enqueue, task: Task | None) -> Enqueue:
     for job, encoded in call.jobs:
         given = _table_of(encoded)
         if task is not None and call.typed:
-            encoded = encode(task.plain_params(task.read_typed(given, call.typed)), "params")
+            encoded = encode(internals(task).plain_params(internals(task).read_typed(given, call.typed)), "params")
         elif task is not None:
-            task.plain_params(given)
+            internals(task).plain_params(given)
         jobs.append((job, encoded))
     return replace(call, jobs=jobs, typed=None) if call.typed else call
 

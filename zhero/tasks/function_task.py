@@ -111,9 +111,6 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]: ...
         def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
 
-    def _put_inline_run(self) -> None:
-        """Its `run` is inline already."""
-
     def _twin(self) -> Self:
         twin = super()._twin()
         twin._original = self if self._original is None else self._original

@@ -18,6 +18,7 @@ from ..errors import JobNotFound, ParamsInvalid
 from ..views.refusals import error_of
 from . import options
 from .job import Channel, Job, JobOptions, encode_params, enqueue_encoded
+from .task import internals
 
 
 class Runnable(Protocol):
@@ -90,16 +91,16 @@ class Draft:
             raise error_of(Refused(Refusal.UNKNOWN_TASK, name))
         if params is not None and not isinstance(params, _MAPPING):
             raise ParamsInvalid(f"task {name}: its params are a {type(params).__name__}: give a dict")
-        values = task.plain_params(cast("Mapping[str, Any]", params or {}))
+        values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task
-        self._options = task.job_options.of_task.given(**given)
+        self._options = internals(task).job_options.of_task.given(**given)
         if self._options.run_at_ms is not None:
             self._options.delay_ms(hub.wall_ms())
         try:
             self._data = encode_params(hub, name, values)
         except ParamsInvalid:
-            with task.hiding(values):
+            with internals(task).hiding(values):
                 raise
         self._job: Job[Any] | None = None
 
@@ -124,9 +125,9 @@ class Draft:
             What the task returned. What it raises is raised here.
         """
         params = decode(self._data)
-        if not self._task.is_async:
-            return await asyncio.to_thread(self._task.call, params, self._hub)
-        made = self._task.call(params, self._hub)
+        if not internals(self._task).is_async:
+            return await asyncio.to_thread(internals(self._task).call, params, self._hub)
+        made = internals(self._task).call(params, self._hub)
         return await made if inspect.isawaitable(made) else made
 
     async def cancel(self) -> bool:

@@ -8,7 +8,7 @@ from typing import Any
 from ..codec.values import encode
 from ..errors import NotBound
 from .job import Channel, Job, encode_params, enqueue_encoded, enqueue_encoded_soon
-from .task import Task
+from .task import Task, internals
 
 
 class PreparedJob:
@@ -26,7 +26,7 @@ class PreparedJob:
         self.name = task.name
         self._task = task
         self._node = node
-        with task.hiding(params):
+        with internals(task).hiding(params):
             try:
                 self._data = encode_params(self.node, self.name, params)
             except NotBound:  # A node may still start before the enqueue; it then checks the size.
@@ -35,12 +35,12 @@ class PreparedJob:
     @property
     def node(self) -> Channel:
         """The node or client that takes the job. Raises `NotBound` if there is none."""
-        return self._node or self._task._node()  # pyright: ignore[reportPrivateUsage]
+        return self._node or internals(self._task)._node()  # pyright: ignore[reportPrivateUsage]
 
     async def enqueue(self) -> Job[Any]:
         """Enqueue the job and wait until it is accepted."""
-        return await enqueue_encoded(self.node, self.name, self._data, self._task.job_options)
+        return await enqueue_encoded(self.node, self.name, self._data, internals(self._task).job_options)
 
     def enqueue_soon(self) -> Job[Any]:
         """Enqueue the job from any thread without waiting. A later refusal is logged."""
-        return enqueue_encoded_soon(self.node, self.name, self._data, self._task.job_options)
+        return enqueue_encoded_soon(self.node, self.name, self._data, internals(self._task).job_options)

@@ -27,7 +27,7 @@ import sys
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
-from typing import Any, Literal, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Generic, Literal, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from ..codec.values import decode, encode
 from ..core.schema.values import Scope, TaskSpec, UniqueRule
@@ -56,9 +56,6 @@ Async = Coroutine[Any, Any, R]
 
 _log = LOG
 _CHOOSE = "task.on(node).enqueue(...)"
-
-_MADE = frozenset({"_definition", "_signature", "_function", "_home", "_mode", "_hub", "run"})
-"""Attributes of each instance that `Task.__new__` makes, or that stay in this process."""
 
 running_nodes: list[Channel] = []
 """The nodes that run in this process; each puts itself here while it does."""
@@ -96,6 +93,26 @@ class RunsAsOrigin(Protocol[C_co]):
     """Whatever has a `run` in the origin's form."""
 
     def run(self, api: Never, params: dict[str, Any]) -> C_co: ...
+
+
+def internals(task: Task) -> Task:
+    """Return the object that holds a task's state, on which zhero calls the methods of `Task`.
+
+    An instance of a user's subclass may define any attribute, so its state lives in a separate, plain `Task`.
+    A task made from a function holds its own state.
+    """
+    return task.__zhero__ or task
+
+
+class _Computed(Generic[R]):
+    """Like `property`, but an instance may assign an attribute of the same name."""
+
+    def __init__(self, getter: Callable[[Any], R]) -> None:
+        self._getter = getter
+        self.__doc__ = getter.__doc__
+
+    def __get__(self, task: object, owner: type | None = None) -> R:
+        return cast("R", self) if task is None else self._getter(task)
 
 
 class Task:
@@ -173,6 +190,8 @@ class Task:
     unique: bool | str | Collection[str] | Unique | None = None
     function_name: str
 
+    __zhero__: Task | None = None  # See `internals`.
+    _instance: Task | None = None  # The reverse: the instance of a subclass whose state this object holds.
     _definition: Definition
     _signature: Signature
     _function: Callable[..., Any]
@@ -208,8 +227,12 @@ class Task:
             raise TaskInvalid(f"{place}: run is missing: write `async def run(self, ...)`")
         said = {field: getattr(cls, field, None) for field in options.NAMES}
         fields = {field: value for field, value in said.items() if value is not getattr(Task, field, None)}
-        task._set_up(options.define(fields, place), task.run, cls, place)
-        task._put_inline_run()
+        state = object.__new__(Task)
+        state._set_up(options.define(fields, place), task.run, cls, place)
+        state._attach(task)
+        task.name, task.description = state.name, state.description
+        if not hasattr(cls, "function_name"):
+            task.function_name = state.function_name
         return task
 
     def __repr__(self) -> str:
@@ -241,15 +264,16 @@ class Task:
             TaskNotFound, AlreadyQueued, QueueFull, NotRunning: nothing was enqueued.
             NotAccepted: it is held, but its copies did not exist in time; it may run.
         """
-        name = self.name
-        params = self._signature.params_of(name, args, kwargs)
-        node = self._hub or node_for(f"task {name}", _CHOOSE)
+        task = internals(self)
+        name = task.name
+        params = task._signature.params_of(name, args, kwargs)
+        node = task._hub or node_for(f"task {name}", _CHOOSE)
         try:
-            job = await enqueue_encoded(node, name, encode_params(node, name, params), self._job_options)
+            job = await enqueue_encoded(node, name, encode_params(node, name, params), task._job_options)
         except ParamsInvalid:
-            with self.hiding(params):  # not around each enqueue, of which it would be a large part
+            with task.hiding(params):  # not around each enqueue, of which it would be a large part
                 raise
-        return job if self._signature.adapter.is_result_plain else self.typed([job])[0]
+        return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
 
     async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[Any]]:
         """Hand many jobs to the cluster, in one message: all or none.
@@ -261,14 +285,15 @@ class Task:
             ParamsInvalid: also if they are too much for one message.
             NotBound, TaskNotFound, AlreadyQueued, QueueFull, NotRunning, NotAccepted: as `enqueue`.
         """
+        task = internals(self)
         for params in () if {*map(type, batch)} == {dict} else batch:
             if not isinstance(params, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
                 raise ParamsInvalid(
-                    f"task {self.name}: enqueue_many takes a dict of params for each job, not a {type(params).__name__}"
+                    f"task {task.name}: enqueue_many takes a dict of params for each job, not a {type(params).__name__}"
                 )
-        sent = self.plain_batch(batch)
-        with self.hiding(*sent):
-            return self.typed(await enqueue_all(self._node(), self.name, sent, self._job_options))
+        sent = task.plain_batch(batch)
+        with task.hiding(*sent):
+            return task.typed(await enqueue_all(task._node(), task.name, sent, task._job_options))
 
     @overload
     def enqueue_soon(self: RunsAsOrigin[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
@@ -284,13 +309,14 @@ class Task:
         Raises:
             ParamsInvalid, NotBound: as `enqueue`. What is refused later is raised by `Job.wait_accepted`, and logged.
         """
-        params = self._signature.params_of(self.name, args, kwargs)
+        task = internals(self)
+        params = task._signature.params_of(task.name, args, kwargs)
         try:
-            job = enqueue_soon(self._node(), self.name, params, self._job_options)
+            job = enqueue_soon(task._node(), task.name, params, task._job_options)
         except ParamsInvalid:
-            with self.hiding(params):
+            with task.hiding(params):
                 raise
-        return job if self._signature.adapter.is_result_plain else self.typed([job])[0]
+        return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
 
     def options(
         self,
@@ -315,47 +341,48 @@ class Task:
         Raises:
             ParamsInvalid: naming the option.
         """
-        twin = self._twin()
-        twin._job_options = self._job_options.given(
+        task = internals(self)
+        twin = task._twin()
+        twin._job_options = task._job_options.given(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
         )
         if unique is not None:
-            twin._job_options = replace(twin._job_options, unique=self._unique_rule(unique))
+            twin._job_options = replace(twin._job_options, unique=task._unique_rule(unique))
         if twin._job_options.unique is not None and twin._job_options.key is not None:
             raise ParamsInvalid(
-                f"task {self.name}: a job with an id of its own is told apart by that: leave unique out"
+                f"task {task.name}: a job with an id of its own is told apart by that: leave unique out"
             )
-        return twin
+        return cast("Self", twin if twin._instance is None else twin._instance)
 
     def on(self, node: Channel) -> Self:
         """The task, bound to that node or client."""
-        twin = self._twin()
+        twin = internals(self)._twin()
         twin._hub = node
-        twin._put_inline_run()
-        return twin
+        return cast("Self", twin if twin._instance is None else twin._instance)
 
     # --- what a node needs ----------------------------------------------------------------------------------------
 
-    @property
+    @_Computed
     def spec(self) -> TaskSpec:
         """What other members have to know of it."""
-        spec = with_params(self._definition.spec, self._signature)
-        return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, self._signature))
+        task = internals(self)
+        spec = with_params(task._definition.spec, task._signature)
+        return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, task._signature))
 
-    @property
+    @_Computed
     def definition(self) -> Definition:
         """Its options, read. Twins share it, and nothing else does."""
-        return self._definition
+        return internals(self)._definition
 
-    @property
+    @_Computed
     def job_options(self) -> JobOptions:
         """What `options` said."""
-        return self._job_options
+        return internals(self)._job_options
 
-    @property
+    @_Computed
     def is_async(self) -> bool:
         """Whether a call of it returns an awaitable."""
-        return is_coroutine_function(self._function)
+        return is_coroutine_function(internals(self)._function)
 
     def params_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """What is sent of the params of a call.
@@ -363,7 +390,8 @@ class Task:
         Raises:
             ParamsInvalid: the function can't be called so; it names the task and the key.
         """
-        return self._signature.params_of(self.name, args, dict(kwargs))
+        task = internals(self)
+        return task._signature.params_of(task.name, args, dict(kwargs))
 
     def plain_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """What is sent of these params.
@@ -371,13 +399,15 @@ class Task:
         Raises:
             ParamsInvalid: the function can't be called with them; it names the task and the key.
         """
-        self._signature.check(self.name, params)
-        adapter = self._signature.adapter
-        return params if adapter.is_plain else adapter.dumped(self.name, dict(params))
+        task = internals(self)
+        task._signature.check(task.name, params)
+        adapter = task._signature.adapter
+        return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
 
     def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """The same for many jobs."""
-        return self._signature.all_sent(self.name, batch)
+        task = internals(self)
+        return task._signature.all_sent(task.name, batch)
 
     def bound_params(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """The params of a call by their names, as they were given.
@@ -385,7 +415,8 @@ class Task:
         Raises:
             ParamsInvalid: the function can't be called so; it names the task and the key.
         """
-        return self._signature.bound(self.name, args, dict(kwargs))
+        task = internals(self)
+        return task._signature.bound(task.name, args, dict(kwargs))
 
     def sent_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
         """What is sent of some of them.
@@ -393,9 +424,10 @@ class Task:
         Raises:
             ParamsInvalid: one does not fit its annotation.
         """
-        adapter = self._signature.adapter
-        with self.hiding(params):
-            return params if adapter.is_plain else adapter.dumped(self.name, dict(params))
+        task = internals(self)
+        adapter = task._signature.adapter
+        with task.hiding(params):
+            return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
 
     def first_param(self) -> str:
         """Name of the one that is given first by position.
@@ -403,9 +435,10 @@ class Task:
         Raises:
             ParamsInvalid: there is none.
         """
-        name = self._signature.first
+        task = internals(self)
+        name = task._signature.first
         if not name:
-            raise ParamsInvalid(f"task {self.name}: it takes no param by position, so it can't run for each element")
+            raise ParamsInvalid(f"task {task.name}: it takes no param by position, so it can't run for each element")
         return name
 
     def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -414,12 +447,13 @@ class Task:
         Raises:
             ParamsInvalid: the function takes no such param, it does not fit its annotation, or its values are hidden.
         """
-        unknown = self._signature.unknown([*params])
+        task = internals(self)
+        unknown = task._signature.unknown([*params])
         if unknown is not None:
-            raise ParamsInvalid(f"task {self.name}: {unknown}")
-        self.refuse_sensitive(params, "a pause")
-        adapter = self._signature.adapter
-        return params if adapter.is_plain else adapter.dumped(self.name, dict(params))
+            raise ParamsInvalid(f"task {task.name}: {unknown}")
+        task.refuse_sensitive(params, "a pause")
+        adapter = task._signature.adapter
+        return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
         """Keep values that nobody is to see out of what people are shown.
@@ -430,25 +464,28 @@ class Task:
         Raises:
             ParamsInvalid: one of these params is sensitive.
         """
-        hidden = next((it for it in params if it in self._definition.spec.sensitive), None)
+        task = internals(self)
+        hidden = next((it for it in params if it in task._definition.spec.sensitive), None)
         if hidden is not None:
             raise ParamsInvalid(
-                f"task {self.name}: {hidden} is sensitive, and {shown} is shown to people: leave it out"
+                f"task {task.name}: {hidden} is sensitive, and {shown} is shown to people: leave it out"
             )
 
     def described_params(self) -> dict[str, tuple[str, str | None]]:
         """Name of each param -> its annotation and its default, as texts for people; None: it has to be given."""
-        hidden = self._definition.spec.sensitive
-        described = self._signature.adapter.described().items()
+        task = internals(self)
+        hidden = task._definition.spec.sensitive
+        described = task._signature.adapter.described().items()
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
         """The params, with those that were typed in a shell read as the function is annotated."""
-        return {**params, **self._signature.read_typed(self.name, texts)}
+        task = internals(self)
+        return {**params, **task._signature.read_typed(task.name, texts)}
 
     def typed(self, jobs: list[Job[Any]]) -> list[Job[Any]]:
         """These jobs of the task, with results as its annotation has them."""
-        load = self._signature.adapter.result_loader()
+        load = internals(self)._signature.adapter.result_loader()
         if load is not None:
             for job in jobs:
                 job.load = load
@@ -456,11 +493,13 @@ class Task:
 
     def call(self, params: dict[str, Any], api: Any) -> Any:
         """The function with these params, as they were sent."""
-        return self._signature.caller(self._function, api)(params)
+        task = internals(self)
+        return task._signature.caller(task._function, api)(params)
 
     def __zhero_call__(self, params: dict[str, Any], api: Any) -> Any:
         """What a child process calls."""
-        definition, runner = self._definition, self._signature.runner(self._function, api)
+        task = internals(self)
+        definition, runner = task._definition, task._signature.runner(task._function, api)
         return judged(surrounded(runner, definition.middleware), definition)(params)
 
     def handler(self, api: Any, middleware: Sequence[Around] = ()) -> Handler:
@@ -470,26 +509,36 @@ class Task:
             api: the node, for a function that takes it.
             middleware: of the node: what is around each run, but in a child process.
         """
-        definition, runner = self._definition, self._signature.runner(self._function, api)
+        task = internals(self)
+        definition, runner = task._definition, task._signature.runner(task._function, api)
         return Handler(
-            self.name,
-            self._mode,
+            task.name,
+            task._mode,
             judged(surrounded(runner, (*middleware, *definition.middleware)), definition),
             definition.timeout_ms,
             definition.retries,
             definition.backoff,
-            self._source() if self._mode == "process" else None,
+            task._source() if task._mode == "process" else None,
             definition.spec.sensitive,
             parted(definition.spec.cron)[1],
         )
 
     def is_same(self, other: Task) -> bool:
         """Whether both are one task, or twins that `options` or `on` made."""
-        return self._definition is other._definition and self._function == other._function
+        task = internals(self)
+        other = internals(other)
+        return task._definition is other._definition and task._function == other._function
 
     def __getstate__(self) -> dict[str, Any]:
         """For a copy in another process: what its class can't make again."""
-        return {name: value for name, value in self.__dict__.items() if name not in _MADE}
+        attributes = {name: value for name, value in self.__dict__.items() if name != "run"}
+        return {**attributes, "__zhero__": internals(self)._job_options}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        attributes = dict(state)
+        task = internals(self)
+        task._job_options = attributes.pop("__zhero__", task._job_options)
+        self.__dict__.update(attributes)
 
     # --- inside ---------------------------------------------------------------------------------------------------
 
@@ -565,13 +614,18 @@ class Task:
                 raise TaskInvalid(f"{place}: a child process has to find it: define it at the top level of a module")
         return executor
 
-    def _put_inline_run(self) -> None:
-        """Before a class's own `run`, for those who call it."""
-        self.__dict__["run"] = functools.wraps(self._function)(functools.partial(self._inline))
+    def _attach(self, instance: Task) -> None:
+        """Hold the state of this instance of a subclass, and make its `run` check and copy the arguments."""
+        self._instance = instance
+        instance.__dict__.update(__zhero__=self, run=functools.wraps(self._function)(functools.partial(self._inline)))
 
     def _twin(self) -> Self:
         twin = object.__new__(type(self))
         twin.__dict__ = self.__dict__.copy()
+        if self._instance is not None:
+            instance = object.__new__(type(self._instance))
+            instance.__dict__ = self._instance.__dict__.copy()
+            twin._attach(instance)
         return twin
 
     def _inline(self, *args: Any, **kwargs: Any) -> Any:
@@ -584,7 +638,8 @@ class Task:
         params = self._signature.params_of(self.name, args, kwargs)
         with self.hiding(params):
             try:
-                copy = decode(encode(params, "params"))
+                data = encode(params, "params")
+                copy = decode(data)
             except ParamsInvalid as error:
                 raise ParamsInvalid(f"task {self.name}: {error}") from error
         return self.call(copy, api)
@@ -592,12 +647,13 @@ class Task:
     @contextlib.contextmanager
     def hiding(self, *batch: Mapping[str, Any]) -> Generator[None]:
         """Around what may say why these params can't be sent: of sensitive ones only the name is told."""
+        task = internals(self)
         try:
             yield
         except ParamsInvalid as error:
-            if not self._definition.spec.sensitive:
+            if not task._definition.spec.sensitive:
                 raise
-            raise self._hidden(error, *batch) from None
+            raise task._hidden(error, *batch) from None
 
     def _hidden(self, error: ParamsInvalid, *batch: Mapping[str, Any]) -> ParamsInvalid:
         """The same without values of sensitive params."""
@@ -611,10 +667,11 @@ class Task:
     def _source(self) -> Source:
         """Where a child process finds this task: by the name it has in its module, if it has one."""
         module = sys.modules.get(self._home.__module__)
-        named = [name for name, value in vars(module).items() if value is self] if module is not None else []
+        task = self if self._instance is None else self._instance
+        named = [name for name, value in vars(module).items() if value is task] if module is not None else []
         is_of_object = inspect.ismethod(self._function) and not isinstance(self._home, type)
         older = getattr(module, self._home.__qualname__, None)
-        if not named and not is_of_object and isinstance(older, Task) and older._home is not self._home:
+        if not named and not is_of_object and isinstance(older, Task) and internals(older)._home is not self._home:
             named = [self._home.__qualname__]  # this one is being defined again, and has its name in a moment
         if not named and is_of_object:
             raise TaskInvalid(
