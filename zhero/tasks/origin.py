@@ -9,38 +9,15 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from ..codec.values import decode
 from ..core.schema.requests import Refusal, Refused
 from ..errors import JobNotFound, ParamsInvalid
 from ..views.refusals import error_of
 from . import options
-from .job import Channel, Job, JobOptions, encode_params, enqueue_encoded
-from .task import internals
-
-
-class Runnable(Protocol):
-    """What a draft needs of its task."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def job_options(self) -> JobOptions: ...
-
-    def plain_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]: ...
-
-    def hiding(self, *batch: Mapping[str, Any]) -> AbstractContextManager[None]: ...
-
-    def call(self, params: dict[str, Any], api: Any) -> Any:
-        """Run it here; returns an awaitable if it is one."""
-        ...
-
-    @property
-    def is_async(self) -> bool: ...
-
+from .job import Channel, Job, encode_params, enqueue_encoded
+from .task import Task, internals
 
 _DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id")
 _MAPPING = (dict, Mapping)  # the first is told apart much sooner
@@ -74,7 +51,7 @@ class Draft:
 
     __slots__ = ("_data", "_hub", "_job", "_options", "_task")
 
-    def __init__(self, hub: Channel, find: Callable[[str], Runnable | None], fields: Mapping[str, object]) -> None:
+    def __init__(self, hub: Channel, find: Callable[[str], Task | None], fields: Mapping[str, object]) -> None:
         if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             hint = "; to make a task of a function, put @zhero.task above it" if callable(fields) else ""
             what = type(fields).__name__
