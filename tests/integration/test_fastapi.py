@@ -77,6 +77,14 @@ async def forged(node: Node, function: str):
     except zhero.JobFailed as error:
         return str(error)
 
+inner = FastAPI()
+app.mount("/v2", inner)
+
+@inner.get("/members")
+async def members(node: Node, background: BackgroundTasks):
+    background.add_task(note, "mounted")
+    return len(node.members())
+
 @app.get("/slow")
 async def enqueue(request: Request, node: Node, seconds: float):
     return {"id": (await slow.enqueue(seconds)).id, "members": len(node.members()), "db": request.app.state.database}
@@ -135,3 +143,8 @@ def test_routes_tell_of_a_job_to_those_who_may_see_it(ask: Callable[..., Any]) -
     assert isinstance(ask(f"jobs/{job['id']}/result?key=1")["result"], int)
     long = ask("slow?seconds=600")
     assert ask(f"jobs/{long['id']}?key=1", method="DELETE")["cancelled"]
+
+
+def test_mounted_application_has_the_node(ask: Callable[..., Any], tmp_path: Path) -> None:
+    until(lambda: ask("v2/members") == 3)
+    until(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
