@@ -10,13 +10,13 @@ from __future__ import annotations
 import functools
 import re
 import time
+import uuid
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, cast
+from typing import Any
 
 try:
     import sentry_sdk
-    from sentry_sdk.crons import capture_checkin
     from sentry_sdk.scope import add_global_event_processor
     from sentry_sdk.utils import current_stacktrace, event_from_exception
 except ImportError as error:
@@ -146,7 +146,7 @@ def _capture_report(report: FailureReport) -> None:
 def _redact_event(running: Running, event: Any, hint: Any) -> Any:
     """Remove frame variables, which hold params, and redact the fields that hold the application's text."""
     has_stack = event.keys() & {"exception", "stacktrace", "threads"}
-    if not has_stack and "type" not in event and sentry_sdk.get_client().options["attach_stacktrace"]:
+    if not has_stack and sentry_sdk.get_client().options["attach_stacktrace"]:
         # The SDK would add this stack, with its variables, after all processors have run.
         event["threads"] = {"values": [{"stacktrace": current_stacktrace(), "crashed": False, "current": True}]}
     exceptions = event.get("exception", {}).get("values", [])
@@ -222,8 +222,12 @@ def _process_span(job: Context, running: Running) -> Generator[None]:
 @contextmanager
 def _check_in(job: Context, running: Running) -> Generator[None]:
     slug = re.sub(r"[^a-z0-9_-]+", "-", job.task.lower()).strip("-")[-50:]  # the limits of Sentry's slugs
-    config = cast("Any", _monitor_config(job))
-    check_in_id = capture_checkin(slug, status="in_progress", monitor_config=config)
+    # Not `capture_checkin`: unless "threads" is set, version 2 can attach the stack, with params in its variables.
+    check_in: dict[str, Any] = {"type": "check_in", "monitor_slug": slug, "check_in_id": uuid.uuid4().hex}
+    check_in["threads"] = {}
+    if config := _monitor_config(job):
+        check_in["monitor_config"] = config
+    _sdk.capture_event({**check_in, "status": "in_progress"})
     started, is_ok = time.monotonic(), False
     try:
         yield
@@ -233,7 +237,7 @@ def _check_in(job: Context, running: Running) -> Generator[None]:
         raise
     finally:
         status = "ok" if is_ok and running.stop is None else "error"
-        capture_checkin(slug, check_in_id, status, time.monotonic() - started, config)
+        _sdk.capture_event({**check_in, "status": status, "duration": time.monotonic() - started})
 
 
 def _monitor_config(job: Context) -> dict[str, object] | None:

@@ -47,7 +47,13 @@ def client() -> Iterator[None]:
     for kept in (EVENTS, CHECK_INS, SPANS, RELEASE):
         kept.clear()
     logs = LoggingIntegration(event_level=logging.ERROR)
-    sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Kept, integrations=[logs], traces_sample_rate=1.0)
+    sentry_sdk.init(
+        dsn="http://key@127.0.0.1/1",
+        transport=Kept,
+        integrations=[logs],
+        traces_sample_rate=1.0,
+        attach_stacktrace=True,
+    )
     yield
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
@@ -207,5 +213,23 @@ def test_periodic_run_checks_in(task: Any, status: str, config: dict[str, Any], 
             await node.advance(301)
 
     asyncio.run(main())
+    assert not any(it.get("threads") for it in CHECK_INS)
     seen = [(it["monitor_slug"], it["status"], it["monitor_config"]) for it in CHECK_INS[:2]]
     assert seen == ([(task.name, "in_progress", config), (task.name, status, config)] if monitors else [])
+
+
+@zhero.task
+async def five() -> int:
+    return 5
+
+
+def test_flow_whose_step_cannot_start_is_reported_once() -> None:
+    async def main() -> None:
+        async with TestNode([five, charge], middleware=[Sentry()]) as node:
+            flow = zhero.Flow("maps over a number")
+            flow.map(charge, flow.add(five))
+            await flow.enqueue()
+            await node.advance()
+
+    asyncio.run(main())
+    assert reported() == ["StepFailed"]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ..core.dispatch.graph import CAN_NOT_BEGIN, STEP_FAILED
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.facts import JobEnded
 from ..core.schema.values import Carried, Failure, Finished, Run, Status, Verdict, shown_id
@@ -56,8 +57,11 @@ def report_run(run: Run, finished: Finished) -> None:
 
 
 def report_finished(event: JobEnded) -> None:
-    """Report a job of this primary if it crashed or was lost."""
+    """Report a job of this primary if it crashed, was lost, or is a flow with a step that could not start."""
     default = _REPORTED_BY_PRIMARY.get(event.status)
+    failure = event.failure
+    if failure is not None and failure.kind == STEP_FAILED and f") failed: {CAN_NOT_BEGIN}: " in failure.message:
+        default = failure  # no worker ran the step, so none has reported it
     if default is not None:
         _send(FailureReport(event.task, shown_id(event.job, event.key), event.attempt, event.failure or default))
 
