@@ -22,11 +22,13 @@ def test_it_serves_this_machine_until_ctrl_c_and_says_what_was_done_by_it() -> N
         with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as ui:
             try:
                 assert ui.stdout is not None
-                url = ui.stdout.readline().strip()
-                with urllib.request.urlopen(f"{url}api/members", timeout=PATIENCE_S) as answer:
+                url, _, token = ui.stdout.readline().strip().partition("#token=")
+                headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+                request = urllib.request.Request(f"{url}api/members", headers=headers)
+                with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
                     assert [it["name"] for it in json.load(answer)["members"]] == ["one"]
                 asked = json.dumps({"task": "runAction", "params": {"action": "none"}}).encode()
-                request = urllib.request.Request(f"{url}api/enqueue", asked, {"Content-Type": "application/json"})
+                request = urllib.request.Request(f"{url}api/enqueue", asked, headers)
                 with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
                     assert len(json.load(answer)["done"]) == 32
                 ui.send_signal(signal.SIGINT)

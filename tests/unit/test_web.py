@@ -17,9 +17,9 @@ import pytest
 from zhero.codec.values import encode
 from zhero.core.schema.requests import Answer, Call
 from zhero.core.schema.values import Failure, JobId, Outcome, Status, TaskSpec, Verdict
-from zhero.errors import BindFailed, JobNotFound
+from zhero.errors import BindFailed, ConfigError, JobNotFound
 from zhero.hub import Hub
-from zhero.web import app, guard, wsgi
+from zhero.web import app, guard, local, wsgi
 from zhero.web.cutting import ITEMS_MAX, cut
 from zhero.web.gateways import asgi
 from zhero.web.server import CONNECTIONS_MAX, HEAD_MAX_BYTES, Server
@@ -29,7 +29,8 @@ from ..conversations.harness import Node
 
 MAIL = TaskSpec("mail", sensitive=("token",))
 EVIL = "<img src=x onerror=alert(1)>\u202e"
-LOCAL = {"host": "localhost:8000"}
+TOKEN = "a-token-for-the-tests"
+LOCAL = {"host": "localhost:8000", "authorization": f"Bearer {TOKEN}"}
 JSON = {**LOCAL, "content-type": "application/json"}
 
 
@@ -56,6 +57,11 @@ class Engine(Hub):
     def fail(self, job: JobId, message: str = "no") -> None:
         outcome = Outcome(Status.FAILED, failure=Failure("ValueError", message, "Traceback"))
         self.node.finished(job, Verdict.DEAD, outcome)
+
+
+@pytest.fixture(autouse=True)
+def token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZHERO_DASHBOARD_TOKEN", TOKEN)
 
 
 @pytest.fixture
@@ -132,13 +138,49 @@ def do(application: Any, action: str, **asked: Any) -> Got:
         ("127.0.0.1", {"host": "localhost"}, "1.0", 403),
     ],
 )
-def test_by_default_only_a_browser_on_this_machine_gets_in(
+def test_local_admits_only_a_browser_on_this_machine(
     hub: Engine, client: str | None, headers: dict[str, str], version: str, status: int
 ) -> None:
-    for path in ("/api/overview", "/metrics"):
-        got = ask(app(hub), path, headers=headers or {"accept": "*/*"}, client=client, http_version=version)
+    for path in ("/api/overview", "/"):
+        got = ask(
+            app(hub, allow=local), path, headers=headers or {"accept": "*/*"}, client=client, http_version=version
+        )
         assert got.status == status, got.body
     assert bool(hub.calls) == (status == 200)
+
+
+@pytest.mark.parametrize("header", ["", "Bearer ", "Bearer wrong", "Bearer é", f"Basic {TOKEN}"])
+def test_local_request_without_the_token_is_refused(hub: Engine, header: str) -> None:
+    headers = {**JSON, "authorization": header, "cookie": "zhero-token-0=; zhero-token-1=wrong"}
+    for method, path in (("GET", "/"), ("GET", "/api/jobs"), ("POST", "/api/retry"), ("POST", "/login")):
+        assert ask(app(hub), path, method, headers=headers).status == 403
+    assert not hub.calls
+
+
+def test_login_cookie_works_on_another_worker(hub: Engine) -> None:
+    cookie = ask(app(hub), "/login", "POST").headers["set-cookie"]
+    assert "HttpOnly" in cookie
+    assert ask(app(hub), "/api/jobs", headers={"cookie": f"a=b; {cookie.partition(';')[0]}"}).status == 200
+
+
+def test_metrics_are_open_unless_they_have_a_token(hub: Engine) -> None:
+    assert ask(app(hub), "/metrics", headers={"host": "x"}).status == 200
+    closed, headers = app(hub, metrics_token="m" * 16), {"authorization": f"Bearer {'m' * 16}"}
+    assert ask(closed, "/metrics").status == 403
+    assert ask(closed, "/metrics", headers=headers).status == 200
+    assert ask(closed, "/api/jobs", headers=headers).status == 403
+
+
+@pytest.mark.parametrize("options", [{"token": "short"}, {"metrics_token": ""}, {"token": TOKEN, "allow": local}])
+def test_unusable_token_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError):
+        app(**options)
+
+
+def test_series_start_at_zero(hub: Engine) -> None:
+    lines = ask(app(hub), "/metrics").body.decode().splitlines()
+    assert 'zhero_jobs_ended_total{task="mail",node="n1",status="failed"} 0' in lines
+    assert 'zhero_job_duration_seconds_count{task="mail",node="n1"} 0' in lines
 
 
 def test_the_application_says_who_gets_in_and_who_may_change_anything(
@@ -190,6 +232,7 @@ def test_a_password_opens_it_to_whoever_knows_it(hub: Engine, monkeypatch: pytes
         ({"origin": "http://attacker.example"}, 403),
         ({"origin": "http://localhost:9000"}, 403),
         ({"origin": "null"}, 403),
+        ({"origin": "http://[x"}, 403),
         ({"sec-fetch-site": "same-site"}, 403),
         ({"sec-fetch-site": "cross-site"}, 403),
         ({"content-type": "text/plain"}, 403),
@@ -393,6 +436,7 @@ def test_too_large_a_request_is_refused(hub: Engine) -> None:
 def test_wsgi_answers_the_same(hub: Engine) -> None:
     def call(path: str, **environ: Any) -> tuple[str, bytes]:
         told: dict[str, Any] = {"PATH_INFO": path, "REMOTE_ADDR": "127.0.0.1", "SERVER_PROTOCOL": "HTTP/1.1"}
+        told["HTTP_AUTHORIZATION"] = LOCAL["authorization"]
         setup_testing_defaults(told)
         said: list[str] = []
         body = wsgi(hub)({**told, **environ}, lambda status, headers: said.append(status))
@@ -400,7 +444,7 @@ def test_wsgi_answers_the_same(hub: Engine) -> None:
 
     assert call("/live") == ("200 OK", b"alive\n")
     assert json.loads(call("/api/jobs", QUERY_STRING="queue=delayed")[1])["total"] == 1
-    assert call("/api/overview", REMOTE_ADDR="10.0.0.7")[0] == "403 Forbidden"
+    assert call("/api/overview", HTTP_AUTHORIZATION="")[0] == "403 Forbidden"
     assert call("/api/retry", REQUEST_METHOD="POST", CONTENT_LENGTH="99999999")[0].startswith("413")
     assert call("", SCRIPT_NAME="/jobs")[0] == "307 Temporary Redirect"
 
@@ -426,8 +470,16 @@ async def _end(writer: asyncio.StreamWriter) -> None:
     [
         (b"GET /live HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", b"200"),
         (b"HEAD /live HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", b"200"),
-        (b"GET /../../etc/passwd HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", b"404"),
-        (b"GET /%2e%2e/site.py HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", b"404"),
+        (
+            b"GET /../../etc/passwd HTTP/1.1\r\nAuthorization: Bearer %b\r\nConnection: close\r\n\r\n" % TOKEN.encode(),
+            b"404",
+        ),
+        (
+            b"GET /%%2e%%2e/site.py HTTP/1.1\r\nAuthorization: Bearer %b\r\nConnection: close\r\n\r\n" % TOKEN.encode(),
+            b"404",
+        ),
+        (b"GET http://localhost/live HTTP/1.0\r\n\r\n", b"200"),
+        pytest.param(b"GET /live HTTP/1.0\r\nX: a" + b" " * 32_000 + b"a\r\n\r\n", b"200", id="spaces"),
         (b"nonsense\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nHost : x\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", b"400"),
@@ -458,10 +510,11 @@ def test_the_own_server_keeps_connections_ends_them_with_itself_and_has_a_limit(
             with pytest.raises(BindFailed, match=str(port)):
                 await Server(Site(hub), "127.0.0.1", port).__aenter__()
             idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
-            assert await _say(server.url) == b""
+            assert b"alive" in await _say(server.url, last)
+            assert await asyncio.wait_for(idle[0][0].read(), 10) == b""  # evicted to make room
         async with asyncio.timeout(10):
             with contextlib.suppress(ConnectionError):
-                assert await idle[0][0].read() == b""
+                assert await idle[-1][0].read() == b""
         for _, writer in idle:
             await _end(writer)
 

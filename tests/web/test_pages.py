@@ -134,6 +134,11 @@ class Window:
 async def window(browser: Browser, url: str, width: int = 1280, scheme: str = "light") -> Window:
     page = await browser.new_page(viewport={"width": width, "height": 844}, color_scheme=scheme)
     page.set_default_timeout(PATIENCE_S * 1000)
+    await page.goto(url)
+    await expect(page.locator("nav").first).to_be_attached(timeout=PATIENCE_S * 1000)
+    assert "token" not in page.url
+    await page.goto("about:blank")
+    url = url.partition("#")[0]
     it = Window(page, url, [])
     page.on("pageerror", lambda error: it.faults.append(f"error {error}"))
     page.on("dialog", lambda dialog: it.faults.append(f"dialog {dialog.message}"))

@@ -161,6 +161,7 @@ def build(version: str) -> Parser:
     ui = add("ui", "show the cluster in a browser, until Ctrl-C", "zhero ui")
     _add_web(ui, "--port", "serve it there; default: a free port")
     ui.add_argument("--no-browser", action="store_true", help="only say where it is")
+    ui.add_argument("--print-token", action="store_true", help="print the token of a mounted dashboard and exit")
     ui.add_argument("--read-only", action="store_true", help="nothing can be changed by the page")
     _add_place(ui)
     doctor = add("doctor", "say what is wrong here and with the cluster, and what to do about it", "zhero doctor")
@@ -231,7 +232,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     )
     _add_protection(run, "no secret and no encryption, on any bind: in a network that you trust wholly")
     _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready there")
-    what = "holds a password that opens the dashboard also to others; default: it is for this machine alone"
+    what = "file with a password for the dashboard; default: it needs a token"
     run.add_argument("--web-password-file", type=Path, metavar="FILE", help=what)
     run.add_argument("--reload", action="store_true", help="load task files again when they change")
     run.add_argument("--verbose", action="store_true", help="log what is only of use when looking for a fault")

@@ -84,8 +84,10 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
             from ..web.server import Server  # here, as most nodes serve none
             from ..web.site import Site
 
-            web = await stack.enter_async_context(Server(Site(node, password=password, open_metrics=True), *args.web))
-            logger.info("· dashboard at %s", web.url)
+            site = Site(node, password=password)
+            web = await stack.enter_async_context(Server(site, *args.web))
+            # Printed, not logged: the application's log handlers must not receive the token.
+            print(f"dashboard at {site.link(web.url)}", file=sys.stderr, flush=True)
         if reloader is not None:
             stack.callback(asyncio.ensure_future(_reload(node, reloader, logger)).cancel)
         return await serve(node, drain_timeout=args.drain_timeout)

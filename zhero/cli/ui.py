@@ -1,4 +1,4 @@
-"""`zhero ui`: the dashboard beside a running cluster, for whoever sits at this machine, until Ctrl-C."""
+"""`zhero ui`: the dashboard beside a running cluster, until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -16,13 +16,18 @@ async def ui(client: Client, args: argparse.Namespace) -> bool:
     from ..web.server import Server  # here, as no other command needs it
     from ..web.site import Site
 
+    site = Site(client, read_only=args.read_only)
+    if args.print_token:
+        print(site.tokens()[0])
+        return True
     host, port = args.port or ("127.0.0.1", 0)
-    # What is done by the page is said here, as a node says it in its log.
+    # Log dashboard actions to the terminal, as a node does.
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("zhero").setLevel(logging.INFO)
-    async with Server(Site(client, read_only=args.read_only), host, port) as web:
-        print(web.url, flush=True)
-        if not args.no_browser and not webbrowser.open(web.url):
+    async with Server(site, host, port) as web:
+        link = site.link(web.url)
+        print(link, flush=True)
+        if not args.no_browser and not webbrowser.open(link):
             say("no browser was found here: open that address in one")
         try:
             await asyncio.Event().wait()

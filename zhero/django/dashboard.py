@@ -22,18 +22,31 @@ View = Callable[..., Any]
 HttpResponse: Any = import_module("django.http").HttpResponse
 PermissionDenied: Any = import_module("django.core.exceptions").PermissionDenied
 csrf_exempt: Callable[[View], View] = import_module("django.views.decorators.csrf").csrf_exempt
+non_atomic_requests: Callable[[View], View] = import_module("django.db.transaction").non_atomic_requests
 redirect_to_login: Any = import_module("django.contrib.auth.views").redirect_to_login
 
 
-@csrf_exempt  # it takes JSON from pages of its own origin alone, so it needs no token
+@csrf_exempt  # the site accepts only same-origin JSON, so it needs no CSRF token
 def dashboard(request: Any, path: str) -> Any:
-    """A page, or what the page asks for."""
+    """Serve the page and its API to staff."""
     user = request.user
     if not user.is_authenticated:
         return redirect_to_login(request.get_full_path())
     if not (user.is_active and user.is_staff):
         raise PermissionDenied
-    site = Site(_hub(), lambda _: user.get_username(), read_only=not user.is_superuser)
+    return _respond(Site(_hub(), lambda _: user.get_username(), read_only=not user.is_superuser), request, path)
+
+
+@non_atomic_requests  # a probe must not fail because the database is down
+def monitoring(request: Any, path: str) -> Any:
+    """Serve the probes and the metrics, which need no login."""
+    return _respond(Site(_hub(), lambda _: False), request, path)
+
+
+vars(monitoring)["login_required"] = False  # what `login_not_required` does; Django before 5.1 lacks the decorator
+
+
+def _respond(site: Site, request: Any, path: str) -> Any:
     asked = Request(
         request.method,
         f"/{path}",

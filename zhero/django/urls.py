@@ -5,9 +5,12 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from .dashboard import dashboard
+from .dashboard import dashboard, monitoring
 
 re_path: Any = import_module("django.urls").re_path
 
 app_name = "zhero"
-urlpatterns = [re_path(r"^(?P<path>.*)$", dashboard, name="dashboard")]
+urlpatterns = [
+    re_path(r"^(?P<path>live|ready|metrics)$", monitoring, name="monitoring"),
+    re_path(r"^(?P<path>.*)$", dashboard, name="dashboard"),
+]

@@ -49,6 +49,8 @@ from .process_kind import is_reloader, is_test
 
 PREFIX = "ZHERO_"
 PROTECTION = ("secret", "secret_file", "insecure", "key_file")
+WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
+"""Environment variables that `zhero.web` reads. They are not settings of a node."""
 JOURNAL_WAIT_MS = 1_000
 """How long an enqueue waits for the disk under a journal that nobody has asked for."""
 OF_THE_APPLICATION = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
@@ -416,11 +418,11 @@ def _environment() -> _Source:
     found = {
         name: text for name, text in os.environ.items() if name.startswith(PREFIX) and not is_service_link(name, text)
     }
-    _refuse_unknown(found, [PREFIX + name.upper() for name in READERS], "environment variable")
+    _refuse_unknown(found, [*(PREFIX + name.upper() for name in READERS), *WEB_VARIABLES], "environment variable")
     values: dict[str, object] = {}
     for variable, text in found.items():
         name = variable.removeprefix(PREFIX).lower()
-        if text:
+        if text and variable not in WEB_VARIABLES:
             values[name] = FROM_TEXT.get(READERS[name], str)(text)
     return _Source(values, lambda name: PREFIX + name.upper(), Path.cwd())
 

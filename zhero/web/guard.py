@@ -1,57 +1,71 @@
-"""Who may see the dashboard, and who may change something by it.
+"""Access control: who may view the dashboard, and who may change things through it.
 
-It is closed by default: without `allow` it answers only to a browser on the same machine, which has asked for that very
-machine. The second half keeps out pages of others that have given their own name the address 127.0.0.1. A proxy on the
-same machine asks in the name of the whole world, so what looks like one is refused: it says whom it speaks for, or, as
-nginx does by default, speaks HTTP/1.0, which no browser does.
-
-What changes something is asked for in JSON and by a page of the same origin. A form of another page can't send JSON,
-and a script can't without being asked for its origin first.
+The dashboard is closed by default. A request needs a token, unless the application supplies `allow`. The origin of a
+request grants nothing, because a reverse proxy makes every request look local.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import inspect
 import ipaddress
 from base64 import b64decode
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from hmac import compare_digest
 from urllib.parse import urlsplit
 
 from .messages import Request, Response, text
+from .tokens import bearer_token, matches
 
 Allow = Callable[[Request], bool | str | Awaitable[bool | str | None] | None]
-"""Whether that one may see it. A text is a yes, too: the name by which the log knows who did what."""
+"""Decide whether a request may view the dashboard. A string allows it and names the user in the log."""
 ReadOnly = bool | Callable[[Request], bool | Awaitable[bool]]
 
 WRONG_S = 0.5
-"""How long whoever gives a wrong password has to wait for the answer."""
+"""Delay of the reply to a wrong password."""
+HOW_TO_GET_TOKEN = "run `zhero ui --print-token` with the application's directory, user and environment"
 
-_OF_PROXIES = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip", "via")
+_COOKIE_PREFIX = "zhero-token-"
+_PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip", "via")
 
 
 @dataclass(frozen=True, slots=True)
 class Visitor:
-    """Who has been let in. `may_act`: not only look."""
+    """An admitted user. `may_act` is false for read-only access."""
 
     name: str
     may_act: bool
 
 
+def local(request: Request) -> bool:
+    """Allow requests that appear to come from this machine: `allow=zhero.web.local`.
+
+    For development only. Behind a reverse proxy on the same machine, this can admit everyone.
+    """
+    try:
+        host = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
+    except ValueError:
+        return False
+    # Checking the host name stops DNS rebinding.
+    is_local_name = host == "localhost" or host.endswith(".localhost") or _is_loopback(host)
+    is_proxied = request.version == "1.0" or any(name in request.headers for name in _PROXY_HEADERS)
+    return _is_loopback(request.client) and is_local_name and not is_proxied
+
+
 def by_password(password: str) -> Allow:
-    """Lets in whoever knows the password, under whatever name that one gives."""
+    """Allow HTTP basic authentication with this password and any user name."""
 
     async def allow(request: Request) -> str | None:
-        kind, _, given = request.headers.get("authorization", "").partition(" ")
-        if kind.lower() != "basic":
+        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "basic":
             return None
         try:
-            name, _, said = b64decode(given, validate=True).decode().partition(":")
+            name, _, presented = b64decode(credentials, validate=True).decode().partition(":")
         except ValueError:
             return None
-        if compare_digest(said.encode(), password.encode()):
+        if compare_digest(presented.encode(), password.encode()):
             return name or "somebody"
         await asyncio.sleep(WRONG_S)
         return None
@@ -60,62 +74,71 @@ def by_password(password: str) -> Allow:
 
 
 class Guard:
-    """Lets in those that `allow` lets in, else those on this machine.
+    """Admit the requests that `allow` accepts or, without `allow`, those that carry one of the `tokens`.
 
     Args:
-        asks: whoever is not let in is asked for a name and a password.
+        asks: reply to a refused request with a basic authentication challenge.
     """
 
-    def __init__(self, allow: Allow | None, read_only: ReadOnly, *, asks: bool = False) -> None:
-        self._allow = allow
+    def __init__(
+        self, allow: Allow | None, tokens: Callable[[], Sequence[str]], read_only: ReadOnly, *, asks: bool = False
+    ) -> None:
+        self.uses_token = allow is None
+        self._allow: Allow = self._has_token if allow is None else allow
+        self._tokens = tokens
         self._read_only = read_only
         self._asks = asks
 
     async def let_in(self, request: Request) -> Visitor | Response:
-        """Who asks, or why that one is turned away."""
-        name = request.client or "somebody"
-        if self._allow is None:
-            why = why_not_local(request)
-            if why:
-                return text(403, f"{why}. To open this page to others, give the dashboard allow=, which says to whom.")
-        else:
-            allowed = self._allow(request)
-            if inspect.isawaitable(allowed):
-                allowed = await allowed
-            if not allowed and self._asks:
-                return Response(
-                    401, b"name and password, please\n", headers={"WWW-Authenticate": 'Basic realm="zhero"'}
-                )
-            if not allowed:
-                return text(403, "You are not allowed to see this page.")
-            name = allowed if isinstance(allowed, str) else name
+        """Return the visitor, or the response that refuses the request."""
+        allowed = self._allow(request)
+        if inspect.isawaitable(allowed):
+            allowed = await allowed
+        if not allowed:
+            return self._refusal()
         read_only = self._read_only(request) if callable(self._read_only) else self._read_only
         if inspect.isawaitable(read_only):
             read_only = await read_only
-        return Visitor(name, not read_only)
+        return Visitor(allowed if isinstance(allowed, str) else request.client or "somebody", not read_only)
 
+    def log_in(self, request: Request) -> Response:
+        """Exchange a bearer token for a session cookie."""
+        token = bearer_token(request)
+        if not token or not matches(token, self._tokens()):
+            return self._refusal()
+        # Browsers share cookies between ports, so each token gets its own cookie name. Without a Path attribute, the
+        # cookie is scoped to the mount as the browser sees it, whatever prefix a proxy removes.
+        name = _COOKIE_PREFIX + hashlib.sha256(token.encode()).hexdigest()[:8]
+        secure = "; Secure" if request.headers.get("origin", "").startswith("https://") else ""
+        return Response(200, b"logged in\n", headers={"Set-Cookie": f"{name}={token}; HttpOnly; SameSite=Lax{secure}"})
 
-def why_not_local(request: Request) -> str:
-    """Why it is no request of a browser on this machine; empty: it is one."""
-    if not _is_loopback(request.client):
-        return "This page answers only on the machine where it runs"
-    if not _is_own_name(request.headers.get("host", "")):
-        return "This page answers only to a name of this machine, such as localhost"
-    if request.version == "1.0" or any(name in request.headers for name in _OF_PROXIES):
-        return "This page is behind a proxy, so it can't know who asks"
-    return ""
+    def _has_token(self, request: Request) -> bool:
+        cookies = (it.strip().partition("=") for it in request.headers.get("cookie", "").split(";"))
+        presented = [bearer_token(request), *(value for name, _, value in cookies if name.startswith(_COOKIE_PREFIX))]
+        tokens = self._tokens() if any(presented) else ()
+        return any(matches(it, tokens) for it in presented)
+
+    def _refusal(self) -> Response:
+        if self._asks:
+            return Response(401, b"A password is required.\n", headers={"WWW-Authenticate": 'Basic realm="zhero"'})
+        if self.uses_token:
+            return text(403, f"The dashboard needs a token. To get it, {HOW_TO_GET_TOKEN}.")
+        return text(403, "You are not allowed to see this page.")
 
 
 def why_foreign(request: Request) -> str:
-    """Why a request that changes something may be the doing of another site's page; empty: it is not."""
+    """Return why a state-changing request may be a cross-site forgery, or an empty string.
+
+    A form cannot send JSON, and a script cannot send it without revealing its origin.
+    """
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
         return "send application/json"
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     if site is not None:
         return "" if site == "same-origin" else "it was sent by a page of another origin"
-    if origin is not None and urlsplit(origin).netloc.lower() != request.headers.get("host", "").lower():
-        return "it was sent by a page of another origin"
+    if origin is not None and origin.partition("://")[2].lower() != request.headers.get("host", "?").lower():
+        return "it was sent by a page of another origin (behind nginx, set `proxy_set_header Host $http_host`)"
     return ""
 
 
@@ -126,11 +149,3 @@ def _is_loopback(address: str) -> bool:
         return False
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return (mapped or ip).is_loopback
-
-
-def _is_own_name(host: str) -> bool:
-    try:
-        name = urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return False
-    return name == "localhost" or name.endswith(".localhost") or _is_loopback(name)

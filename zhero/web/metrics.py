@@ -1,10 +1,8 @@
-"""`/metrics`: what Prometheus reads.
+"""`/metrics` in the Prometheus text format.
 
-Any node answers for all. What belongs to one member, as counters do, has its name in the label `node`, so that a member
-that leaves takes its lines with it, and no sum falls. What the whole cluster has in common is there once.
-
-Counters are those of the homes of jobs; how long runs took is counted where they ran. Nodes of zhero 0.1.0 tell neither
-of themselves alone, so their lines are missing.
+Any node reports the whole cluster. Per-member series carry the label `node` and disappear when the member leaves, so
+apply `rate` or `increase` before summing. Counters come from a job's primary, durations from the node that ran it.
+Members of earlier releases omit the series that they do not know.
 """
 
 from __future__ import annotations
@@ -12,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from ..core.schema.requests import SPANS_MS, AskStats, AskStatus, ClusterStatus, MemberStats, Refused, Stats
 from ..core.schema.values import QUEUE_OF, Life, Member, Standing, State
@@ -47,7 +46,9 @@ async def metrics(hub: Hub) -> str:
 def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     here = [it for it in status.members if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
     names = _names([*[it.member for it in here], *[it.member for it in stats.members]])
-    yield from _of_jobs(stats.members, names)
+    tasks = {it.member.life: it.tasks for it in here}
+    members = [_with_zeros(it, {*tasks.get(it.member.life, ())}, set().union(*tasks.values())) for it in stats.members]
+    yield from _of_jobs(members, names)
     jobs = [("", {"state": _STATES[queue]}, count) for queue, count in status.queues.items() if queue in _STATES]
     yield _family("zhero_jobs", "gauge", "Jobs by state, in the cluster", [*jobs, ("", {"state": "dead"}, status.dead)])
     waits_s = status.waits_ms / 1000
@@ -84,6 +85,13 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
         "1 for a member whose event loop is late",
         {it.member.life: int(it.lagging) for it in here},
     )
+
+
+def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
+    """Add the missing series with the value 0. Prometheus sees no increase in a series that starts at 1."""
+    counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
+    spans = {task: [0] * (len(SPANS_MS) + 2) for task in own_tasks}
+    return replace(stats, tasks=counts | stats.tasks, spans=spans | stats.spans)
 
 
 def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[str]:

@@ -1,20 +1,24 @@
-"""A small HTTP/1.1 server for the dashboard alone, so that `zhero run --web` needs nothing installed.
+"""The HTTP server of `zhero run --web` and `zhero ui`.
 
-It lives on the loop of the node, where all that it does is little. Whatever is not a plain request with a length is
-refused, and everything has a limit: connections, the size of what is sent, and the time for it.
+The standard library parses requests, in one thread per connection, so no client can block the node's event loop. The
+loop only accepts connections and answers complete requests. Connections, request size and request time are bounded.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
+import io
 import os
-import re
-from dataclasses import replace
-from http import HTTPStatus
+import socket
+import threading
+import time
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler
 from types import TracebackType
-from typing import Self
-from urllib.parse import parse_qsl, unquote
+from typing import Any, Self
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from ..errors import BindFailed
 from .messages import BODY_MAX_BYTES, Request, Response, text
@@ -23,135 +27,254 @@ from .site import Site
 HEAD_MAX_BYTES = 32 * 1024
 CONNECTIONS_MAX = 100
 IDLE_S = 75.0
-"""How long a connection stays open on which nothing is asked."""
+"""How long a connection stays open between requests."""
 REQUEST_S = 15.0
-"""How long a request may take to arrive, and an answer to be taken."""
-LISTEN_ON_S = 1.0
-"""How long whoever is refused may go on."""
-
-_FIRST_LINE = re.compile(r"([A-Z]{1,10}) (/[!-~]*) HTTP/(1\.[01])")
-_FIELD = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]+):[ \t]*([^\x00\r\n]*?)[ \t]*")
+"""How long a client may take to send a request, or to receive a response."""
+LINGER_S = 1.0
+"""How long the rest of a refused request is read. Closing with unread input would discard the response."""
+ACCEPT_RETRY_S = 0.1
 
 
-class _Refused(Exception):
-    """A request that is not taken; `response`: why."""
+class _HeadTooLarge(Exception):
+    """The request line and headers exceed `HEAD_MAX_BYTES`."""
 
-    def __init__(self, status: int, why: str) -> None:
-        super().__init__(why)
-        self.response = text(status, why)
+
+class _Input(io.RawIOBase):
+    """A socket reader with a deadline for all reads together, so that a trickle of bytes cannot extend it."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._deadline = 0.0
+
+    def allow(self, seconds: float) -> None:
+        self._deadline = time.monotonic() + seconds
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        remaining_s = self._deadline - time.monotonic()
+        if remaining_s <= 0:
+            raise TimeoutError
+        self._connection.settimeout(remaining_s)
+        return self._connection.recv_into(buffer)
+
+
+class _Reader(io.BufferedReader):
+    """A buffered reader that limits the total size of the lines in a request head."""
+
+    head_bytes = 0
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        line = super().readline(HEAD_MAX_BYTES - self.head_bytes + 1)
+        self.head_bytes += len(line)
+        if self.head_bytes > HEAD_MAX_BYTES:
+            raise _HeadTooLarge
+        return line
+
+
+class _Handler(BaseHTTPRequestHandler):
+    """Serve the requests of one connection."""
+
+    protocol_version = "HTTP/1.1"
+    default_request_version = "HTTP/1.0"  # HTTP/0.9 responses would have no status line
+    disable_nagle_algorithm = True
+
+    def __init__(self, connection: socket.socket, peer: Any, answer: Callable[[Request], Response]) -> None:
+        self._answer = answer
+        self._input = _Input(connection)
+        self._reader = _Reader(self._input)
+        self.requestline, self.command, self.request_version = "", "", self.default_request_version
+        no_server: Any = None
+        super().__init__(connection, peer, no_server)
+
+    def setup(self) -> None:
+        super().setup()
+        self.rfile.close()
+        self.rfile = self._reader
+
+    def handle_one_request(self) -> None:
+        self._input.allow(IDLE_S)
+        self._reader.peek(1)
+        self._input.allow(REQUEST_S)
+        self._reader.head_bytes = 0
+        try:
+            super().handle_one_request()
+        except _HeadTooLarge:
+            self.send_error(431, "the headers are too long")
+
+    def do_GET(self) -> None:
+        length = self.headers.get("content-length", "0").strip()
+        repeated = any(len(self.headers.get_all(name, [])) > 1 for name in ("host", "content-length", "origin"))
+        # The parser stores everything after a malformed header line as the payload.
+        if repeated or self.headers.get_payload():
+            self.send_error(400, "malformed or repeated header")
+        elif "transfer-encoding" in self.headers or not length.isdecimal() or len(length) > 10:
+            self.send_error(411, "send a valid Content-Length")
+        elif int(length) > BODY_MAX_BYTES:
+            self.send_error(413, "the request is too large")
+        else:
+            self._serve(int(length))
+
+    do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = do_GET
+
+    def _serve(self, length: int) -> None:
+        try:
+            target = urlsplit(self.path)
+        except ValueError:
+            self.send_error(400, "malformed request target")
+            return
+        body = self._reader.read(length)
+        if len(body) < length:
+            raise ConnectionAbortedError
+        request = Request(
+            self.command,
+            unquote(target.path) or "/",
+            dict(parse_qsl(target.query, keep_blank_values=True)),
+            {name.lower(): value.strip() for name, value in self.headers.items()},
+            body,
+            self.client_address[0],
+            self.request_version.removeprefix("HTTP/"),
+        )
+        self._send(self._answer(request))
+
+    def _send(self, response: Response) -> None:
+        self.connection.settimeout(REQUEST_S)
+        self.send_response(response.status)
+        for name, value in response.all_headers():
+            self.send_header(name, value)
+        if self.close_connection:
+            self.send_header("Connection", "close")
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(response.body)
+
+    def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
+        self.close_connection = True
+        self._send(text(code, message or "bad request"))
+        self.connection.shutdown(socket.SHUT_WR)
+        self._input.allow(LINGER_S)
+        while self._reader.read1():
+            pass
+
+    def version_string(self) -> str:
+        return "zhero"
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Keep no access log."""
 
 
 class Server:
-    """Serves a site on one address while it is entered."""
+    """Serve a site on one address while the context is entered."""
 
     def __init__(self, site: Site, host: str, port: int) -> None:
         self._site = site
         self._host, self._port = host, port
-        self._open: set[asyncio.Task[None]] = set()
+        self._listeners: list[socket.socket] = []
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
+        # Only the event loop touches these. A connection maps to whether its request is being answered; the one
+        # that has waited longest for its client comes first.
+        self._connections: dict[socket.socket, bool] = {}
 
     async def __aenter__(self) -> Self:
-        """Raises:
-        BindFailed: somebody else listens there, or it is no address of this machine.
+        """Start listening.
+
+        Raises:
+            BindFailed: the port is in use, or the address does not belong to this machine.
         """
+        self._loop = asyncio.get_running_loop()
         try:
-            self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=HEAD_MAX_BYTES)
+            found = await self._loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+            for family, _, _, _, address in dict.fromkeys(found):
+                listener = socket.create_server((address[0], self._port, *address[2:]), family=family)
+                self._listeners.append(listener)
+                listener.setblocking(False)
+                self._port = listener.getsockname()[1]
         except (OSError, OverflowError) as error:
-            number = error.errno if isinstance(error, OSError) else None
-            why = os.strerror(number) if number and number > 0 else error
-            raise BindFailed(f"the dashboard can't listen on {self._host}:{self._port}: {why}") from None
-        self._port = self._server.sockets[0].getsockname()[1]
+            if not self._listeners:  # "localhost" may also resolve to ::1 on a host without IPv6
+                number = error.errno if isinstance(error, OSError) else None
+                why = os.strerror(number) if number and number > 0 else error
+                raise BindFailed(f"the dashboard can't listen on {self._host}:{self._port}: {why}") from None
+        self._tasks.update(asyncio.create_task(self._accept(it)) for it in self._listeners)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._server.close()
-        for task in self._open:
+        for task in self._tasks:
             task.cancel()
-        if self._open:
-            await asyncio.wait(self._open)
-        await asyncio.sleep(0)  # in which the loop closes their sockets
+        for connection in list(self._connections):
+            self._disconnect(connection)
+        await asyncio.wait(self._tasks)
+        for listener in self._listeners:
+            listener.close()
+        for _ in range(CONNECTIONS_MAX):  # wait for the threads
+            await self._slots.acquire()
 
     @property
     def url(self) -> str:
-        """Where a browser finds it."""
+        """The address for a browser."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self._host, self._host)
         return f"http://{f'[{host}]' if ':' in host else host}:{self._port}/"
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, listener: socket.socket) -> None:
+        while True:
+            try:
+                connection, peer = await self._loop.sock_accept(listener)
+            except OSError:  # out of file descriptors, or the client has gone
+                await asyncio.sleep(ACCEPT_RETRY_S)
+                continue
+            if self._slots.locked():  # idle and slow clients must not lock out the probes
+                stalest = next((it for it, is_busy in self._connections.items() if not is_busy), None)
+                if stalest is not None:
+                    self._disconnect(stalest)
+            try:
+                await self._slots.acquire()
+            except asyncio.CancelledError:
+                connection.close()
+                raise
+            self._connections[connection] = False
+            try:
+                threading.Thread(target=self._serve, args=(connection, peer), name="zhero-web", daemon=True).start()
+            except RuntimeError:  # out of threads
+                self._release(connection)
+            await asyncio.sleep(0)  # neither await above yields while connections keep arriving
+
+    def _serve(self, connection: socket.socket, peer: Any) -> None:
+        """Run in the thread of a connection."""
+
+        def answer(request: Request) -> Response:
+            return asyncio.run_coroutine_threadsafe(self._answer(connection, request), self._loop).result()
+
+        try:
+            with contextlib.suppress(OSError, concurrent.futures.CancelledError):  # the client or the server has gone
+                _Handler(connection, peer, answer)
+        finally:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._release, connection)
+
+    async def _answer(self, connection: socket.socket, request: Request) -> Response:
+        if connection not in self._connections:
+            raise ConnectionAbortedError
         task = asyncio.current_task()
         assert task is not None
-        self._open.add(task)
+        self._tasks.add(task)
+        self._connections[connection] = True
         try:
-            while len(self._open) <= CONNECTIONS_MAX and await self._answer_one(reader, writer):
-                pass
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):  # whoever asked is gone
-            pass
-        except asyncio.CancelledError:  # the server ends; nobody waits for this task but `__aexit__`
-            writer.transport.abort()
+            return await self._site.answer(request)
         finally:
-            self._open.discard(task)
-            writer.close()
+            self._tasks.discard(task)
+            if self._connections.pop(connection, False):
+                self._connections[connection] = False
 
-    async def _answer_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Returns: whether another request may follow."""
-        async with asyncio.timeout(IDLE_S):
-            begin = await reader.readexactly(1)
-        async with asyncio.timeout(REQUEST_S):
-            try:
-                head = begin + await reader.readuntil(b"\r\n\r\n")
-                request, length = _read(head.decode("latin-1"), writer)
-            except asyncio.LimitOverrunError:
-                return await _refuse(reader, writer, text(431, "the headers are too long"))
-            except _Refused as refused:
-                return await _refuse(reader, writer, refused.response)
-            body = await reader.readexactly(length)
-        response = await self._site.answer(replace(request, body=body))
-        closes = request.version == "1.0" or "close" in request.headers.get("connection", "").lower()
-        await _write(writer, response, closes=closes, has_body=request.method != "HEAD")
-        return not closes
+    def _disconnect(self, connection: socket.socket) -> None:
+        """Interrupt the thread of a connection."""
+        del self._connections[connection]
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
 
-
-def _read(head: str, writer: asyncio.StreamWriter) -> tuple[Request, int]:
-    """The request without its body, and how long that is."""
-    first, *lines = head[:-4].split("\r\n")
-    asked = _FIRST_LINE.fullmatch(first)
-    fields = [it for line in lines if (it := _FIELD.fullmatch(line)) is not None]
-    if asked is None or len(fields) < len(lines):
-        raise _Refused(400, "that is no request of HTTP/1.1")
-    headers: dict[str, str] = {}
-    for it in fields:
-        name = it[1].lower()
-        if name in headers and name in ("host", "content-length", "origin"):
-            raise _Refused(400, f"{name} is there twice")
-        headers[name] = it[2]
-    length = headers.get("content-length", "0")
-    if "transfer-encoding" in headers or not re.fullmatch("[0-9]{1,10}", length):
-        raise _Refused(411, "say how long the body is")
-    if int(length) > BODY_MAX_BYTES:
-        raise _Refused(413, "that is too much for one request")
-    path, _, query = asked[2].partition("?")
-    peer = writer.get_extra_info("peername")
-    client = peer[0] if peer else ""
-    asked_for = dict(parse_qsl(query, keep_blank_values=True))
-    return Request(asked[1], unquote(path), asked_for, headers, client=client, version=asked[3]), int(length)
-
-
-async def _refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, response: Response) -> bool:
-    """Say why, and hear out what is still coming: where that is left unread, the answer is lost, too."""
-    await _write(writer, response, closes=True)
-    writer.write_eof()
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(LISTEN_ON_S):
-            while await reader.read(HEAD_MAX_BYTES):
-                pass
-    return False
-
-
-async def _write(writer: asyncio.StreamWriter, response: Response, *, closes: bool, has_body: bool = True) -> None:
-    lines = [f"HTTP/1.1 {response.status} {HTTPStatus(response.status).phrase}"]
-    lines += [f"{name}: {value}" for name, value in response.all_headers()]
-    lines += ["Connection: close"] if closes else []
-    writer.write("\r\n".join([*lines, "", ""]).encode("latin-1") + (response.body if has_body else b""))
-    async with asyncio.timeout(REQUEST_S):
-        await writer.drain()
+    def _release(self, connection: socket.socket) -> None:
+        self._connections.pop(connection, None)
+        connection.close()
+        self._slots.release()

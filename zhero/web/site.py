@@ -1,16 +1,17 @@
-"""What the dashboard answers: probes, metrics, the page, and what the page asks for.
+"""Request routing: probes, metrics, the page and its API.
 
-It keeps nothing and does nothing by itself: each request is at most a few questions to the cluster, so where nobody
-looks it costs nothing.
+The site does no background work. Each request costs at most a few queries to the cluster.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-from ..errors import JobNotFound, NodeError, NotBound, NotReached, NotRunning, TaskError, ZheroError
+from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, NotRunning, TaskError, ZheroError
 from ..hub import Hub
 from ..logger import LOG
 from ..node import Node
@@ -20,6 +21,7 @@ from . import actions, screens
 from .guard import Allow, Guard, ReadOnly, Visitor, by_password, why_foreign
 from .messages import Request, Response, as_json, text
 from .metrics import KIND, metrics
+from .tokens import bearer_token, cluster_tokens, configured_token, matches
 
 STATIC = Path(__file__).parent / "static"
 KINDS = {
@@ -33,19 +35,17 @@ POLICY = (
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 """Nothing runs or is loaded but what is in this package, whatever text a job brings into the page."""
+LOGIN_FILES = ("/login.js", "/style.css", "/logo.svg")
+"""Files that the login page loads, so they need no token."""
 
 Source = Hub | Callable[[], Hub] | None
 
 
 class Site:
-    """Answers requests.
+    """Answer HTTP requests. See `zhero.web.app` for the arguments.
 
     Args:
-        source: the node or client that is asked; a function that gives it; None: the node that runs in this process.
-        allow: says who may see the page; None: whoever sits at this machine.
-        read_only: nobody may change anything, or those may not of whom this function says so.
-        password: in place of `allow`: whoever knows it may see the page.
-        open_metrics: `/metrics` is for everybody who reaches this server, as the probes are.
+        password: require this password instead of `allow` or a token.
     """
 
     def __init__(
@@ -55,15 +55,33 @@ class Site:
         *,
         read_only: ReadOnly = False,
         password: str | None = None,
-        open_metrics: bool = False,
+        token: str | None = None,
+        metrics_token: str | None = None,
     ) -> None:
+        if password is not None:
+            allow = by_password(password)
+        if allow is not None and token is not None:
+            raise ConfigError("pass either allow= or token=: with allow=, the dashboard does not check a token")
         self._source = source
-        is_asked = password is not None
-        self._guard = Guard(by_password(password) if password is not None else allow, read_only, asks=is_asked)
-        self._open_metrics = open_metrics
+        self._token = configured_token(token, "token", "ZHERO_DASHBOARD_TOKEN")
+        self._metrics_token = configured_token(metrics_token, "metrics_token", "ZHERO_METRICS_TOKEN")
+        self._link_tokens: list[str] = []
+        self._guard = Guard(allow, self.tokens, read_only, asks=password is not None)
+        self.derives_token = allow is None and self._token is None
+
+    def link(self, url: str) -> str:
+        """Return a login link. Its token is valid only in this process, since printed links end up in logs."""
+        if not self._guard.uses_token:
+            return url
+        self._link_tokens = self._link_tokens or [secrets.token_hex(24)]
+        return f"{url}#token={self._link_tokens[0]}"
+
+    def tokens(self) -> list[str]:
+        """Return the valid dashboard tokens, the current permanent one first."""
+        return [*(cluster_tokens(self._hub()) if self._token is None else [self._token]), *self._link_tokens]
 
     async def answer(self, request: Request) -> Response:
-        """Whatever goes wrong is an answer, too."""
+        """Answer a request. Errors become responses."""
         try:
             return await self._answer(request)
         except ZheroError as error:
@@ -78,16 +96,21 @@ class Site:
             return self._live()
         if reads and request.path == "/ready":
             return await self._ready()
-        if reads and request.path == "/metrics" and self._open_metrics:
-            return await self._metrics()
+        if reads and request.path == "/metrics":
+            return await self._metrics(request)
+        if reads and request.path in LOGIN_FILES:
+            return _file(request.path)
+        if self._guard.uses_token and request.method == "POST" and request.path == "/login":
+            return self._guard.log_in(request)
         visitor = await self._guard.let_in(request)
         if isinstance(visitor, Response):
-            return visitor
+            shows_login = self._guard.uses_token and reads and request.path == "/"
+            return replace(_file("/login.html"), status=403) if shows_login else visitor
         if request.path.startswith("/api/"):
             return await self._api(request, visitor, request.path.removeprefix("/api/"))
         if not reads:
             return text(405, "only GET", Allow="GET, HEAD")
-        return await self._metrics() if request.path == "/metrics" else _file(request.path)
+        return _file(request.path)
 
     async def _api(self, request: Request, visitor: Visitor, name: str) -> Response:
         if request.method in ("GET", "HEAD") and name in screens.SCREENS:
@@ -127,7 +150,9 @@ class Site:
             return text(503, str(error))
         return text(200, "ready")
 
-    async def _metrics(self) -> Response:
+    async def _metrics(self, request: Request) -> Response:
+        if self._metrics_token is not None and not matches(bearer_token(request), [self._metrics_token]):
+            return text(403, "Send the metrics token in the header `Authorization: Bearer TOKEN`.")
         return Response(200, (await metrics(self._hub())).encode(errors="backslashreplace"), KIND)
 
     def _hub(self) -> Hub:

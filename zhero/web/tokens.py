@@ -1,0 +1,59 @@
+"""Tokens for the dashboard and for `/metrics`.
+
+The default dashboard token is a keyed hash of the cluster's secret. Every process that has the secret computes the same
+token, also after a restart, and the secret cannot be recovered from it.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+from collections.abc import Iterable
+
+from ..client import Client
+from ..cluster.secrets import keys_of
+from ..errors import ConfigError
+from ..hub import Hub
+from ..node import Node
+from .messages import Request
+
+TOKEN_MIN_LENGTH = 16
+_TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]+")  # valid in a bearer header, a cookie and a URL fragment
+
+
+def configured_token(given: str | None, argument: str, variable: str) -> str | None:
+    """Return the token from an argument, else from an environment variable, else None.
+
+    Raises:
+        ConfigError: the token is too short or has unsupported characters.
+    """
+    token = (os.environ.get(variable) or None) if given is None else given
+    if token is not None and (len(token) < TOKEN_MIN_LENGTH or not _TOKEN.fullmatch(token)):
+        raise ConfigError(
+            f"{variable if given is None else argument} must be at least {TOKEN_MIN_LENGTH} characters of "
+            "A-Z a-z 0-9 . _ ~ + / = -; create one with `openssl rand -hex 24`"
+        )
+    return token
+
+
+def cluster_tokens(hub: Hub) -> list[str]:
+    """Derive one dashboard token from each secret of the cluster, the current one first."""
+    if not isinstance(hub, Node | Client):
+        return []
+    cluster = (hub.settings if isinstance(hub, Node) else hub._settings).as_cluster()  # pyright: ignore[reportPrivateUsage]
+    # A cluster with per-node keys, or an insecure one, has no shared secret: use this user's key on this host.
+    secret = cluster.secret or cluster.meeting().own_secret()
+    label = f"zhero dashboard token of {cluster.name}".encode()
+    return [hmac.digest(keys_of(it, cluster.name).server_secret, label, "sha256")[:24].hex() for it in secret.texts]
+
+
+def bearer_token(request: Request) -> str:
+    """Return the token in the `Authorization` header, or an empty string."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def matches(presented: str, tokens: Iterable[str]) -> bool:
+    """Compare a presented token with the valid ones, each in constant time."""
+    return presented.isascii() and any(hmac.compare_digest(presented, token) for token in tokens)
