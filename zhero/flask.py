@@ -1,34 +1,45 @@
 """Background tasks in a Flask application: `Zhero(app, tasks=[...])`.
 
-Each worker runs a node from its first request on, so after the fork of a server, and each job has an application
-context around it.
+Each worker of the server runs one node, which starts once the worker has loaded the application. Every job runs in an
+application context. `flask` commands other than `run` start no node and send their calls to the running ones.
 """
 
 from __future__ import annotations
 
+import asyncio
+import atexit
+import concurrent.futures
+import contextlib
 from collections.abc import Iterable
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from flask import Flask
+from flask.cli import ScriptInfo
 
-from .errors import NotRunning
+from .client import Client
+from .core.schema.requests import Answer, Call
+from .errors import NotReached, NotRunning
+from .logger import LOG
 from .node import Node
 from .tasks.task import Task
+from .worker_boot import after_loading
 
 __all__ = ["Zhero"]
 
+CLIENT_OPTIONS = ("cluster", "join", "runtime_dir", "secret", "secret_file", "insecure", "key_file", "allow")
+
+_latest: Zhero | None = None
+
 
 class Zhero:
-    """The extension. `app.config["ZHERO"]` may have arguments of `zhero.Node`, too.
+    """The Flask extension. `app.config["ZHERO"]` may hold further arguments of `zhero.Node`.
 
     Args:
-        app: or call `init_app` with it.
-        tasks, options: as those of `zhero.Node`.
-
-    Attributes:
-        node: of this process: `zhero.node.enqueue_sync(task, {...})`, `zhero.node.result_sync(id)`.
+        app: the application; or call `init_app` later.
+        tasks, options: as for `zhero.Node`.
     """
 
     def __init__(
@@ -44,27 +55,79 @@ class Zhero:
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
-        """For an application that a function makes.
+        """Attach the extension to an application, for example in an application factory.
 
         Raises:
             ConfigError, TaskInvalid: as `zhero.Node`.
         """
+        global _latest
         config: Any = app.config
         options: dict[str, Any] = {**config.get("ZHERO", {}), **self._options}
         middleware = [app.app_context, *options.pop("middleware", ())]
-        self._node = Node(self._tasks, middleware=middleware, **options)
-        app.extensions["zhero"] = self
+        self._node = _FlaskNode(self._tasks, middleware=middleware, **options)
+        app.extensions["zhero"] = _latest = self
         app.before_request(self._start)
+        after_loading(self._start_at_boot)
 
     @property
     def node(self) -> Node:
-        """Raises:
-        NotRunning: `init_app` was not called.
+        """The node of this process: `node.enqueue_sync(task, {...})`, `node.result_sync(id)`.
+
+        Raises:
+            NotRunning: `init_app` has not been called.
         """
         if self._node is None:
             raise NotRunning("this extension has no application yet: call init_app(app)")
         return self._node
 
     def _start(self) -> None:
-        if self.node.state in ("new", "starting"):  # of requests that come at once each waits
+        if self.node.state in ("new", "starting"):  # concurrent first requests all wait for the start
             self.node.start()
+
+    def _start_at_boot(self) -> None:
+        if self is not _latest:  # a factory may be called twice, and the server then serves the last application
+            return
+        try:
+            self._start()
+        except Exception as error:
+            LOG.error("! the node could not start, and will try again at the next request: %s", error)
+
+
+class _FlaskNode(Node):
+    """A node that acts as a client in a `flask` command, unless the command starts it."""
+
+    def __init__(self, tasks: Any, **options: Any) -> None:
+        super().__init__(tasks, **options)
+        self._client_options = {name: options[name] for name in CLIENT_OPTIONS if name in options}
+        self._client: Client | None = None
+
+    def _is_client(self) -> bool:
+        if self.state != "new":
+            return False
+        context = import_module("click").get_current_context(silent=True)
+        return self._client is not None or (context is not None and context.find_object(ScriptInfo) is not None)
+
+    def _connect(self) -> Client:
+        if self._client is None:
+            client = Client(**self._client_options)
+            try:
+                client.__enter__()
+            except NotReached as error:
+                raise NotReached(str(error).replace("`zhero run`", "your web server or `zhero run app:node`")) from None
+            atexit.register(client.__exit__, None, None, None)
+            self._client = client
+        return self._client
+
+    async def ask(self, call: Call) -> Answer:
+        if self._is_client():
+            return await (self._client or await asyncio.to_thread(self._connect)).ask(call)
+        return await super().ask(call)
+
+    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        return self._connect().ask_soon(call) if self._is_client() else super().ask_soon(call)
+
+    def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
+        return contextlib.nullcontext() if self._is_client() else super().waiting()
+
+    def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._is_client() else super().waiting_sync()

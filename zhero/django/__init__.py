@@ -1,10 +1,10 @@
-"""Runs the tasks of Django: `TASKS = {"default": {"BACKEND": "zhero.django.Backend"}}`.
+"""A backend for Django's tasks: `TASKS = {"default": {"BACKEND": "zhero.django.Backend"}}`.
 
-Each process that serves requests runs a node, from its first request on, and management commands are clients of these.
-A task of Django is one of zhero's with the same name (`tasks.py`); who this process is, is `process.py`'s to say.
-With `"zhero.django"` in `INSTALLED_APPS` there is `manage.py zhero`, a process that only runs tasks.
+Each process that serves requests runs one node; `wsgi()` and `asgi()` start it when the worker boots. Management
+commands are clients of those nodes. With `"zhero.django"` in `INSTALLED_APPS`, `manage.py zhero` runs tasks only.
 """
 
-from .backend import Backend
+from .backend import Backend, get_hub
+from .servers import asgi, wsgi
 
-__all__ = ["Backend"]
+__all__ = ["Backend", "asgi", "get_hub", "wsgi"]

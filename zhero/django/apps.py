@@ -1,17 +1,17 @@
-"""For `INSTALLED_APPS`."""
+"""The entry for `INSTALLED_APPS`."""
 
 from __future__ import annotations
 
-from .backend import begin
+from .backend import start_at_request
 from .contract import AppConfig, request_started
 
 
 class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """Adds `manage.py zhero`, and lets each process that serves take part from its first request on."""
+    """Adds `manage.py zhero`, and starts the node at the first request if it was not started at boot."""
 
     name = "zhero.django"
     label = "zhero"
     verbose_name = "zhero"
 
     def ready(self) -> None:
-        request_started.connect(begin, dispatch_uid="zhero")
+        request_started.connect(start_at_request, dispatch_uid="zhero")

@@ -1,73 +1,103 @@
-"""The backend that Django asks to run tasks."""
+"""The task backend: validates tasks, enqueues them and looks up their results."""
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass, fields, replace
-from datetime import timedelta
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 
-from ..core.schema.values import JobId, job_text
-from ..errors import ConfigError, JobFailed, JobNotFound, TaskError
+from ..core.schema.requests import FindJob, Listed
+from ..core.schema.values import NO_JOB, job_from_text, job_text
+from ..errors import ConfigError, JobFailed, JobNotFound, NotReached, TaskError, TaskNotFound
+from ..hub import Hub
 from ..settings.process_kind import is_test
-from ..tasks.job import enqueue_all, refuse_on_a_loop
+from ..tasks.job import JobOptions, encode_params, enqueue_all, refuse_on_a_loop
+from ..views.models import JobView
+from ..views.outcomes import Outcomes
+from .announcement import Announcement
+from .calls import Call, CallHeader, is_wrapped
 from .contract import (
     BaseTaskBackend,
     ImproperlyConfigured,
     InvalidTask,
-    Status,
     TaskResultDoesNotExist,
-    autodiscover_modules,
     checks,
+    normalize_json,
     request_started,
+    sync_to_async,
     task_backends,
-    task_enqueued,
     transaction,
 )
 from .contract import Task as DjangoTask
+from .definition import BackendTask
 from .process import Process, is_client, process_of
-from .tasks import Asked, ended_result, open_result, result_of, zhero_task_of
+from .results import from_job, from_record, new_result, update
 
 T = TypeVar("T")
 
-ANSWER_S = 5.0
-"""How long is waited for the result of a job that has ended."""
+RESULT_WAIT_S = 5.0
+"""How long to wait for the stored result of a job that has finished."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass, reportGeneralTypeIssues]
-    """A task of Django with options of zhero's, which `zhero.Task` explains: `@task(retries=5, timeout=30)`.
+    """A Django task with the options of `zhero.Task`: `@task(retries=5, timeout=30)`.
 
-    The decorator of Django 6.0 takes none; there they stand in `OPTIONS["TASKS"]`.
+    The decorator of Django 6.0 does not pass options on. With that version, set them in `OPTIONS["TASKS"]`.
     """
 
-    retries: int | None = None
-    backoff: float | timedelta | None = None
+    # hash=False where the value may be a list: tasks must stay hashable.
+    description: Any = None
+    scope: Any = None
+    frequency: Any = None
+    fixed_rate: Any = None
+    run_on_start: Any = None
+    cron: Any = None
+    tz: Any = None
+    jitter: Any = None
+    max_late: Any = None
+    announce: Any = None
+    timeout: Any = None
+    retries: Any = None
+    backoff: Any = None
     retry_on: Any = None
     discard_on: Any = None
-    timeout: float | timedelta | None = None
-    delivery: str | None = None
-    result_ttl: float | timedelta | None = None
+    backups: Any = None
+    max_running: Any = None
+    rate: Any = None
+    in_order: Any = None
+    limits: Any = field(default=None, hash=False)
+    delivery: Any = None
+    executor: Any = None
+    result_ttl: Any = None
+    reenqueue_on_error: Any = None
+    sensitive: Any = field(default=None, hash=False)
+    middleware: Any = field(default=None, hash=False)
+    version: Any = None
+    unique: Any = field(default=None, hash=False)
 
 
-_OPTIONS = tuple(field.name for field in fields(Task) if field.name in Task.__annotations__)
+_OPTIONS = tuple(Task.__annotations__)
 
 
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """`TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {...}}}`.
 
-    Options are the arguments of `zhero.Node`, and besides them:
-        enqueue_on_commit: tasks are enqueued when the transaction has committed; True, or the alias of a database.
-        TASKS: path of a task -> options of it, as `zhero.task` takes them.
+    The options are the arguments of `zhero.Node`, and:
+        enqueue_on_commit: enqueue when the current transaction commits; True, or the alias of a database.
+        TASKS: maps the path of a task to its options, as `zhero.task` takes them.
+
+    Raises:
+        ImproperlyConfigured: an option is unknown or invalid.
     """
 
     task_class = Task
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
-        """Raises:
-        ImproperlyConfigured: an option is none, or has a value that it can't have.
-        """
         super().__init__(alias, params)  # pyright: ignore[reportUnknownMemberType]
         options = dict(self.options)
         on_commit = options.pop("enqueue_on_commit", None)
@@ -78,142 +108,214 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         except (TypeError, ConfigError) as error:
             text = str(error).replace("Node.__init__()", "the backend")
             raise ImproperlyConfigured(f'TASKS["{alias}"]["OPTIONS"]: {text}') from error
-        request_started.connect(begin, dispatch_uid="zhero")
+        self._process.expect(self._task_options)
+        request_started.connect(start_at_request, dispatch_uid="zhero")
 
     @property
     def process(self) -> Process:
-        """What all backends of this process with these options share."""
+        """The state that this backend shares with all others that have the same node options."""
         return self._process
 
     def validate_task(self, task: Any) -> None:
-        """A task is defined, or is about to be enqueued.
+        """Check and register a task. Django calls this when the task is defined.
 
         Raises:
-            InvalidTask: it can't be run elsewhere, or an option is wrong.
+            InvalidTask: other processes cannot run it, or an option is invalid.
         """
+        self._register(task)
+
+    def _register(self, task: Any) -> BackendTask:
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]
-        known = self._process.origin(task.module_path)
-        if known is not None and known.func is task.func:
-            return
-        if "<" in task.func.__qualname__:
-            raise InvalidTask(f"{task.func.__qualname__} can't be imported by other processes: give it a name")
-        said = {name: getattr(task, name, None) for name in _OPTIONS}
-        options = {name: value for name, value in said.items() if value is not None}
-        try:
-            made = zhero_task_of(task, {**self._task_options.get(task.module_path, {}), **options}, type(self))
-        except (TaskError, TypeError) as error:
-            raise InvalidTask(str(error)) from error
-        self._process.add(task, made)
+        path = task.module_path
+        if task.queue_name != "default":
+            self._process.warn_once(f"queue_name={task.queue_name!r} has no effect: every node runs every task")
+        known = self._process.find(path)
+        if known is None or known.origin.func is not task.func:
+            if "<" in task.func.__qualname__:
+                raise InvalidTask(f"other processes cannot import {task.func.__qualname__}: define it with `def`")
+            decorated = {name: value for name in _OPTIONS if (value := getattr(task, name, None)) is not None}
+            try:
+                known = BackendTask(task, {**self._task_options.get(path, {}), **decorated}, type(self))
+                self._process.add(known)
+            except (TaskError, TypeError) as error:
+                raise InvalidTask(str(error)) from error
+        elif known.origin.backend != self.alias and path in self._task_options:
+            self._process.warn_once(
+                f'the options of {path} in TASKS["{self.alias}"] have no effect: '
+                f'set them in TASKS["{known.origin.backend}"], the backend that the task is defined with'
+            )
+        return known
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
-        """For `manage.py check`."""
-        known = [self._process.origin(path) for path in self._task_options]
+        """Report options for tasks that do not exist, for `manage.py check`."""
+        if self._task_options:
+            self._process.discover()
         return [
             checks.Warning(f'TASKS["{self.alias}"]["OPTIONS"]["TASKS"]: there is no task {path}', id="zhero.W001")
-            for path, task in zip(self._task_options, known, strict=True)
-            if task is None
+            for path in self._task_options
+            if self._process.find(path) is None
         ]
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Hand a task to the cluster: two processes have it when this returns, or the transaction has committed.
+        """Enqueue a task and wait until it is stored. With `enqueue_on_commit`, do so when the transaction commits.
 
         Raises:
-            InvalidTask, TypeError: nothing was enqueued.
-            ZheroError: the cluster can't take it, or can't be reached.
+            InvalidTask, TypeError, ParamsInvalid: the task or its arguments are invalid; nothing was enqueued.
+            ZheroError: the cluster refused the job or cannot be reached.
         """
-        result, send = self._prepared(task, args, kwargs)
+        refuse_on_a_loop("enqueue()", "`await task.aenqueue(...)` here")
+        result, announcement, send = self._prepare(task, args, kwargs)
 
-        def wait() -> None:
-            self._wait(send(), "enqueue()", "`await task.aenqueue(...)` here")
-            self._tell(result)
+        def send_and_announce() -> None:
+            with announcement:
+                self._wait(send)
+                announcement.send()
 
         if self._database is None:
-            wait()
+            send_and_announce()
         else:
-            transaction.on_commit(wait, using=self._database)
+            transaction.on_commit(send_and_announce, using=self._database)
         return result
 
     async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """The same on a loop. A transaction is of one thread, so where that is to be waited for, it does in its own."""
-        if self._database is not None:
+        """Enqueue a task from async code."""
+        if self._database is not None:  # a transaction belongs to the thread that runs the ORM calls
             return await super().aenqueue(task, args, kwargs)  # pyright: ignore
-        result, send = self._prepared(task, args, kwargs)
-        await send()
-        self._tell(result)
+        result, announcement, send = self._prepare(task, args, kwargs)
+        with announcement:
+            await send()
+            await sync_to_async(announcement.send)()  # receivers may use the ORM
         return result
 
-    def _wait(self, question: Coroutine[Any, Any, T], what: str, instead: str) -> T:
-        """Block this thread, which is that of a test's transaction and may have to run the task."""
-        try:
-            refuse_on_a_loop(what, instead)
-            hub = self._process.hub()
-            with hub.waiting_sync():
-                return hub.run_sync(question)
-        finally:
-            question.close()
-
-    def _tell(self, result: Any) -> None:
-        """It has been enqueued."""
-        task_enqueued.send(type(self), task_result=result)
-
-    def _prepared(self, task: Any, args: Any, kwargs: Any) -> tuple[Any, Callable[[], Coroutine[Any, Any, None]]]:
-        """The result to be, and what enqueues its job."""
-        self.validate_task(task)
-        hub, asked = self._process.hub(), Asked.now(task, self.alias)
-        job: JobId = hub.take_ids(1)[0]
-        result = result_of(task, job_text(job), list(args), kwargs, asked, status=Status.READY, is_enqueued=False)
-        run_at = task.run_after and task.run_after.astimezone()  # without a zone it is by the clock of this process
-        made = self._process.task(task.module_path).options(run_at=run_at, priority=task.priority or None)
-        params = {"args": result.args, "kwargs": result.kwargs, "asked": asked.sent()}
+    def _prepare(
+        self, task: Any, args: Any, kwargs: Any
+    ) -> tuple[Any, Announcement, Callable[[], Coroutine[Any, Any, None]]]:
+        """Check and copy the arguments. Return the result, its signal, and a function that enqueues the job."""
+        known = self._register(task)
+        run_after = task.run_after and task.run_after.astimezone()  # a naive datetime is in local time
+        call = Call(
+            *(normalize_json(list(args)), normalize_json(kwargs), self.alias, task.queue_name, task.priority),
+            enqueued_at_s=time.time(),
+            run_after_s=run_after and run_after.timestamp(),
+        )
+        params = known.params_for(call, prefer_wrapped=False)
+        hub = self._process.hub()
+        with known.hiding(params):
+            encode_params(hub, known.name, params)  # an error after the commit would be too late
+        priority = int(task.priority) if task.priority or known.origin.priority else None
+        options: JobOptions = known.options(run_at=run_after, priority=priority).job_options
+        (job_id,) = hub.take_ids(1)
+        options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))
+        shown = known.arguments.redacted(call, known.definition.spec.sensitive)
+        result = new_result(task, job_text(job_id), shown, enqueued_at=None)
 
         async def send() -> None:
-            await enqueue_all(hub, made.name, [params], replace(made.job_options, job=job))
-            object.__setattr__(result, "enqueued_at", asked.instant)
+            sent = known.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
+            function = "" if is_wrapped(sent) else options.function  # nodes of all versions run the wrapped form
+            try:
+                (job,) = await enqueue_all(hub, known.name, [sent], replace(options, function=function))
+            except TaskNotFound as error:
+                raise TaskNotFound(
+                    f"no running process has loaded the task {known.name}: define or import it in the tasks.py of an "
+                    "installed application, then restart the web server or `manage.py zhero`"
+                ) from error
+            update(result, id=job.id)  # with `unique`, this may be the id of an earlier job
 
-        return result, send
+        return result, Announcement(type(self), result, call.enqueued_at_s), send
+
+    def _wait(self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Block this thread until the request has finished. In a test, jobs run in this thread meanwhile."""
+        hub = self._process.hub()
+        with hub.waiting_sync():
+            return hub.run_sync(request())
 
     # --- results --------------------------------------------------------------------------------------------------
 
     def get_result(self, result_id: str) -> Any:
-        """What became of a task, whichever process enqueued it and whichever ran it.
+        """Return the current result of a task, whichever process enqueued or ran it.
 
         Raises:
-            TaskResultDoesNotExist: nobody knows it (any more), or its task is none of this project.
+            TaskResultDoesNotExist: the id is unknown, the result has expired, or the job was cancelled.
+            NotReached: the cluster did not answer.
         """
-        return self._wait(self.aget_result(result_id), "get_result()", "`await task.aget_result(...)` here")
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self._wait(lambda: self.aget_result(result_id))
+        # Django allows the blocking call in async code. This cannot deadlock: the node has a loop of its own.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(self.get_result, result_id).result()
 
     async def aget_result(self, result_id: str) -> Any:
-        """The same on a loop."""
-        hub = self._process.hub()
+        """Return the current result of a task from async code."""
+        hub, result_id = self._process.hub(), str(result_id)
         try:
             try:
                 job = await hub.job(result_id)
-            except JobNotFound:  # it has ended, or there was none
-                told = cast("Mapping[str, Any]", await hub.result(result_id, ANSWER_S))
-                return ended_result(self._origin(told["task"]), result_id, told)
-        except (JobNotFound, JobFailed, TimeoutError, TypeError, LookupError) as error:
+                headers = await _headers_of(hub, job)
+            except JobNotFound:  # it has succeeded, or it never existed
+                record = _record_in(await hub.result(result_id, RESULT_WAIT_S), result_id)
+                return from_record(self._find(record["task"]).origin, result_id, record)
+        except (JobNotFound, JobFailed) as error:
             raise TaskResultDoesNotExist(result_id) from error
-        if "asked" not in job.params:
-            raise TaskResultDoesNotExist(f"{result_id} is a job of {job.name}, which is no task of Django")
-        return open_result(self._origin(job.name), job)
+        except TimeoutError as error:
+            raise NotReached(f"job {result_id} is moving between nodes: try again") from error
+        known = self._find(job.name)
+        call = known.arguments.to_call(job.params, headers, job.enqueued_at.timestamp() if job.enqueued_at else 0)
+        return from_job(known.origin, job, known.arguments.redacted(call, known.definition.spec.sensitive))
 
-    def _origin(self, path: str) -> Any:
-        task = self._process.origin(path)
+    def _find(self, path: str) -> BackendTask:
+        if self._process.find(path) is None:
+            self._process.discover()  # a command may ask before anything has imported the task
+        task = self._process.find(path)
         if task is None:
-            autodiscover_modules("tasks")  # a command may ask before anything has imported it
-            task = self._process.origin(path)
-        if task is None:
-            raise TaskResultDoesNotExist(f"this process knows no task {path}: is its module imported?")
+            raise TaskResultDoesNotExist(f"this process has no Django task {path}: is its module imported?")
         return task
 
 
-def begin(**_: object) -> None:
-    """A request has come: this process serves, and so it runs tasks from now on."""
-    if is_client() or is_test():
-        return
-    for alias in task_backends.settings:
-        backend = task_backends[alias]
-        if isinstance(backend, Backend):
-            backend.process.hub()
+async def _headers_of(hub: Hub, job: JobView) -> dict[str, str]:
+    answer = await hub.ask(FindJob(job_from_text(job.id) or NO_JOB))
+    if isinstance(answer, Listed) and answer.jobs:
+        return dict(getattr(answer.jobs[0], "carried", ()))
+    return {}  # it has just finished, or the command line gave it an id of its own
+
+
+def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
+    """Return the record of a finished job; of a broadcast that succeeded everywhere, the record of one member."""
+    if isinstance(returned, Outcomes):
+        outcomes = cast("Outcomes[Any]", returned)
+        if not outcomes.ok:
+            raise TaskResultDoesNotExist(f"{result_id} is a broadcast that did not succeed: see `zhero failed`")
+        returned = next(iter(outcomes.results().values()))
+    record: Any = returned
+    if not isinstance(returned, dict) or not {"task", "asked", "value"} <= record.keys():
+        raise TaskResultDoesNotExist(f"{result_id} is not the job of a Django task")
+    return cast("Mapping[str, Any]", record)
+
+
+def configured_processes() -> list[Process]:
+    """Return the `Process` of each zhero backend in `TASKS`, without duplicates."""
+    backends = [task_backends[alias] for alias in task_backends.settings]
+    return list(dict.fromkeys(it.process for it in backends if isinstance(it, Backend)))
+
+
+def start_at_request(**_: object) -> None:
+    """Start the node if it was not started when the worker booted."""
+    if not (is_client() or is_test()):
+        for process in configured_processes():
+            process.hub()
+
+
+def get_hub(alias: str = "default") -> Hub:
+    """Return the node or client of a backend, to pause tasks, create schedules, cancel jobs and so on.
+
+    Raises:
+        ImproperlyConfigured: the backend is not zhero's.
+        NotReached: this process is a client, and no node is running.
+    """
+    backend = task_backends[alias]
+    if not isinstance(backend, Backend):
+        raise ImproperlyConfigured(f'TASKS["{alias}"] is not a zhero.django.Backend')
+    return backend.process.hub()

@@ -1,6 +1,6 @@
-"""What is taken from Django, which has no types.
+"""Everything that the backend imports from Django, which has no type annotations.
 
-Its tasks are `django.tasks` from version 6.0 on, before that the package `django-tasks`, where they come from.
+The task framework is `django.tasks` since Django 6.0, and the package `django-tasks` before that.
 """
 
 from __future__ import annotations
@@ -36,8 +36,11 @@ AppConfig: Any = _of("django.apps").AppConfig
 BaseCommand: Any = _of("django.core.management.base").BaseCommand
 CommandError: Any = _of("django.core.management.base").CommandError
 ImproperlyConfigured: Any = _of("django.core.exceptions").ImproperlyConfigured
+async_to_sync: Any = _of("asgiref.sync").async_to_sync
 autodiscover_modules: Any = _of("django.utils.module_loading").autodiscover_modules
 checks: Any = _of("django.core.checks")
-close_old_connections: Any = _of("django.db").close_old_connections
+connections: Any = _of("django.db").connections
 request_started: Any = _of("django.core.signals").request_started
+settings: Any = _of("django.conf").settings
+sync_to_async: Any = _of("asgiref.sync").sync_to_async
 transaction: Any = _of("django.db.transaction")

@@ -1,9 +1,6 @@
-"""Through what this process talks to the cluster: a node where it serves requests, else a client of those that do.
+"""This process's connection to the cluster: a node if it runs tasks, otherwise a client.
 
-Django makes a backend for each thread, so what all of them share stands here: one `Process` for each set of options of
-a node. It begins at its first use, so after the fork of a server, and anew in a child.
-
-State: the processes; of each the tasks that were defined, and its hub. Bound: the backends and tasks of the project.
+Django creates a backend for each thread and alias. All backends with the same node options share one `Process`.
 """
 
 from __future__ import annotations
@@ -12,92 +9,177 @@ import atexit
 import os
 import sys
 import threading
+import time
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Any
 
+from .._version import __version__
 from ..client import Client
+from ..errors import NotReached
 from ..hub import Hub
+from ..logger import LOG
 from ..node import Node
 from ..settings.process_kind import django_command, is_reloader, is_test
-from ..tasks.task import Task
-from .contract import autodiscover_modules
+from .contract import autodiscover_modules, settings
+from .definition import BackendTask
 
-SERVES = ("runserver", "runserver_plus", "zhero")
-"""Commands of `manage.py` whose process runs tasks."""
-OF_CLIENTS = ("cluster", "join", "runtime_dir", "secret", "secret_file", "insecure", "key_file", "allow")
+SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
+"""Management commands that run tasks."""
+CLIENT_OPTIONS = (
+    "cluster",
+    "join",
+    "runtime_dir",
+    "secret",
+    "secret_file",
+    "insecure",
+    "key_file",
+    "allow",
+    "middleware",
+)
+WRAPPED_FORM_VERSIONS = frozenset({"0.1.0", "0.2.0"}) - {__version__}
+"""Versions reported by nodes that run only jobs in the wrapped form."""
+VERSION_CHECK_S = 5.0
+"""How long the answer to whether there are such nodes is reused."""
 
 
 class Process:
-    """The one hub of this process for these options."""
+    """The tasks of this process, and its node or client.
+
+    Raises:
+        TypeError, ConfigError: the options are not valid for a node.
+    """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        """Raises:
-        TypeError, ConfigError: no node can be made with these.
-        """
-        Node(**options)  # now, and not with the first request
+        Node(**options)  # report invalid options now, not at the first request
         self._options = options
-        self._lock = threading.RLock()  # tasks are defined while a node is made that looks for them
-        self._tasks: dict[str, Task] = {}
-        self._origins: dict[str, Any] = {}
+        self._tasks: dict[str, BackendTask] = {}
+        self._configured: set[str] = set()
+        self._warnings: set[str] = set()
+        self._reset()
+
+    def _reset(self) -> None:
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
         self._hub: Hub | None = None
-        self._pid = 0
-        os.register_at_fork(after_in_child=self._forget)
+        self._has_old_nodes = False
+        self._versions_expire_at_s = 0.0
 
-    def _forget(self) -> None:
-        """In a child: its parent's hub works there alone."""
-        self._lock, self._hub = threading.RLock(), None
+    def _locked(self) -> threading.RLock:
+        # A hub works only in the process that opened it. Compare ids, because uWSGI forks without Python's hooks.
+        if self._pid != os.getpid():
+            self._reset()
+        return self._lock
 
-    def add(self, origin: Any, task: Task) -> None:
-        """A task of Django was defined, maybe anew."""
-        with self._lock:
-            self._origins[task.name], self._tasks[task.name] = origin, task
+    def warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            LOG.warning("! %s", message)
+
+    # --- tasks ----------------------------------------------------------------------------------------------------
+
+    def add(self, task: BackendTask) -> None:
+        """Add or replace a task."""
+        with self._locked():
+            self._tasks[task.name] = task
             if isinstance(self._hub, Node):
                 self._hub.set_tasks(self._tasks.values())
 
-    def origin(self, name: str) -> Any:
-        """The task of Django with that path, if this process has loaded it; else None."""
-        return self._origins.get(name)
+    def find(self, path: str) -> BackendTask | None:
+        """Return the task with this path, if its module has been imported."""
+        return self._tasks.get(path)
 
-    def task(self, name: str) -> Task:
-        return self._tasks[name]
+    def expect(self, paths: Mapping[str, object]) -> None:
+        """Note the tasks that the settings name, so that `discover` imports their modules."""
+        self._configured.update(paths)
 
-    def node(self) -> Node:
-        """A node with all tasks of the project, to be started."""
+    def discover(self) -> None:
+        """Import the `tasks` module of each application, and the modules of the tasks that the settings name."""
         autodiscover_modules("tasks")
-        return Node(tasks=[*self._tasks.values()], **self._options)
+        for path in sorted(self._configured - self._tasks.keys()):
+            module = path.rpartition(".")[0] or path
+            try:
+                import_module(module)
+            except ModuleNotFoundError as error:
+                if not f"{module}.".startswith(f"{error.name}."):
+                    raise
+            if path not in self._tasks and module != "__main__":
+                self.warn_once(f'OPTIONS["TASKS"] has options for {path}, but the backend has no such task')
+
+    # --- node and client ------------------------------------------------------------------------------------------
+
+    def node(self, *, renew: bool = False) -> Node:
+        """Return the node of this process without starting it.
+
+        Args:
+            renew: replace a node that has been stopped.
+        """
+        hub = self._hub
+        if not isinstance(hub, Node) or self._pid != os.getpid():
+            self.discover()  # without the lock: another thread may be importing a module that defines a task
+        with self._locked():
+            hub = self._hub
+            # A draining node still serves its jobs, and a stopped one means that the process is about to exit.
+            if not isinstance(hub, Node) or (hub.state == "closed" and (renew or hub.failure is not None)):
+                hub = self._hub = Node(tasks=[*self._tasks.values()], **self._options)
+            return hub
 
     def hub(self) -> Hub:
-        """The one that runs, started if there is none.
+        """Return the node or client of this process, and start it if necessary.
 
         Raises:
-            NotReached: this process is a client, and nobody serves.
+            NotReached: this process is a client, and no node is running.
         """
-        with self._lock:
-            if isinstance(self._hub, Node) and self._hub.state not in ("starting", "running"):
-                self._hub = None
-            if self._hub is None:
-                self._hub = self._client() if is_client() else self._started()
-            return self._hub
-
-    def _started(self) -> Node:
-        node = self.node()
-        node.start()
+        with self._locked():
+            if self._hub is None and is_client():
+                self._hub = self._open_client()
+            if isinstance(self._hub, Client):
+                return self._hub
+        node = self.node(renew=is_test())
+        if node.state in ("new", "starting"):
+            node.start()
         return node
 
-    def _client(self) -> Client:
-        client = Client(**{name: self._options[name] for name in OF_CLIENTS if name in self._options})
-        client.__enter__()
+    def _open_client(self) -> Client:
+        client = Client(**{name: self._options[name] for name in CLIENT_OPTIONS if name in self._options})
+        try:
+            client.__enter__()
+        except NotReached as error:
+            advice = 'your web server or `manage.py zhero` (which needs "zhero.django" in INSTALLED_APPS)'
+            raise NotReached(str(error).replace("`zhero run`", advice)) from None
         atexit.register(client.__exit__, None, None, None)
         return client
 
+    async def stop(self) -> None:
+        """Drain and stop the node, if there is one."""
+        if isinstance(self._hub, Node):
+            await self._hub.aclose()
+
+    async def has_old_nodes(self, hub: Hub) -> bool:
+        """Return whether a member runs only jobs in the wrapped form, as happens during a rolling upgrade."""
+        if time.monotonic() >= self._versions_expire_at_s:
+            members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
+            self._has_old_nodes = any(
+                it.version in WRAPPED_FORM_VERSIONS and it.standing in ("alive", "suspect") for it in members
+            )
+            self._versions_expire_at_s = time.monotonic() + VERSION_CHECK_S
+        return self._has_old_nodes
+
+
+def import_urlconf() -> None:
+    """Import the project's views, and with them the tasks that they enqueue. Django waits for the first request."""
+    urlconf = getattr(settings, "ROOT_URLCONF", None)
+    if isinstance(urlconf, str):
+        import_module(urlconf)
+
 
 def is_client() -> bool:
-    """Whether this process comes and goes, as a management command or a script does."""
+    """Return whether this process is short-lived, such as a management command or a script."""
     if is_test():
         return False
     command = django_command()
     if command is not None:
-        return command not in SERVES or is_reloader()
+        return command not in SERVING_COMMANDS or is_reloader()
     return not {"django.core.wsgi", "django.core.asgi"} & sys.modules.keys()
 
 
@@ -105,12 +187,11 @@ _processes: dict[str, Process] = {}
 
 
 def process_of(options: Mapping[str, Any]) -> Process:
-    """The same for the same options.
+    """Return the `Process` for these node options.
 
     Raises:
         TypeError, ConfigError: as `Process`.
     """
     key = repr(sorted(options.items()))
-    if key not in _processes:
-        _processes[key] = Process(options)
-    return _processes[key]
+    # setdefault: two threads may create their backends at the same time.
+    return _processes.get(key) or _processes.setdefault(key, Process(options))

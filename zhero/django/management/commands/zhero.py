@@ -8,28 +8,32 @@ from typing import Any
 
 from zhero.django.backend import Backend
 from zhero.django.contract import BaseCommand, CommandError, task_backends
+from zhero.django.process import import_urlconf
 from zhero.serving import run
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """Runs a node until SIGTERM or Ctrl-C."""
 
-    help = "Run tasks until SIGTERM or Ctrl-C; running ones end before."
+    help = "Run tasks until SIGTERM or Ctrl-C; running tasks finish first."
 
     def add_arguments(self, parser: Any) -> None:
         parser.add_argument("--backend", default="default", help="alias in TASKS (default)")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Raises:
-        CommandError: that backend is another one, or jobs were lost.
+        """Run the node of this process, which also takes the enqueues of its tasks.
+
+        Raises:
+            CommandError: the backend is not zhero's, or jobs were lost.
         """
         backend = task_backends[options["backend"]]
         if not isinstance(backend, Backend):
-            raise CommandError(f'TASKS["{options["backend"]}"] is no zhero.django.Backend')
+            raise CommandError(f'TASKS["{options["backend"]}"] is not a zhero.django.Backend')
         log = logging.getLogger("zhero")
         if options["verbosity"] and not log.handlers and log.getEffectiveLevel() > logging.INFO:
             log.setLevel(logging.INFO)
             log.addHandler(logging.StreamHandler(sys.stderr))
+        import_urlconf()
         lost = run(backend.process.node())
         if lost:
-            raise CommandError(f"accepted jobs that will not run any more: {lost}")
+            raise CommandError(f"accepted jobs that will not run: {lost}")

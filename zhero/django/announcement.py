@@ -1,0 +1,53 @@
+"""Send `task_enqueued` before `task_started` when a job runs in the process that enqueued it."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any, Self
+
+from ..settings.process_kind import is_test
+from .contract import task_enqueued
+from .results import from_timestamp, update
+
+WAIT_S = 5.0
+"""How long a job waits at most for the receivers of `task_enqueued`, which may themselves be waiting for the job."""
+
+_pending: dict[str, Announcement] = {}
+
+
+class Announcement:
+    """The `task_enqueued` signal of one job. Enter it around the enqueue."""
+
+    def __init__(self, sender: type, result: Any, enqueued_at_s: float) -> None:
+        self._sender = sender
+        self._result = result
+        self._job_id: str = result.id
+        self._enqueued_at_s = enqueued_at_s
+        self._unsent = threading.Lock()
+        self.done = threading.Event()
+
+    def __enter__(self) -> Self:
+        _pending[self._job_id] = self
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        del _pending[self._job_id]
+        self.done.set()
+
+    def send(self) -> None:
+        """Send the signal, unless that has been done."""
+        if self._unsent.acquire(blocking=False):
+            try:
+                update(self._result, enqueued_at=from_timestamp(self._enqueued_at_s))
+                task_enqueued.send(self._sender, task_result=self._result)
+            finally:
+                self.done.set()
+
+
+def wait_until_announced(job_id: str) -> None:
+    """Block a job that this process has just enqueued until its `task_enqueued` has been sent."""
+    announcement = _pending.get(job_id)
+    if announcement is not None:
+        if is_test():  # with `zhero_inline` the enqueue returns only after the job has finished
+            announcement.send()
+        announcement.done.wait(WAIT_S)

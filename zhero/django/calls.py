@@ -1,0 +1,133 @@
+"""How a call of a Django task is stored in a job.
+
+The params of a job are the task's arguments by name, so options such as `unique` and `sensitive` can refer to them.
+Everything else that Django reports about the call travels in one header.
+
+Release 0.2.0 stored the *wrapped form* instead: the params `args`, `kwargs` and `asked`. Such jobs still run.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Generator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from inspect import Parameter
+from typing import Any
+
+from ..errors import ParamsInvalid
+from ..tasks.functions import form_of
+from ..tasks.middleware import EnqueueContext, Middleware
+from ..views.redaction import HIDDEN, veiled
+
+HEADER = "zhero.django"
+WRAPPED_NAMES = frozenset({"args", "kwargs", "asked"})
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call of a task, with the settings that `Task.using` can change. Times are seconds since the epoch."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    backend: str
+    queue_name: str
+    priority: int
+    enqueued_at_s: float
+    run_after_s: float | None = None
+
+    @classmethod
+    def from_wrapped(cls, params: Mapping[str, Any]) -> Call:
+        """Read the wrapped form. In a view of a job, `args` or `kwargs` may be redacted as a whole."""
+        args, kwargs = params["args"], params["kwargs"]
+        return cls([] if args == HIDDEN else args, {} if kwargs == HIDDEN else kwargs, *params["asked"])
+
+    def wrapped(self) -> dict[str, Any]:
+        """Return the wrapped form, exactly as 0.2.0 reads it."""
+        asked = [self.backend, self.queue_name, self.priority, self.enqueued_at_s]
+        return {"args": self.args, "kwargs": self.kwargs, "asked": asked}
+
+
+class CallHeader(Middleware):
+    """Adds the header for one call to its job."""
+
+    def __init__(self, call: Call) -> None:
+        fields = [len(call.args), call.backend, call.queue_name, call.priority, call.enqueued_at_s, call.run_after_s]
+        self._text = json.dumps(fields, separators=(",", ":"))
+
+    @contextmanager
+    def enqueue(self, context: EnqueueContext) -> Generator[None]:
+        context.headers[HEADER] = self._text
+        yield
+
+
+def is_wrapped(params: Mapping[str, Any]) -> bool:
+    return params.keys() == WRAPPED_NAMES
+
+
+class Arguments:
+    """Converts between the arguments of one Django task and the params of its jobs.
+
+    Attributes:
+        parameters: those of the task's function, without `context`.
+    """
+
+    def __init__(self, task: Any) -> None:
+        function: Callable[..., Any] = task.func
+        self._task = task
+        self.parameters = form_of(function).parameters[1 if task.takes_context else 0 :]
+        self._positional = [it for it in self.parameters if it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD)]
+        self._rest = next((it.name for it in self.parameters if it.kind is it.VAR_POSITIONAL), "")
+
+    def to_params(self, call: Call) -> dict[str, Any] | None:
+        """Name the arguments of a call. Return None if the names are ambiguous, as `args=` beside `*args` is.
+
+        Raises:
+            ParamsInvalid: there are too many positional arguments, or an argument is given twice.
+        """
+        count, name = len(self._positional), self._task.module_path
+        params = {it.name: value for it, value in zip(self._positional, call.args, strict=False)}
+        if len(call.args) > count:
+            if not self._rest:
+                raise ParamsInvalid(f"task {name}: takes {count} positional arguments, got {len(call.args)}")
+            params[self._rest] = call.args[count:]
+        reserved = {self._rest, *(it.name for it in self._positional if it.kind is it.POSITIONAL_ONLY)}
+        if reserved & call.kwargs.keys():
+            return None
+        for key in params.keys() & call.kwargs.keys():
+            raise ParamsInvalid(f"task {name}: {key!r} is given twice")
+        params |= call.kwargs
+        return None if is_wrapped(params) else params
+
+    def to_call(self, params: Mapping[str, Any], headers: Mapping[str, str], enqueued_at_s: float) -> Call:
+        """Restore the call that a job stands for."""
+        if is_wrapped(params):
+            call = Call.from_wrapped(params)
+            return replace(call, run_after_s=json.loads(headers[HEADER])[5]) if HEADER in headers else call
+        if HEADER in headers:
+            count, *settings = json.loads(headers[HEADER])[:6]
+        else:  # a schedule or the command line enqueued it
+            count, settings = 0, [self._task.backend, self._task.queue_name, self._task.priority, enqueued_at_s]
+        return Call(*self._split(params, count), *settings)
+
+    def redacted(self, call: Call, sensitive: Collection[str]) -> Call:
+        """Return the call without the values of sensitive arguments."""
+        if not sensitive:
+            return call
+        names = [it.name for it in self._positional] + [self._rest] * len(call.args)
+        args = [HIDDEN if name in sensitive else value for name, value in zip(names, call.args, strict=False)]
+        kwargs = veiled(call.kwargs, call.kwargs if "kwargs" in sensitive else sensitive)
+        return replace(call, args=args, kwargs=kwargs)
+
+    def _split(self, params: Mapping[str, Any], count: int) -> tuple[list[Any], dict[str, Any]]:
+        """Pass the first `count` arguments by position, and any others that cannot be passed by name."""
+        kwargs = dict(params)
+        rest = kwargs.pop(self._rest, [])
+        args: list[Any] = []
+        for index, parameter in enumerate(self._positional):
+            if not (rest or index < count or parameter.kind is Parameter.POSITIONAL_ONLY):
+                break
+            if parameter.name not in kwargs and (not rest or parameter.default is Parameter.empty):
+                break
+            args.append(kwargs.pop(parameter.name, parameter.default))
+        return [*args, *([HIDDEN] if rest == HIDDEN else rest)], kwargs

@@ -1,0 +1,156 @@
+"""Define the zhero task that runs a Django task. Both have the same name and the same parameters."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cached_property
+from inspect import Parameter
+from typing import Annotated, Any, cast
+
+from ..codec.annotations import Scope, adapter_of
+from ..codec.function_adapter import scope_of
+from ..core.limits import NAME_MAX_LENGTH
+from ..errors import ParamsInvalid, TaskInvalid
+from ..logger import LOG
+from ..tasks import options as task_options
+from ..tasks.function_task import FunctionTask
+from ..tasks.options import Definition
+from ..tasks.signature import Signature
+from ..tasks.unique import Unique
+from .calls import Arguments, Call, is_wrapped
+from .execution import run_task
+
+RESULT_TTL_S = 86_400
+"""How long results are kept unless the task sets `result_ttl`."""
+NAMED_FORM = "(named)"
+"""Suffix of the function name. Jobs prefer nodes with the function they were enqueued for, also under a 0.2.0 primary,
+so this keeps jobs with named params away from 0.2.0 nodes."""
+
+
+class _Signature(Signature):
+    """Also accepts the wrapped form."""
+
+    __slots__ = ()
+
+    def check(self, task: str, params: Mapping[str, Any]) -> None:
+        if not is_wrapped(params):
+            super().check(task, params)
+
+
+class BackendTask(FunctionTask[..., ..., Any, Any]):
+    """The zhero task for one Django task.
+
+    Args:
+        origin: the Django task.
+        options: as for `zhero.task`.
+        sender: of Django's signals.
+
+    Raises:
+        TaskInvalid: an option is invalid.
+    """
+
+    def __init__(self, origin: Any, options: Mapping[str, Any], sender: type) -> None:
+        self.origin = origin
+        self.arguments = arguments = Arguments(origin)
+
+        def run(**params: Any) -> Any:
+            return run_task(origin, arguments, self.definition, params, sender)
+
+        for attribute in ("__module__", "__qualname__", "__name__", "__doc__"):
+            setattr(run, attribute, getattr(origin.func, attribute))
+        cast("Any", run).__signature__ = _named_signature(arguments.parameters, scope_of(origin.func))
+        super().__init__(run, _fields(origin, options, arguments.parameters), f"task {origin.module_path}")
+
+    def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
+        super()._set_up(definition, function, home, place)
+        self._signature = _Signature(function)
+        self._signature.adapter.sensitive = definition.spec.sensitive
+        self.function_name = f"{self.function_name}{NAMED_FORM}"[-NAME_MAX_LENGTH:]
+        self._job_options = replace(self._job_options, function=self.function_name)
+
+    @cached_property
+    def _needs_names(self) -> bool:
+        """Whether an option refers to arguments, so that the wrapped form would defeat it."""
+        spec = self.spec
+        return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
+
+    def params_for(self, call: Call, *, prefer_wrapped: bool) -> Mapping[str, Any]:
+        """Return the params of the job for a call.
+
+        Raises:
+            TypeError: the function does not accept the arguments.
+        """
+        needs_names = self._needs_names
+        try:
+            params = self.arguments.to_params(call)
+            if params is not None:
+                params = self.plain_params(params)
+        except ParamsInvalid as error:
+            # A decorator may change the arguments in a way that the signature does not show.
+            if needs_names or not hasattr(self.origin.func, "__wrapped__"):
+                raise TypeError(str(error)) from None
+            params = None
+        if params is None and needs_names:
+            raise TypeError(
+                f"task {self.name}: a keyword argument has the name of a positional-only or * parameter, so unique, "
+                "sensitive and limits cannot tell them apart: rename the parameter"
+            )
+        return call.wrapped() if params is None or (prefer_wrapped and not needs_names) else params
+
+
+def _named_signature(parameters: list[Parameter], scope: Scope) -> inspect.Signature:
+    """Make every parameter keyword-only. That also keeps `api` and `params` ordinary names, as they are in Django."""
+    named = [
+        Parameter(
+            it.name,
+            it.VAR_KEYWORD if it.kind is it.VAR_KEYWORD else it.KEYWORD_ONLY,
+            default=[] if it.kind is it.VAR_POSITIONAL else it.default,
+            annotation=_without_conversion(it.annotation, scope),
+        )
+        for it in parameters
+    ]
+    return inspect.Signature(sorted(named, key=lambda it: it.kind))
+
+
+def _without_conversion(annotation: Any, scope: Scope) -> Any:
+    """Drop a type that zhero would convert values to, but keep limits: Django tasks receive plain JSON data."""
+    try:
+        hint = scope.evaluated(annotation)
+    except Exception:  # it names something that is defined later, or only for type checkers
+        return annotation if "Limit(" in str(annotation) else Parameter.empty
+    if hint is Parameter.empty or adapter_of(hint, scope) is None:
+        return hint
+    metadata = getattr(hint, "__metadata__", ())
+    return cast("Any", Annotated)[(Any, *metadata)] if metadata else Parameter.empty
+
+
+def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]) -> dict[str, Any]:
+    path = origin.module_path
+    try:
+        fields = task_options.respelt(options, task_options.NAMES, "option")
+    except ValueError as error:
+        raise TaskInvalid(f"task {path}: {error}") from None
+    if fields.get("name", path) != path:
+        LOG.warning("! task %s: name=%r has no effect: a Django task is named by its path", path, fields["name"])
+    if fields.get("executor", "auto") not in ("auto", "thread"):
+        LOG.warning("! task %s: executor=%r has no effect: Django tasks run in threads", path, fields["executor"])
+    if origin.priority:
+        fields["priority"] = origin.priority
+    # In 0.2.0 options could only name `args` and `kwargs`. Such an option now covers all arguments.
+    if _names_wrapped_params(fields.get("sensitive"), parameters):
+        fields["sensitive"] = tuple(it.name for it in parameters)
+    unique = fields.get("unique")
+    if _names_wrapped_params(unique.by if isinstance(unique, Unique) else unique, parameters):
+        fields["unique"] = replace(unique, by=()) if isinstance(unique, Unique) else True
+    return {"result_ttl": RESULT_TTL_S, **fields, "name": path, "executor": "thread"}
+
+
+def _names_wrapped_params(given: object, parameters: list[Parameter]) -> bool:
+    """Return whether an option names only `args` or `kwargs`, and the task has no such parameter."""
+    names: Any = [given] if isinstance(given, str) else given
+    if not isinstance(given, str | list | tuple | set | frozenset):
+        return False
+    own = [it.name for it in parameters if it.kind is not it.VAR_KEYWORD]
+    return all(name in ("args", "kwargs") for name in names) and any(name not in own for name in names)

@@ -1,0 +1,151 @@
+"""Run one attempt of a Django task, with the signals and the connection handling that Django expects."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import traceback
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Any
+
+from ..core.schema.values import Status as RunStatus
+from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
+from ..runtime.execution.handlers import RUNNING, Context, current
+from ..tasks.functions import is_coroutine_function
+from ..tasks.options import Definition
+from ..views.redaction import Veil
+from .announcement import wait_until_announced
+from .calls import Arguments, Call
+from .contract import (
+    Status,
+    TaskContext,
+    TaskError,
+    async_to_sync,
+    connections,
+    normalize_json,
+    task_finished,
+    task_started,
+)
+from .results import class_path, errors_of, new_result, note_class, to_record, update
+
+STOP_POLL_S = 0.05
+"""How often an async task is checked for a timeout or a cancellation."""
+
+
+def run_task(
+    task: Any, arguments: Arguments, definition: Definition, params: Mapping[str, Any], sender: type
+) -> dict[str, Any]:
+    """Run the current job in this thread, and return its record."""
+    job, sensitive = current(), definition.spec.sensitive
+    call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
+    shown = arguments.redacted(call, sensitive)
+    wait_until_announced(job.job_id)
+    result = new_result(
+        task,
+        job.job_id,
+        shown,
+        status=Status.RUNNING,
+        started_at=datetime.now(UTC),
+        worker_ids=[job.node.name] * job.attempt,
+        errors=_earlier_errors(job),
+    )
+    with _fresh_connections():
+        # send_robust: a failing receiver is logged, and must not make a task that succeeded run again.
+        task_started.send_robust(sender, task_result=result)
+        try:
+            value = normalize_json(_call(task, call, result, definition))
+            if RUNNING.get().stop is RunStatus.TIMED_OUT:  # the job has failed already, whatever the function returns
+                raise _stop_error(definition)
+        except BaseException as error:
+            note_class(error)
+            if isinstance(error, Snooze) or (isinstance(error, Retry) and job.tries <= definition.retries):
+                raise
+            _fail(result, error, Veil(params, sensitive), definition)
+            if not sensitive:
+                task_finished.send_robust(sender, task_result=result)
+                raise
+            failed = error
+        else:
+            update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=value)
+            task_finished.send_robust(sender, task_result=result)
+            return to_record(result, shown, job.node.payload_max_bytes)
+        # Outside the except block, because Django's own receiver logs the current exception with its raw text.
+        task_finished.send_robust(sender, task_result=result)
+        raise failed
+
+
+def _call(task: Any, call: Call, result: Any, definition: Definition) -> Any:
+    # normalize_json copies: the task may modify its arguments, and the record reports them as they were enqueued.
+    args, kwargs = normalize_json(call.args), normalize_json(call.kwargs)
+    if task.takes_context:
+        args.insert(0, TaskContext(task_result=result))
+    if not is_coroutine_function(task.func):
+        return task.func(*args, **kwargs)
+
+    async def run_until_stopped() -> Any:
+        running, this = RUNNING.get(), asyncio.current_task()
+        assert this is not None
+
+        async def cancel_on_stop() -> None:
+            while running.stop is None:
+                await asyncio.sleep(STOP_POLL_S)
+            this.cancel()
+
+        watcher = asyncio.create_task(cancel_on_stop())
+        try:
+            return await task.func(*args, **kwargs)
+        except asyncio.CancelledError:
+            if running.stop is None:
+                raise
+            raise _stop_error(definition) from None
+        finally:
+            watcher.cancel()
+
+    # Not on the node's loop: with async_to_sync, the task's ORM calls use this thread's database connection.
+    return async_to_sync(run_until_stopped)()
+
+
+def _stop_error(definition: Definition) -> Exception:
+    if RUNNING.get().stop is RunStatus.TIMED_OUT:
+        return JobTimedOut(f"timed out after {(definition.timeout_ms or 0) / 1000:g} s")
+    return JobCancelled("the job was cancelled")
+
+
+def _fail(result: Any, error: BaseException, veil: Veil, definition: Definition) -> None:
+    if RUNNING.get().stop is RunStatus.TIMED_OUT and not isinstance(error, JobTimedOut):
+        error = _stop_error(definition)
+    text = veil.over("".join(traceback.format_exception(error)))
+    result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
+    update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
+
+
+def _earlier_errors(job: Context) -> list[Any]:
+    if job.attempt > 1:
+        with suppress(ZheroError):  # the history is not worth failing the attempt
+            return errors_of(job.node.job_sync(job.job_id))
+    return []
+
+
+@contextmanager
+def _fresh_connections() -> Generator[None]:
+    """Close unusable and obsolete database connections before and after a task, as Django does for a request."""
+    # Only a test runs tasks in the main thread or inside a transaction, and it still needs its connections.
+    if threading.current_thread() is threading.main_thread() or any(it.in_atomic_block for it in _open_connections()):
+        yield
+        return
+    _close_old_connections()
+    try:
+        yield
+    finally:
+        _close_old_connections()
+
+
+def _open_connections() -> list[Any]:
+    return list(connections.all(initialized_only=True))
+
+
+def _close_old_connections() -> None:
+    for connection in _open_connections():
+        connection.close_if_unusable_or_obsolete()

@@ -1,0 +1,170 @@
+"""Build Django's `TaskResult` from a job.
+
+The cluster keeps only the return value of a job that succeeded. So a job returns a *record* that holds the task's own
+return value and everything else that Django reports.
+"""
+
+from __future__ import annotations
+
+import builtins
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+from .. import errors as zhero_errors
+from ..codec.values import encode
+from ..errors import JobFailed, ParamsInvalid
+from ..logger import LOG
+from ..runtime.execution.handlers import failure
+from ..views.models import JobView
+from .calls import Call
+from .contract import Status, TaskError, TaskResult, settings
+
+CLASS_NOTE = "exception class: "
+_NOT_STORED = "\0zhero: the return value was not stored"
+
+
+class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
+    """A `TaskResult` that never passes off a value that could not be stored as None."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        value: Any = TaskResult.return_value.fget(self)
+        if isinstance(value, str) and value == _NOT_STORED:
+            raise ValueError(
+                "Task succeeded, but its return value exceeds max_payload or cannot be encoded: "
+                "store the data elsewhere and return its key"
+            )
+        return value
+
+
+def update(result: Any, **fields: Any) -> None:
+    """Change a frozen result in place, as Django's own backends do."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def from_timestamp(seconds: float) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC)
+
+
+def new_result(task: Any, job_id: str, call: Call, **fields: Any) -> Any:
+    """Return the result of a call: READY, unless `fields` say otherwise. It has its own copy of the arguments."""
+    if (task.queue_name, task.priority) != (call.queue_name, call.priority):
+        task = task.using(queue_name=call.queue_name, priority=call.priority)
+    if call.run_after_s is not None and task.run_after is None:
+        task = task.using(run_after=datetime.fromtimestamp(call.run_after_s, UTC if settings.USE_TZ else None))
+    defaults: dict[str, Any] = {
+        "status": Status.READY,
+        "enqueued_at": from_timestamp(call.enqueued_at_s),
+        "started_at": None,
+        "last_attempted_at": fields.get("started_at"),
+        "finished_at": None,
+        "errors": [],
+        "worker_ids": [],
+    }
+    make: Any = Result
+    return make(task=task, id=job_id, args=call.args, kwargs=call.kwargs, backend=call.backend, **(defaults | fields))
+
+
+def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
+    """Return what a successful job stores. If that is too large, leave out the arguments, then the return value."""
+    record = {  # 0.2.0 reads these keys too
+        **call.wrapped(),
+        "task": result.task.module_path,
+        "began": result.started_at.timestamp(),
+        "ended": result.finished_at.timestamp(),
+        "workers": result.worker_ids,
+        "value": result.return_value,
+        "run_after": call.run_after_s,
+        "errors": [[it.exception_class_path, it.traceback] for it in result.errors],
+    }
+    no_arguments: dict[str, Any] = {"args": [], "kwargs": {}, "errors": []}
+    for candidate in (record, record | no_arguments):
+        if _fits(candidate, max_bytes):
+            return candidate
+    LOG.warning(
+        "! job %s (%s) succeeded, but its return value exceeds max_payload (%d bytes) or cannot be encoded",
+        *(result.id, record["task"], max_bytes),
+    )
+    record["value"] = _NOT_STORED
+    return record if _fits(record, max_bytes) else record | no_arguments
+
+
+def _fits(record: Mapping[str, Any], max_bytes: int) -> bool:
+    try:
+        return len(encode(record, "result")) <= max_bytes
+    except ParamsInvalid:
+        return False
+
+
+def from_record(task: Any, job_id: str, record: Mapping[str, Any]) -> Any:
+    """Return the result of a job that succeeded."""
+    result = new_result(
+        task,
+        job_id,
+        replace(Call.from_wrapped(record), run_after_s=record.get("run_after")),
+        status=Status.SUCCESSFUL,
+        started_at=from_timestamp(record["began"]),
+        finished_at=from_timestamp(record["ended"]),
+        worker_ids=record["workers"],
+        errors=[TaskError(exception_class_path=path, traceback=text) for path, text in record.get("errors", ())],
+    )
+    update(result, _return_value=record["value"])
+    return result
+
+
+def from_job(task: Any, job: JobView, call: Call) -> Any:
+    """Return the result of a job that is waiting, is running or has failed."""
+    return new_result(
+        task,
+        job.id,
+        call,
+        status={"running": Status.RUNNING, "dead": Status.FAILED}.get(job.state, Status.READY),
+        started_at=job.started_at,
+        finished_at=job.ended_at,
+        worker_ids=[job.node or "?"] * job.attempt,
+        errors=errors_of(job),
+    )
+
+
+# --- errors -------------------------------------------------------------------------------------------------------
+
+
+def class_path(kind: type[BaseException]) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def errors_of(job: JobView) -> list[Any]:
+    """Return the error of the latest failed attempt, which is the only one that the cluster keeps."""
+    if job.error is None:
+        lost = TaskError(exception_class_path=class_path(zhero_errors.JobLost), traceback=f"job {job.status}")
+        return [lost] if job.state == "dead" else []
+    kind, text = job.error.partition(":")[0], job.traceback or job.error
+    if job.state != "dead" and kind in ("Snooze", "TooMany"):
+        return []
+    path = _path_in(text, kind)
+    return [TaskError(exception_class_path=path, traceback=text.removesuffix(f"{CLASS_NOTE}{path}\n"))]
+
+
+def note_class(error: BaseException) -> None:
+    """Add the path of the exception's class to its traceback, unless the stored text reveals it already."""
+    stored, path = failure(error), class_path(type(error))
+    if _path_in(stored.traceback, stored.kind) != path:
+        error.add_note(f"{CLASS_NOTE}{path}")
+
+
+def _path_in(traceback: str, kind: str) -> str:
+    """Find an importable path for the exception class named `kind`."""
+    dotted = rf"((?:[\w<>]+\.)+{re.escape(kind)})"
+    for pattern in (rf"{CLASS_NOTE}{dotted}$", rf"^{dotted}(?::|$)"):
+        if paths := re.findall(pattern, traceback, re.MULTILINE):
+            return str(paths[-1])
+    for module in (builtins, zhero_errors):
+        if isinstance(found := getattr(module, kind, None), type) and issubclass(found, BaseException):
+            return class_path(found)
+    return class_path(JobFailed)

@@ -1,0 +1,94 @@
+"""Tie the node to the life of a web server's worker: one line in `wsgi.py` or `asgi.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from ..settings.process_kind import is_test
+from ..worker_boot import defer_to_workers
+from .backend import configured_processes
+from .process import import_urlconf, is_client
+
+T = TypeVar("T")
+Receive = Callable[[], Awaitable[Any]]
+Send = Callable[[Any], Awaitable[None]]
+ASGIApplication = Callable[[Any, Receive, Send], Awaitable[None]]
+
+
+def wsgi(application: T) -> T:
+    """Start the node when the worker boots: `application = zhero.django.wsgi(get_wsgi_application())`.
+
+    If the server loads the application before it forks, each worker starts its node after the fork. The node drains
+    when the worker exits.
+
+    Returns:
+        The application, unchanged.
+    """
+    if not defer_to_workers(_start):
+        _start()
+    return application
+
+
+def asgi(application: ASGIApplication) -> ASGIApplication:
+    """Run the node for the server's lifespan: `application = zhero.django.asgi(get_asgi_application())`.
+
+    If the application has a lifespan of its own, the node starts after its startup and drains before its shutdown.
+    """
+
+    async def with_node(scope: Any, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await _Lifespan(receive, send).run(application, scope)
+        else:
+            await application(scope, receive, send)
+
+    return with_node
+
+
+def _start() -> None:
+    # Tests and management commands may import wsgi.py, and must not become workers by that.
+    processes = [] if is_test() or is_client() else configured_processes()
+    if processes:
+        import_urlconf()
+    for process in processes:
+        process.node(renew=True).start()
+
+
+class _Lifespan:
+    """Stands between the server and the application for the ASGI lifespan protocol."""
+
+    def __init__(self, receive: Receive, send: Send) -> None:
+        self._from_server = receive
+        self._to_server = send
+        self._has_received = False
+
+    async def run(self, application: ASGIApplication, scope: Any) -> None:
+        try:
+            await application(scope, self._receive, self._send)
+        except Exception:
+            if self._has_received:
+                raise
+        if not self._has_received:  # the application has no lifespan; Django raises ValueError
+            await self._receive()
+            await self._send({"type": "lifespan.startup.complete"})
+            await self._receive()
+            await self._send({"type": "lifespan.shutdown.complete"})
+
+    async def _receive(self) -> Any:
+        self._has_received = True
+        message = await self._from_server()
+        if message["type"] == "lifespan.shutdown":
+            await asyncio.gather(*[process.stop() for process in configured_processes()])
+        return message
+
+    async def _send(self, message: Any) -> None:
+        if message["type"] == "lifespan.startup.complete":
+            try:
+                await asyncio.to_thread(_start)  # imported modules may use the ORM, which Django forbids on a loop
+            except Exception:
+                # Servers take a bare exception to mean "no lifespan", and would go on without a node.
+                await self._to_server({"type": "lifespan.startup.failed", "message": traceback.format_exc()})
+                raise
+        await self._to_server(message)
