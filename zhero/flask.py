@@ -120,7 +120,8 @@ class _FlaskNode(Node):
 
     async def ask(self, call: Call) -> Answer:
         if self._is_client():
-            return await (self._client or await asyncio.to_thread(self._connect)).ask(call)
+            client: Client = await asyncio.to_thread(self._connect)
+            return await client.ask(call)
         return await super().ask(call)
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:

@@ -240,9 +240,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             TaskResultDoesNotExist: the id is unknown, the result has expired, or the job was cancelled.
             NotReached: the cluster did not answer.
         """
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
+        if not _is_on_a_loop():
             return self._wait(lambda: self.aget_result(result_id))
         # Django allows the blocking call in async code. This cannot deadlock: the node has a loop of its own.
         with ThreadPoolExecutor(1) as thread:
@@ -275,6 +273,14 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return task
 
 
+def _is_on_a_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
 async def _headers_of(hub: Hub, job: JobView) -> dict[str, str]:
     answer = await hub.ask(FindJob(job_from_text(job.id) or NO_JOB))
     if isinstance(answer, Listed) and answer.jobs:
@@ -285,7 +291,7 @@ async def _headers_of(hub: Hub, job: JobView) -> dict[str, str]:
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
     """Return the record of a finished job; of a broadcast that succeeded everywhere, the record of one member."""
     if isinstance(returned, Outcomes):
-        outcomes = cast("Outcomes[Any]", returned)
+        outcomes: Any = returned  # pyright: ignore[reportUnknownVariableType]
         if not outcomes.ok:
             raise TaskResultDoesNotExist(f"{result_id} is a broadcast that did not succeed: see `zhero failed`")
         returned = next(iter(outcomes.results().values()))

@@ -62,7 +62,7 @@ class CallHeader(Middleware):
 
 
 def is_wrapped(params: Mapping[str, Any]) -> bool:
-    return params.keys() == WRAPPED_NAMES
+    return frozenset(params) == WRAPPED_NAMES
 
 
 class Arguments:
@@ -104,6 +104,7 @@ class Arguments:
         if is_wrapped(params):
             call = Call.from_wrapped(params)
             return replace(call, run_after_s=json.loads(headers[HEADER])[5]) if HEADER in headers else call
+        settings: list[Any]
         if HEADER in headers:
             count, *settings = json.loads(headers[HEADER])[:6]
         else:  # a schedule or the command line enqueued it

@@ -83,6 +83,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
             TypeError: the function does not accept the arguments.
         """
         needs_names = self._needs_names
+        params: Mapping[str, Any] | None
         try:
             params = self.arguments.to_params(call)
             if params is not None:

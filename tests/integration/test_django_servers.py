@@ -1,0 +1,93 @@
+"""Django and Flask start one node per worker at boot, and finish tasks on a graceful stop, under real servers."""
+# ruff: noqa: F811
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.test_django import PACKAGE, project  # noqa: F401
+from tests.integration.web_server import PATIENCE_S, environment, until
+
+pytestmark = pytest.mark.slow
+
+BODY = """
+def mark():
+    open("started", "w").close()
+    while not os.path.exists("stopping"):
+        time.sleep(0.05)
+    time.sleep(1)  # outlast a server that does not wait
+    open("finished", "w").close()
+"""
+SETUP = 'import os, zhero.django\nos.environ["DJANGO_SETTINGS_MODULE"] = "settings"\n'
+FILES = {
+    "wsgi.py": SETUP
+    + "from django.core.wsgi import get_wsgi_application as get\napplication = zhero.django.wsgi(get())",
+    "asgi.py": SETUP
+    + "from django.core.asgi import get_asgi_application as get\napplication = zhero.django.asgi(get())",
+    "shop/tasks.py": f"import os, time\nfrom {PACKAGE} import task\n@task{BODY}",
+    "app.py": f"import os, time, flask, zhero, zhero.flask\n@zhero.task(name='shop.tasks.mark'){BODY}"
+    "application = flask.Flask('app')\nnode = zhero.flask.Zhero(application, tasks=[mark]).node\n"
+    "@application.cli.command()\ndef go():\n    node.enqueue_sync(mark)\n",
+}
+GUNICORN = "gunicorn -w 2 -b 127.0.0.1:{port} "
+UWSGI = "uwsgi --http-socket 127.0.0.1:{port} --master --processes 2 --enable-threads --die-on-term -H {prefix} "
+SERVERS = [
+    GUNICORN + "wsgi",
+    GUNICORN + "--preload wsgi",
+    UWSGI + "--module wsgi",
+    UWSGI + "--lazy-apps --module wsgi",
+    "uvicorn --workers 2 --port {port} asgi:application",
+    "granian --interface asgi --workers 2 --port {port} asgi:application",
+    "python manage.py runserver --noreload 127.0.0.1:{port}",
+    GUNICORN + "app",
+    GUNICORN + "--preload app",
+    UWSGI + "--lazy-apps --module app",
+]
+
+
+@pytest.mark.parametrize("command", SERVERS, ids=lambda it: it.replace("127.0.0.1:{port} ", ""))
+def test_workers_run_tasks_without_a_request(project, command):
+    for name, text in FILES.items():
+        (project / name).write_text(text)
+    with (project / "settings.py").open("a") as file:
+        file.write('WSGI_APPLICATION = "wsgi.application"\nTASKS["default"]["OPTIONS"] = {}\n')
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        program, *arguments = command.format(port=free.getsockname()[1], prefix=sys.prefix).split()
+    path = shutil.which(program, path=os.path.dirname(sys.executable))
+    if path is None:
+        pytest.skip(f"{program} is not installed")
+    place = {"cwd": project, "env": environment(project)}
+
+    def python(*words):
+        return subprocess.run([sys.executable, *words], **place, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    is_runserver = "runserver" in command
+    count_nodes = (
+        "import time, zhero\n"
+        "with zhero.Client() as client:\n"
+        "    pids = [it.pid for it in client.status_sync().members]\n"
+        "print(len(pids), len(set(pids)))"
+    )
+    server = subprocess.Popen([path, *arguments], **place, start_new_session=True)
+    try:
+        until(lambda: python("-c", count_nodes).stdout == ("1 1\n" if is_runserver else "2 2\n"))
+        if command.endswith(" app"):
+            done = python("-m", "flask", "--app", "app:application", "go")
+        else:
+            done = python("manage.py", "shell", "-c", "from shop.tasks import mark; mark.enqueue()")
+        assert done.returncode == 0, done.stderr
+        until((project / "started").exists)
+        server.send_signal(signal.SIGINT if is_runserver else signal.SIGTERM)
+        (project / "stopping").touch()
+        server.wait(PATIENCE_S)
+        assert (project / "finished").exists()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
