@@ -33,7 +33,7 @@ tasks runtime.driver
 planning
 hub runtime.adoption runtime.lifecycle
 client dead_letters node
-testing serving web
+testing serving web worker_boot
 substitute
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli

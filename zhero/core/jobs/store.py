@@ -326,6 +326,7 @@ class Store:
             ended_at_ms=record.ended_at_ms,
             progress=progress,
             waits_for=waits_for,
+            carried=header.carried,
         )
 
     def step_outcome(self, job: JobId) -> Outcome | None:

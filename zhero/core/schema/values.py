@@ -644,6 +644,7 @@ class JobInfo:
         ended_at_ms: of a dead letter, when its last run ended.
         progress: of the run that goes on; None: it has said nothing.
         waits_for: of a step of a flow that waits for others, names of their tasks; of a flow what goes on in it.
+        carried: the headers that it was enqueued with.
     """
 
     job: JobId
@@ -667,6 +668,7 @@ class JobInfo:
     ended_at_ms: int = 0
     progress: Progress | None = None
     waits_for: tuple[str, ...] = ()
+    carried: Carried = ()
 
     @property
     def place(self) -> Place:
