@@ -43,7 +43,7 @@ from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
 from .planning import Planning
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, refuse_on_a_loop
 from .tasks.options import time_left_ms
-from .tasks.task import Task
+from .tasks.task import Task, internals
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
 from .views.refusals import error_of
 
@@ -123,9 +123,9 @@ class Hub(Planning):
     def _options_of(self, task: str | Task) -> JobOptions:
         """What a task was given by `Task.options`. A mere name means the function that has it here, if there is one."""
         if isinstance(task, Task):
-            return task.job_options
+            return internals(task).job_options
         found = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
-        return NO_OPTIONS if found is None else found.job_options.of_task
+        return NO_OPTIONS if found is None else internals(found).job_options.of_task
 
     async def _enqueue(
         self, task: str | Task, batch: Sequence[Mapping[str, Any]], options: JobOptions
@@ -140,11 +140,11 @@ class Hub(Planning):
             raise ParamsInvalid(f"task {name}: its params are a {type(wrong).__name__}: give a dict")
         if found is None:
             return await enqueue_all(self, name, batch, options)
-        batch = found.plain_batch(batch)
+        batch = internals(found).plain_batch(batch)
         try:
-            return found.typed(await enqueue_all(self, name, batch, options))
+            return internals(found).typed(await enqueue_all(self, name, batch, options))
         except ParamsInvalid:
-            with found.hiding(*batch):
+            with internals(found).hiding(*batch):
                 raise
 
     # --- jobs -----------------------------------------------------------------------------------------------------
@@ -352,7 +352,7 @@ class Hub(Planning):
         task = name if isinstance(name, str) else name.name
         known = self.find_task(task) if isinstance(name, str) else name
         if known is not None:
-            where = known.some_params(where)
+            where = internals(known).some_params(where)
         call = PauseJobs(task, encode({**where}, "params"), for_ms, lifted, texts or None)
         answer = await self._answer(call, Did)
         return answer.silent if answer.done else None

@@ -51,7 +51,7 @@ from .tasks.middleware import Around, around_enqueues, of_hub
 from .tasks.origin import Draft
 from .tasks.plans import Order
 from .tasks.starts import starts_of, take_at
-from .tasks.task import Task, running_nodes
+from .tasks.task import Task, internals, running_nodes
 from .views.events import BUFFER_MAX_COUNT, Events, event_of
 from .views.models import MemberView
 
@@ -207,9 +207,9 @@ class Node(Hub):
         """
         found = {it.name: it for it in load([run_action, run_flow, run_plan, *tasks])}
         found.update(starts_of([*found.values()]))
-        handlers = {name: it.handler(self, self._middleware) for name, it in found.items()}
+        handlers = {name: internals(it).handler(self, self._middleware) for name, it in found.items()}
         with self._tasks_lock:
-            refuse_different(it.spec for it in found.values())
+            refuse_different(internals(it).spec for it in found.values())
             self._tasks = found
             take_at(self, found.values())
             driver, specs = self._driver, self._specs()
@@ -227,7 +227,7 @@ class Node(Hub):
 
     def _specs(self) -> list[TaskSpec]:
         """What members are told of the tasks."""
-        specs = [replace(it.spec, function=it.function_name) for it in self._tasks.values()]
+        specs = [replace(internals(it).spec, function=internals(it).function_name) for it in self._tasks.values()]
         return [with_all_tasks(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
@@ -257,7 +257,7 @@ class Node(Hub):
         it = self._actions.get(name)
         if it is None:
             raise TaskNotFound(f"no action named {name!r} on this node: register it with @node.action")
-        result = it.call(dict(it.plain_params(params)), self)
+        result = internals(it).call(dict(internals(it).plain_params(params)), self)
         return await result if asyncio.iscoroutine(result) else result
 
     def log(self, message: str, severity: str = "info") -> None:

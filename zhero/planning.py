@@ -19,6 +19,7 @@ from .runtime.cron import expression, in_zone, parted, zone_name
 from .tasks import options
 from .tasks.job import Channel, Job, JobOptions, encode_params, enqueue_encoded
 from .tasks.plans import Order
+from .tasks.task import internals
 from .views.models import plain
 from .views.refusals import error_of
 
@@ -147,8 +148,8 @@ class Planning(Channel):
         if known is None:
             await self._must_be_known(meant)
         else:
-            known.refuse_sensitive(plain, "a schedule")
-            plain = dict(known.plain_params(plain))
+            internals(known).refuse_sensitive(plain, "a schedule")
+            plain = dict(internals(known).plain_params(plain))
         encode_params(self, meant, plain)
         order = _read(name, meant, plain, cron, tz, frequency, times)
         try:

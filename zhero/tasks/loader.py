@@ -37,7 +37,7 @@ from ..core.lazy_dataclass import dataclass
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
 from ..logger import LOG
 from .decorator import ORIGIN_FIELDS, task_from
-from .task import Task
+from .task import Task, internals
 
 Stamp = tuple[int, int]
 """When a file was changed (ns), and its size: another stamp is another content."""
@@ -97,7 +97,7 @@ def _merged(found: Iterable[_Found]) -> list[Task]:
     first: dict[str, _Found] = {}
     for one in found:
         known = first.setdefault(one.task.name, one)
-        if known.source is not one.source and not known.task.is_same(one.task):
+        if known.source is not one.source and not internals(known.task).is_same(one.task):
             raise TaskDuplicate(f"two tasks are named {one.task.name!r}: in {known.place} and in {one.place}")
     return [one.task for one in first.values()]
 

@@ -40,6 +40,7 @@ from . import options
 from .failures import judged
 from .function_names import function_name
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
+from .inline import run_inline
 from .job import NO_OPTIONS, Channel, Job, JobOptions, encode_params, enqueue_all, enqueue_encoded, enqueue_soon
 from .limits import Limit, with_params
 from .middleware import Around, around_enqueues, surrounded
@@ -642,7 +643,7 @@ class Task:
                 copy = decode(data)
             except ParamsInvalid as error:
                 raise ParamsInvalid(f"task {self.name}: {error}") from error
-        return self.call(copy, api)
+        return run_inline(lambda: self.call(copy, api), self.name, data, api or self._hub)
 
     @contextlib.contextmanager
     def hiding(self, *batch: Mapping[str, Any]) -> Generator[None]:

@@ -13,6 +13,7 @@ from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
 from ..logger import LOG
 from ..tasks.job import NO_OPTIONS, enqueue_typed
+from ..tasks.task import internals
 from ..views.log import told_by_others
 
 IDS_MAX = 1_000
@@ -103,7 +104,7 @@ async def _enqueue(hub: Hub, asked: Asked) -> str:
     found = hub.find_task(name)
     if found is None:
         return (await enqueue_typed(hub, name, {}, texts, NO_OPTIONS)).id
-    return (await hub.enqueue(name, found.read_typed({}, texts))).id
+    return (await hub.enqueue(name, internals(found).read_typed({}, texts))).id
 
 
 # --- tasks and schedules ------------------------------------------------------------------------------------------

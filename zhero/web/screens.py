@@ -17,7 +17,7 @@ from ..errors import Bug, JobFailed, JobNotFound, TaskNotFound
 from ..hub import Hub
 from ..node import Node
 from ..runtime.cron import in_words
-from ..tasks.task import Task
+from ..tasks.task import Task, internals
 from ..views.models import ClusterView, JobView, JobViews, PlanView
 from ..views.refusals import error_of
 from .cutting import ROW_LENGTH, WHOLE_LENGTH, cut
@@ -221,7 +221,7 @@ def _described(found: Task | None) -> dict[str, Any]:
     """What is known where the task is at hand; else `params` is None."""
     if found is None:
         return {"description": "", "params": None, "options": {}}
-    definition, spec = found.definition, found.spec
+    definition, spec = internals(found).definition, internals(found).spec
     options = {
         "retries": definition.retries,
         "timeout": None if definition.timeout_ms is None else definition.timeout_ms / 1000,
@@ -232,7 +232,7 @@ def _described(found: Task | None) -> dict[str, Any]:
         "description": found.description,
         "params": [
             {"name": name, "hint": hint[:ROW_LENGTH], "default": default and default[:ROW_LENGTH]}
-            for name, (hint, default) in found.described_params().items()
+            for name, (hint, default) in internals(found).described_params().items()
         ],
         "options": options,
     }

@@ -355,6 +355,8 @@ REPORT: ContextVar[Report] = ContextVar("zhero_report")
 """The same: whom the job tells how far it is."""
 KEEP: ContextVar[Keep] = ContextVar("zhero_keep")
 """The same: who keeps what it saves."""
+INLINE: ContextVar[Context] = ContextVar("zhero_inline")
+"""Set during `task.run()`. It is separate from `RUNNING` because an inline call occupies no worker slot."""
 PROGRESS_S = 0.25
 """So often others hear how far a run is."""
 
@@ -401,7 +403,7 @@ def current() -> Context:
     Raises:
         NotRunning: it runs in none.
     """
-    context = current_or_none()
+    context = current_or_none() or INLINE.get(None)
     if context is None:
         raise NotRunning(
             "zhero.current() was called outside a job: only code that a node runs as a job has a current job "

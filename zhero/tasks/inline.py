@@ -1,0 +1,47 @@
+"""The job context that `zhero.current()` returns inside `task.run()`."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import inspect
+import os
+import time
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from typing import Any
+
+from ..core.schema.values import Header, IdSource, Run, shown_id
+from ..runtime.execution.handlers import INLINE, Context, Running
+
+
+def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object) -> Any:
+    """Call a task's function as the first attempt of a job that was never queued."""
+    job = IdSource(int.from_bytes(os.urandom(8))).take()
+    now_ms = time.time_ns() // 1_000_000
+    running = Running(Run(job, Header(task), params, 1, 1, 0, now_ms), node)
+    context = Context(shown_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
+    with _current(context):
+        result = call()
+    return _await(result, context) if inspect.iscoroutine(result) else result
+
+
+async def _await(coroutine: Awaitable[Any], context: Context) -> Any:
+    with _current(context):
+        return await coroutine
+
+
+@contextmanager
+def _current(context: Context) -> Generator[None]:
+    token = INLINE.set(context)
+    try:
+        yield
+    finally:
+        INLINE.reset(token)
+
+
+def _save(running: Running, state: bytes) -> concurrent.futures.Future[str]:
+    """Keep a checkpoint in memory for the rest of this call."""
+    running.run.saved = state
+    saved: concurrent.futures.Future[str] = concurrent.futures.Future()
+    saved.set_result("")
+    return saved
