@@ -96,3 +96,19 @@ def test_a_process_becomes_a_reloader_where_it_serves_with_one(monkeypatch: pyte
     monkeypatch.setenv("WERKZEUG_RUN_MAIN", "true")
     assert not is_reloader()
     assert not asyncio.run(until_reloader())
+
+
+@pytest.mark.parametrize("command", ["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"])
+def test_subprocesses_share_the_cluster_of_their_test_run(command: str, tmp_path: Path) -> None:
+    show = "from zhero.settings.resolve import resolve; print('cluster', resolve().cluster, flush=True)"
+    program = f"import subprocess, sys\n{show}\nsubprocess.run([sys.executable, '-c', {show!r}])\n"
+    for name in ("test_it.py", "manage.py"):
+        (tmp_path / name).write_text(program)
+
+    def clusters(*arguments: str) -> list[str]:
+        ran = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+        return [line for line in ran.stdout.splitlines() if line.startswith("cluster ")]
+
+    runner, child = clusters(*command.split())
+    assert runner == child
+    assert runner not in clusters(*command.split()) + clusters("-c", show)

@@ -45,7 +45,7 @@ from ..errors import ConfigError
 from ..spelling import nearest
 from ..views.redaction import without_keys
 from .fields import FROM_TEXT, READERS, SLOTS, Wrong, is_service_link
-from .process_kind import is_reloader, is_test
+from .process_kind import id_of_test_run, is_reloader, is_test
 
 PREFIX = "ZHERO_"
 PROTECTION = ("secret", "secret_file", "insecure", "key_file")
@@ -299,7 +299,7 @@ def _defaults(project: _Found) -> dict[str, Any]:
         "name": _default_name(),
         "tasks": None,
         "bind": "tcp://127.0.0.1:0",
-        "cluster": f"{name}-test-{os.getpid()}" if is_test() else name,
+        "cluster": f"{name}-test-{id_of_test_run()}" if is_test() else name,
         "workers": 8,
         "backups": limits.backups,
         "accept_timeout": limits.accept_timeout_ms / 1000,
