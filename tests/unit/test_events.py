@@ -40,6 +40,7 @@ VALUES: dict[str, Any] = {
     "how": facts.Death.REFUSED,
     "age_ms": 1_500,
     "lagging": True,
+    "waited_ms": 10_000,
     "others": 2,
     "span_ms": 3_000,
     "life": LIFE,

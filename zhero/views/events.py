@@ -20,7 +20,18 @@ from .pauses import where_text
 
 BUFFER_MAX_COUNT = 10_000
 
-MemberEventKind = Literal["joined", "suspected", "refuted", "died", "left", "lagging", "recovered", "owner_changed"]
+MemberEventKind = Literal[
+    "joined",
+    "suspected",
+    "refuted",
+    "died",
+    "left",
+    "lagging",
+    "recovered",
+    "owner_changed",
+    "unresponsive",
+    "responsive",
+]
 JobEventKind = Literal[
     "queued",
     "merged",
@@ -63,6 +74,7 @@ class MemberEvent:
 
     Attributes:
         kind: "refuted": it was suspected, and is well; "lagging": its event loop is late; "recovered": no more;
+            "unresponsive": it sends heartbeats but answers no requests; "responsive": it answers again;
             "owner_changed": it holds the delayed queue now.
         id: of the node, 32 hexadecimal digits; another one after each start.
         detail: of a death, how it was found out: "refused", "silent", "told" or "replaced".
@@ -261,6 +273,8 @@ def _of_members(fact: facts.Fact) -> Event | None:
             return _of_member("left", member)
         case facts.PeerLagging(member, age_ms, lagging):
             return _of_member("lagging" if lagging else "recovered", member, f"{age_ms} ms" if lagging else "")
+        case facts.PeerUnresponsive(member, waited_ms, is_over):
+            return _of_member("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
         case facts.Joined(joined, others):
             return NodeEvent("joined", f"number {joined}, {others} others")
         case facts.Paused(span_ms):

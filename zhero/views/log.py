@@ -37,6 +37,7 @@ from ..core.schema.facts import (
     PeerMisbehaved,
     PeerRefuted,
     PeerSuspected,
+    PeerUnresponsive,
     Reborn,
     Recovered,
     RoundLeftOut,
@@ -75,6 +76,7 @@ MemberFact = (
     | PeerLeft
     | PeerRefuted
     | PeerSuspected
+    | PeerUnresponsive
     | Reborn
     | Recovered
     | TookOver
@@ -176,9 +178,18 @@ def _of_members(fact: MemberFact) -> tuple[int, str]:
         case PeerLeft(member):
             return logging.INFO, f"· left {_who(member)}"
         case PeerLagging(member, age_ms, lagging=True):
-            return logging.WARNING, f"! lagging {_who(member)} age={age_ms}ms: its event loop is late"
+            # The late member logs the warning itself, and names the job that blocks its loop.
+            return logging.INFO, f"· lagging {_who(member)} age={age_ms}ms: its event loop is late"
         case PeerLagging(member):
             return logging.INFO, f"· recovered {_who(member)}: its event loop turns again"
+        case PeerUnresponsive(member, is_over=True):
+            return logging.INFO, f"· member responds again {_who(member)}"
+        case PeerUnresponsive(member, waited_ms):
+            return (
+                logging.WARNING,
+                f"! member unresponsive {_who(member)} at={member.endpoint} waited={waited_ms}ms: it sends heartbeats "
+                "but answers no requests; check that both nodes can reach each other's port, or restart it",
+            )
         case Paused(span_ms):
             return logging.WARNING, f"! paused span={span_ms}ms: this node starts nothing until a peer confirms it"
         case Confirmed():
@@ -220,8 +231,8 @@ def _of_members(fact: MemberFact) -> tuple[int, str]:
         case JournalLate():
             return (
                 logging.WARNING,
-                "! the disk under the journal is full or slow: jobs are taken, but those of now are lost if all nodes "
-                "end before it has caught up",
+                "! journal writes are delayed (overloaded CPU, or a slow or full disk): jobs are still accepted, but "
+                "the newest are lost if all nodes stop before the journal catches up",
             )
         case JournalLost(why):
             return logging.WARNING, f"! the journal has failed: {why}; this node works on without one"

@@ -147,6 +147,11 @@ class Link:
         session = self._sessions.get(peer)
         return 0 if session is None else len(session.waiting)
 
+    def oldest_unacked(self, peer: Life) -> int | None:
+        """Return the number of the oldest message that the member has not acknowledged, if there is one."""
+        session = self._sessions.get(peer)
+        return session.acked + 1 if session is not None and session.under_way else None
+
     def has_room(self, peer: Life) -> bool:
         """Whether more can be said to that member without holding up what is urgent."""
         session = self._sessions.get(peer)

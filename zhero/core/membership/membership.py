@@ -44,6 +44,7 @@ from .detector import FailureDetector
 from .joining import Joining
 from .link import Link
 from .majority import Majority
+from .responsiveness import Responsiveness
 from .roster import Roster, Row, hash_of
 from .swim import Swim
 
@@ -89,6 +90,7 @@ class Membership:
         self.majority = Majority(roster, profile, limits, outbox)
         self._swim = Swim(roster, self.link, self.majority, profile, outbox, self._be_reborn)
         self._detector = FailureDetector(roster, self._swim, profile, outbox, rng, now_ms)
+        self._responsiveness = Responsiveness(roster, self.link, profile, outbox)
         self._joining = Joining(
             roster, self._swim, self._detector, profile, outbox, rng, on_joined, limits.solo_after_ms
         )
@@ -259,6 +261,7 @@ class Membership:
             return
         row.protocol = beat.protocol
         self._detector.on_beat(row, beat, now_ms)
+        self._responsiveness.on_heartbeat(row, self.beat_ms)
         if beat.at_ms:
             behind_ms = now_ms - beat.at_ms
             # The least is nearest the truth: all else was on its way for longer. It creeps, for clocks drift.
@@ -379,6 +382,7 @@ class Membership:
         self.majority.notice(now_ms)
         self._detector.settle()
         self._joining.settle()
+        self._responsiveness.forget_departed()
         if len(self._ask_tasks_at_ms) > len(self._roster.others):
             for life in [life for life in self._ask_tasks_at_ms if life not in self._roster]:
                 del self._ask_tasks_at_ms[life]

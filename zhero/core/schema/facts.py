@@ -215,6 +215,15 @@ class PeerLeft:
 
 
 @dataclass(slots=True)
+class PeerUnresponsive:
+    """A member sends heartbeats but has acknowledged no message for `waited_ms`. `is_over`: it responds again."""
+
+    member: Member
+    waited_ms: int
+    is_over: bool
+
+
+@dataclass(slots=True)
 class PeerLagging:
     """Its loop has not turned for `age_ms`; not `lagging`: it does again."""
 
@@ -344,6 +353,7 @@ Fact = (
     | PeerDied
     | PeerLeft
     | PeerLagging
+    | PeerUnresponsive
     | Joined
     | Paused
     | Confirmed

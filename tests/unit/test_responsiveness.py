@@ -1,0 +1,43 @@
+"""A member that sends heartbeats but answers no requests is reported; a blocked event loop is not."""
+
+from tests.unit.cluster import Cluster
+from zhero.core.schema.facts import PeerUnresponsive
+from zhero.core.schema.values import TaskSpec
+
+
+def pair():
+    cluster = Cluster()
+    a, b = cluster.start("a"), cluster.start("b", "a")
+    a.define(TaskSpec("hello"))
+    cluster.run(3_000)
+    return cluster, a, b
+
+
+def reports(peer):
+    return [(it.member.name, it.is_over) for it in peer.told(PeerUnresponsive)]
+
+
+def drop_requests(cluster, monkeypatch):
+    """Heartbeats do not pass through `carry`, so they still arrive."""
+    monkeypatch.setattr(cluster, "carry", lambda *_: None)
+
+
+def test_unresponsive_member_is_reported_once_and_again_when_it_recovers(monkeypatch):
+    cluster, a, _ = pair()
+    with monkeypatch.context() as patch:
+        drop_requests(cluster, patch)
+        a.put("hello")
+        cluster.run(30_000)
+        assert reports(a) == [("b", False)]
+    cluster.run(15_000)
+    assert reports(a) == [("b", False), ("b", True)]
+
+
+def test_member_with_a_blocked_loop_is_not_reported(monkeypatch):
+    cluster, a, b = pair()
+    b.age_from_ms = cluster.now_ms
+    drop_requests(cluster, monkeypatch)
+    a.put("hello")
+    cluster.run(30_000)
+    assert a.view == ["a", "b"]
+    assert reports(a) == []
