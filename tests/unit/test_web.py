@@ -177,6 +177,21 @@ def test_unusable_token_is_refused(options: dict[str, Any]) -> None:
         app(**options)
 
 
+def test_backlog_separates_paused_jobs_from_ready_ones(hub: Engine) -> None:
+    hub.node.enqueue("mail", 5)  # two of them are assigned
+    assert b'zhero_backlog_jobs{task="mail",state="ready"} 3' in ask(app(hub), "/metrics").body
+    do(app(hub), "pause", task="mail")
+    lines = ask(app(hub), "/metrics").body.decode().splitlines()
+    assert 'zhero_backlog_jobs{task="mail",state="ready"} 0' in lines
+    assert 'zhero_backlog_jobs{task="mail",state="paused"} 0' not in lines
+    assert 'zhero_jobs{state="ready"} 0' in lines
+
+
+def test_wait_of_a_finished_job_is_observed(hub: Engine) -> None:
+    hub.node.finished(hub.put({}), Verdict.DONE, Outcome(Status.SUCCEEDED))
+    assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in ask(app(hub), "/metrics").body
+
+
 def test_series_start_at_zero(hub: Engine) -> None:
     lines = ask(app(hub), "/metrics").body.decode().splitlines()
     assert 'zhero_jobs_ended_total{task="mail",node="n1",status="failed"} 0' in lines
@@ -288,6 +303,7 @@ def test_metrics_have_a_line_for_each_member_and_facts_of_the_cluster_once(hub: 
         'zhero_job_duration_seconds_sum{task="mail",node="n1"} 0.75',
         'zhero_jobs{state="dead"} 1',
         'zhero_owner{node="n1"} 1',
+        'zhero_loop_lag_seconds{node="n1"} 0.0',
         "zhero_members 1",
     ):
         assert line in samples, line

@@ -170,6 +170,7 @@ class Engine:
         waiters = self._waiters = Waiters(roster, shards, limits, outbox)
         self._inspection = Inspection(roster, shards, waiters.by_task, now_ms, lambda: homes.takeover.homeless())
         self._verdicts = Verdicts(roster, waiters, outbox)
+        self._inspection.waits = self._verdicts.waits
         homes = self._placement = Placement(
             roster,
             shards,
@@ -331,6 +332,10 @@ class Engine:
     def sees_stacks_by(self, stack_of: Callable[[JobId], str]) -> None:
         """How the world tells where the code of a run is; empty: it does not run here."""
         self._inspection.stack_of = stack_of
+
+    def reads_loop_lags_from(self, lags_ms: Sequence[int]) -> None:
+        """Set where the runtime keeps its recent samples of event loop lag."""
+        self._inspection.loop_lags_ms = lags_ms
 
     def counts_spans_in(self, spans: Mapping[str, Sequence[float]]) -> None:
         """Where the world counts how long runs take, for `stats`: task -> as in `MemberStats`, but in seconds."""

@@ -223,6 +223,7 @@ class Driver:
         self._heart = Heart(self._loop, self._log, self._executor.who, pulse=pulse)
         stack.callback(self._heart.stop)
         self._heart.start()
+        self._engine.reads_loop_lags_from(self._heart.lags_ms)
         stack.callback(self._rest)
         stack.callback(self._network.leave)
         self._log.info(

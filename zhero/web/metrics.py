@@ -49,11 +49,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     tasks = {it.member.life: it.tasks for it in here}
     members = [_with_zeros(it, {*tasks.get(it.member.life, ())}, set().union(*tasks.values())) for it in stats.members]
     yield from _of_jobs(members, names)
-    jobs = [("", {"state": _STATES[queue]}, count) for queue, count in status.queues.items() if queue in _STATES]
-    yield _family("zhero_jobs", "gauge", "Jobs by state, in the cluster", [*jobs, ("", {"state": "dead"}, status.dead)])
-    waits_s = status.waits_ms / 1000
-    what = "How long the job that has waited longest could have run already"
-    yield _family("zhero_oldest_ready_seconds", "gauge", what, [("", {}, waits_s)])
+    yield from _of_backlog(status, members)
     yield _family("zhero_members", "gauge", "Members of the cluster", [("", {}, len(here))])
     yield _family("zhero_members_silent", "gauge", "Members that did not answer", [("", {}, len(status.silent))])
     what = "Tasks that jobs wait for and that no member has"
@@ -87,6 +83,31 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     )
 
 
+def _of_backlog(status: ClusterStatus, members: list[MemberStats]) -> Iterator[str]:
+    rows: dict[str, list[list[int]]] = {task: [] for it in members for task in it.tasks}
+    for it in members:
+        for task, row in (it.backlog or {}).items():
+            rows.setdefault(task, []).append(row)
+    backlog = [
+        ("", {"task": task, "state": state}, sum(row[column] for row in rows[task]))
+        for task in sorted(rows)
+        for column, state in enumerate(("ready", "paused", "limited"))
+    ]
+    yield _family("zhero_backlog_jobs", "gauge", "Waiting jobs by task and state", backlog)
+    ages = [("", {"task": task}, max((row[3] for row in rows[task]), default=0) / 1000) for task in sorted(rows)]
+    yield _family("zhero_backlog_oldest_ready_seconds", "gauge", "Age of the oldest ready job by task", ages)
+
+    jobs = {state: status.queues.get(queue, 0) for queue, state in _STATES.items()} | {"dead": status.dead}
+    for state in ("paused", "limited"):
+        jobs[state] = sum(count for _, labels, count in backlog if labels["state"] == state)
+        jobs["ready"] = max(0, jobs["ready"] - jobs[state])
+    yield _family("zhero_jobs", "gauge", "Jobs by state", [("", {"state": it}, count) for it, count in jobs.items()])
+    oldest_s = max((age for _, _, age in ages), default=0.0)
+    if any(it.backlog is None for it in members):  # 0.2.0 reports one age, which includes paused and limited jobs
+        oldest_s = max(oldest_s, status.waits_ms / 1000)
+    yield _family("zhero_oldest_ready_seconds", "gauge", "Age of the oldest ready job", [("", {}, oldest_s)])
+
+
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
     """Add the missing series with the value 0. Prometheus sees no increase in a series that starts at 1."""
     counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
@@ -116,6 +137,20 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
         for sample in _histogram({"task": task, "node": names[it.member.life]}, cells)
     ]
     yield _family("zhero_job_duration_seconds", "histogram", "How long runs took", spans)
+    waits = [
+        sample
+        for it in members
+        if it.waits is not None
+        for task in sorted(it.tasks)
+        for sample in _histogram(
+            {"task": task, "node": names[it.member.life]}, it.waits.get(task, [0] * (len(SPANS_MS) + 2))
+        )
+    ]
+    yield _family("zhero_job_wait_seconds", "histogram", "Time from ready to started", waits)
+    lags = [
+        ("", {"node": names[it.member.life]}, it.loop_lag_ms / 1000) for it in members if it.loop_lag_ms is not None
+    ]
+    yield _family("zhero_loop_lag_seconds", "gauge", "Largest recent delay of the event loop", lags)
 
 
 def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels, float]]:

@@ -65,6 +65,8 @@ class Inspection:
         self._homeless = homeless
         self.dropped: dict[str, int] = {}  # why -> count, as the world tells; bound: reasons that stand in its code
         self.stack_of: Callable[[JobId], str] = lambda job: ""  # the world knows it, of what runs here
+        self.waits: Mapping[str, Sequence[int]] = {}
+        self.loop_lags_ms: Sequence[int] = ()
         self.minutes = Minutes(counters, now_ms)
         self.spans: Mapping[str, Sequence[float]] = {}  # as in `MemberStats`, but in s; the world adds to them
 
@@ -138,9 +140,20 @@ class Inspection:
         members: list[MemberStats] = []
         if call.each:
             taken = {task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in spans.items()}
-            members.append(MemberStats(self._roster.mine.member, tasks, taken))
+            backlog = self._backlog(now_ms) if call.task is None else None
+            waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
+            lag_ms = max(self.loop_lags_ms, default=0)
+            members.append(MemberStats(self._roster.mine.member, tasks, taken, backlog, waits, lag_ms))
         minutes = [] if call.task is None else self.minutes.listed(call.task, now_ms)
         return Stats(totals, tasks, [], dict(self.dropped), members, minutes)
+
+    def _backlog(self, now_ms: int) -> dict[str, list[int]]:
+        backlog: dict[str, list[int]] = {}
+        for log in self._shards:
+            for task, (ready, paused, limited, age_ms) in log.shard.backlog(self._roster.pauses.tasks, now_ms):
+                row = backlog.setdefault(task, [0, 0, 0, 0])
+                row[:] = row[0] + ready, row[1] + paused, row[2] + limited, max(row[3], age_ms)
+        return backlog
 
     def status(
         self, members: list[MemberStatus], plans: list[PlanInfo], planned_count: int, now_ms: int

@@ -152,6 +152,23 @@ class Queue(Store):
         """The same of those for which a limit has no place."""
         return {} if self._limited is None else self._limited.waiting()
 
+    def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
+        """Yield partial rows of `MemberStats.backlog`. Counts may include cancelled jobs that are not pruned yet."""
+        for (task, _), count in self._lines.waiting().items():
+            yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
+        for (task, _), count in self.limited_tasks().items():
+            yield task, (0, count, 0, 0) if task in paused_tasks else (0, 0, count, 0)
+        for job in filter(self._is_ready, self._held):
+            yield self.header_of(job).task, (0, 1, 0, 0)
+        for (task, _), job in self._lines.heads():
+            if task in paused_tasks:
+                continue
+            if job in self.ready:
+                _, enqueued_at_ms, due_at_ms = self._read_head(self.ready[job])
+            else:
+                enqueued_at_ms, due_at_ms = self._records[job].enqueued_at_ms, self._records[job].due_at_ms
+            yield task, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
+
     def waiting_for(self) -> dict[str, int]:
         """Name of a limit -> jobs that wait for it, at most."""
         return {} if self._limited is None else self._limited.waiting_for()

@@ -167,6 +167,10 @@ class ReadyQueue:
         self.size -= len(taken)
         return taken
 
+    def heads(self) -> list[tuple[Work, JobId]]:
+        """Return the first id of each queue. Call `waiting` first to drop stale ones."""
+        return [(work, line[0]) for level in self._levels.values() for work, line in level.items()]
+
     def join(self, other: ReadyQueue) -> None:
         """Behind these come those."""
         for priority, level in other._levels.items():
@@ -283,6 +287,10 @@ class ReadyLines:
             for task, count in queue.waiting(self._is_ready).items():
                 counts[task] = counts.get(task, 0) + count
         return counts
+
+    def heads(self) -> list[tuple[Work, JobId]]:
+        """Return the first id of each queue. Call `waiting` first to drop stale ones."""
+        return [head for queue in self._queues() for head in queue.heads()]
 
     def rename(self, before: Life, now: Life) -> None:
         """A member goes on under another life."""

@@ -302,6 +302,9 @@ class MemberStats:
     member: Member
     tasks: dict[str, dict[str, int]]
     spans: dict[str, list[int]]
+    backlog: dict[str, list[int]] | None = None  # task -> ready, paused, limited, oldest ready in ms; None: unknown
+    waits: dict[str, list[int]] | None = None  # like `spans`: from ready to the report of the start
+    loop_lag_ms: int | None = None
 
 
 SPANS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)

@@ -26,6 +26,7 @@ import asyncio
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -87,6 +88,8 @@ class Heart:
         self._number = 0
         self._stuck_of = -1.0  # the mark at which it fell silent
         self._marked_at = 0.0
+        self._chained_at = 0.0
+        self.lags_ms: deque[int] = deque(maxlen=round(15 / MARK_S))  # lateness of the timer over about 15 s
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = threading.Event()
         self._bell = threading.Event()  # news, or the end
@@ -94,7 +97,7 @@ class Heart:
 
     def start(self) -> None:
         """Begin; on the loop."""
-        self._marked_at = time.monotonic()
+        self._marked_at = self._chained_at = time.monotonic()
         self._timer = self._loop.call_later(MARK_S, self._chain)
         self._thread = threading.Thread(target=self._live, name="zhero-heart", daemon=True)
         self._thread.start()
@@ -131,6 +134,8 @@ class Heart:
 
     def _chain(self) -> None:
         self.mark()
+        self.lags_ms.append(max(0, round(1000 * (self._marked_at - self._chained_at - MARK_S))))
+        self._chained_at = self._marked_at
         self._timer = self._loop.call_later(MARK_S, self._chain)
         if self._pulse is not None:
             self._pulse.on_mark()
