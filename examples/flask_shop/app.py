@@ -1,4 +1,4 @@
-"""Flask under gunicorn: whoever pays gets a receipt, also if the worker that took the order is killed.
+"""Flask under gunicorn: every order gets a receipt, even if the worker that took the order is killed.
 
 In this folder:
 

@@ -1,4 +1,4 @@
-"""Django under gunicorn: whoever pays gets a receipt, also if the worker that took the order is killed.
+"""Django under gunicorn: every order gets a receipt, even if the worker that took the order is killed.
 
 In the folder above this one:
 
@@ -7,5 +7,5 @@ In the folder above this one:
     kill -9 WORKER                      # as the answer says; another worker sends the receipt
     curl localhost:8000/receipts/ID     # any worker knows it
 
-What is zhero's own stands in `jobs.py`, and in the last line of `wsgi.py`.
+The setup is `TASKS` in `settings.py` and the last line of `wsgi.py`.
 """

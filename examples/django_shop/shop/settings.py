@@ -3,3 +3,6 @@
 SECRET_KEY = "an example has no secrets"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 ROOT_URLCONF = "shop.urls"
+TASKS = {
+    "default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"TASKS": {"shop.tasks.send_receipt": {"retries": 5}}}}
+}

@@ -1,4 +1,4 @@
-"""What the shop answers."""
+"""The shop's views."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ import os
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from .jobs import Item, Order, node, send_receipt
+from .tasks import send_receipt
 
 
 def pay(request: HttpRequest) -> JsonResponse:
-    told = json.loads(request.body)
-    order = Order(told["number"], [Item(**item) for item in told["items"]])
-    job = node.enqueue_sync(send_receipt, {"order": order})
-    return JsonResponse({"id": job.id, "worker": os.getpid()}, status=202)
+    result = send_receipt.enqueue(json.loads(request.body))
+    return JsonResponse({"id": result.id, "worker": os.getpid()}, status=202)
 
 
-def get_receipt(request: HttpRequest, job_id: str) -> JsonResponse:
-    return JsonResponse({"receipt": node.result_sync(job_id, timeout=30)})
+def get_receipt(request: HttpRequest, result_id: str) -> JsonResponse:
+    result = send_receipt.get_result(result_id)
+    receipt = result.return_value if result.status == "SUCCESSFUL" else None
+    return JsonResponse({"status": result.status, "receipt": receipt})
 
 
-urlpatterns = [path("orders", pay), path("receipts/<job_id>", get_receipt)]
+urlpatterns = [path("orders", pay), path("receipts/<result_id>", get_receipt)]

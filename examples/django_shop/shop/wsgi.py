@@ -1,4 +1,4 @@
-"""What gunicorn serves."""
+"""The WSGI application."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import os
 
 from django.core.wsgi import get_wsgi_application
 
+import zhero.django
+
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
-application = get_wsgi_application()
-
-from .jobs import node  # noqa: E402
-
-node.start()
+application = zhero.django.wsgi(get_wsgi_application())
