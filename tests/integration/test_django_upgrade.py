@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import zhero
 from tests.integration.test_django import ALONE, project  # noqa: F401
 from tests.integration.web_server import PATIENCE_S, environment, until
 
@@ -54,8 +53,6 @@ def test_job_in_an_old_journal_runs(project, old_environment):
 
 @pytest.mark.parametrize("new_workers", ["8", "0"])
 def test_new_jobs_do_not_fail_beside_an_old_node(project, old_environment, new_workers):
-    if new_workers == "0" and zhero.__version__ == "0.1.0":
-        pytest.skip("the old node reports the same version as this one")
     command = [sys.executable, "-c", NODE + "open('up', 'w').close()\ntime.sleep(120)"]
     old = subprocess.Popen(command, cwd=project, env=old_environment)
     try:

@@ -284,7 +284,7 @@ def _is_on_a_loop() -> bool:
 async def _headers_of(hub: Hub, job: JobView) -> dict[str, str]:
     answer = await hub.ask(FindJob(job_from_text(job.id) or NO_JOB))
     if isinstance(answer, Listed) and answer.jobs:
-        return dict(getattr(answer.jobs[0], "carried", ()))
+        return dict(answer.jobs[0].carried)
     return {}  # it has just finished, or the command line gave it an id of its own
 
 
