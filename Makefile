@@ -9,7 +9,7 @@
 #   make properties TIMES=n   the property tests with n times as many examples, drawn at random
 #   make mutations SEEDS=n    the code broken in one line each: which of n worlds notices?
 #   make chaos ROUNDS=n       n rounds of kills and other troubles over real processes
-#   make deploys ROUNDS=n     n deploys of web servers under load, in each usual way; WAYS=reload,stop: only these
+#   make platform             every feature at once under real servers, across deploys; ARGS="all --jobs 2", ARGS=--help
 #   make partitions ROUNDS=n  five processes in a network that falls apart in each way, n times (root, ip, nft)
 #   make fuzz FRAMES=n        n frames of nonsense at the codecs, and a tenth of it at the ports of a working cluster
 #   make soak MINUTES=n       simulated worlds, kills and partitions in turn for n minutes, up to the first that breaks
@@ -30,7 +30,7 @@ FRAMES ?= 1000000
 TIMES ?= 10
 OTHER_PYTHONS ?= 3.12 3.13
 BENCHES ?=
-WAYS ?=
+ARGS ?=
 
 # Tests and the demo start hundreds of processes, and each would compile all modules anew.
 unexport PYTHONDONTWRITEBYTECODE
@@ -45,7 +45,7 @@ SIMULATED_RINGS := tests/simulation
 REAL_RINGS := tests/integration
 OTHER_RINGS := $(filter-out $(PURE_RINGS) $(SIMULATED_RINGS) $(REAL_RINGS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
 
-.PHONY: test test-long lint mypy pyright quick real worlds long others rings test-all docs demo sim failed properties mutations chaos deploys partitions fuzz soak steady bench clean
+.PHONY: test test-long lint mypy pyright quick real worlds long others rings test-all docs demo sim failed properties mutations chaos platform partitions fuzz soak steady bench clean
 
 # One half computes on one core, the other mostly waits for real processes: side by side they take half the time.
 test: lint
@@ -114,8 +114,8 @@ partitions: $(INSTALLED)
 chaos: $(INSTALLED)
 	@$(BIN)/python -m tests.chaos --rounds $(ROUNDS)
 
-deploys: $(INSTALLED)
-	@$(BIN)/python -m tests.deploys --rounds $(ROUNDS) $(if $(WAYS),--ways $(WAYS))
+platform: $(INSTALLED)
+	@$(BIN)/python -m tests.platform $(ARGS)
 
 fuzz: $(INSTALLED)
 	@$(BIN)/python -m tests.fuzz --frames $(FRAMES)

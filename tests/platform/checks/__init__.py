@@ -1,0 +1,24 @@
+"""The checker. A check is a function of a `History` and `Expectations` that yields findings."""
+
+from . import alarms, delivery, limits, requests, schedules
+
+CHECKS = (
+    delivery.lost_jobs,
+    delivery.repeated_jobs,
+    delivery.dead_letters,
+    delivery.forbidden_runs,
+    delivery.lost_checkpoints,
+    limits.concurrency,
+    limits.rates,
+    limits.order,
+    schedules.periodic_runs,
+    schedules.cron_runs,
+    requests.errors,
+    alarms.false_alarms,
+    alarms.tracebacks,
+)
+
+
+def check(history, expectations):
+    """Run all checks and return their findings, oldest first."""
+    return sorted((finding for it in CHECKS for finding in it(history, expectations)), key=lambda it: it.at)

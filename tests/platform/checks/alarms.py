@@ -1,0 +1,44 @@
+"""The logs warn only about things that really happened."""
+
+import re
+
+from ..findings import Finding
+
+ALWAYS_TRUE = (
+    # The application causes these on purpose.
+    r"PlannedFailure",
+    r"^! paused paused ",
+    # A busy machine causes these.
+    r"event loop (has been blocked|turns again|is late)",
+    r"^! paused span=",
+    r"journal is full or slow",
+    r"^! left out plan .* is not over",
+    # The first and the last node have no backup, and the name of a service has no address before its first pod.
+    r"^! degraded jobs=",
+    r"^! seed \S+ is not known",
+)
+
+
+def false_alarms(history, expectations):
+    for event in history["log"]:
+        if not _is_true(event, history, expectations):
+            lines = event.message.splitlines()
+            text = lines[0] if len(lines) == 1 else f"{lines[0]} ... {lines[-1]}"
+            yield Finding("alarm", text, event.at, event.process)
+
+
+def _is_true(event, history, expectations):
+    if died := re.match(r"! died (\S+)", event.message):
+        return history.was_faulted(died[1])
+    if event.message.startswith("! reborn"):
+        return history.was_faulted(event.process)
+    return any(re.search(pattern, event.message) for pattern in ALWAYS_TRUE + expectations.warnings)
+
+
+def tracebacks(history, expectations):
+    """Find exceptions that bypassed `logging`, such as those in threads and exit handlers."""
+    logged = {event.message.splitlines()[-1].strip() for event in history["log"]}
+    for instance, output in history.output.items():
+        for error in re.findall(r"(?m)^Traceback \(most recent call last\):\n(?:[ \t].*\n)+(.*)", output):
+            if error.strip() not in logged and "PlannedFailure" not in error:
+                yield Finding("alarm", f"traceback in the output of {instance}: {error}", history.time_of("begin", 0))

@@ -1,0 +1,44 @@
+"""What the checker reports, and what a scenario tells it to expect."""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One broken guarantee. `process` names the process that did it, if the events show that."""
+
+    kind: str
+    text: str
+    at: float
+    process: str = ""
+
+
+@dataclass(frozen=True)
+class Known:
+    """A failure that a scenario is known to have. It is reported with its cause, but does not fail the run.
+
+    It covers findings of one kind whose text matches `pattern` and for which `when(finding, history)` holds.
+    """
+
+    kind: str
+    cause: str
+    pattern: str = ""
+    when: Callable = lambda finding, history: True
+
+    def covers(self, finding, history):
+        return finding.kind == self.kind and bool(re.search(self.pattern, finding.text)) and self.when(finding, history)
+
+
+@dataclass(frozen=True)
+class Expectations:
+    """What follows from the actions of a scenario.
+
+    Attributes:
+        gap_s: the longest acceptable time without a run of a schedule that runs every second.
+        warnings: patterns of log messages that are true in this scenario.
+    """
+
+    gap_s: float = 20.0
+    warnings: tuple[str, ...] = ()

@@ -1,0 +1,1 @@
+"""Start, stop and disturb instances of the application, and send them requests."""

@@ -1,0 +1,210 @@
+"""The instances of one run, and what a scenario can do to them. Every stop and every fault is recorded."""
+
+import contextlib
+import itertools
+import json
+import os
+import random
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+from ..history import EventReader
+from .instance import Instance
+from .servers import PROGRAMS
+from .waiting import Aborted, holds_within, wait_for
+
+ROOT = Path(__file__).parents[3]
+GRACE_S = 60.0
+"""The time between SIGTERM and SIGKILL. It is generous, so that a busy machine does not turn a stop into a kill."""
+DEREGISTER_S = 0.2
+"""The time between the last new request and SIGTERM. Slower requests are still in progress during the stop."""
+
+
+class Cluster:
+    """The application, deployed on a platform (`Host` or `Pods`)."""
+
+    def __init__(self, folder, platform, server, drain_s, env):
+        self.folder = folder
+        self.platform = platform
+        self.server = server
+        self.instances = []
+        self._drain_s = drain_s
+        self._env = env
+        self._numbers = itertools.count(1)
+        self._stops = []
+        self._lock = threading.Lock()
+        self._file = folder / "logs" / "events.jsonl"
+        self._file.parent.mkdir()
+        self._file.touch()
+        self._reader = EventReader(self._file)
+
+    def record(self, event, **fields):
+        line = json.dumps({"event": event, "at": time.monotonic(), "process": "", **fields})
+        with self._file.open("ab", buffering=0) as file:
+            file.write(line.encode() + b"\n")
+
+    def events(self, kind=None):
+        with self._lock:
+            return [it for it in self._reader.read() if kind in (None, it.event)]
+
+    # Looking at the instances
+
+    def live(self, role=None):
+        """Return the instances that have not been stopped or killed, oldest first."""
+        roles = [role] if role else ["web", "worker"]
+        return [it for it in self.instances if it.role in roles and not it.retired]
+
+    def processes(self, *instances):
+        """Return the `up` events of all server processes that these instances have had."""
+        names = {it.name for it in instances}
+        return [it for it in self.events("up") if it.instance in names]
+
+    def is_ready(self, instance):
+        """Probe the instance, and add it to the load balancer once all its workers are up and it replies."""
+        if not instance.routable:
+            if instance.exit_code is not None:
+                raise Aborted(f"{instance.name} exited with code {instance.exit_code} while it was starting")
+            with contextlib.suppress(OSError):
+                instance.routable = len(self.processes(instance)) >= instance.workers and bool(instance.get("/traffic"))
+        return instance.routable
+
+    def pick(self, avoid=None):
+        """Choose the instance for a request, as a load balancer would. Return None if none is ready."""
+        ready = [it for it in self.live("web") if it.routable]
+        return random.choice([it for it in ready if it is not avoid] or ready or [None])
+
+    def ask(self, name):
+        """Send one request to any instance. Return None if it fails."""
+        with contextlib.suppress(OSError):
+            return (instance := self.pick()) and instance.get(f"/{name}/0")
+        return None
+
+    def owner(self):
+        """Return the instance whose node owns the delayed queue."""
+        name = wait_for("an owner", lambda: self.ask("owner"))
+        return next(it for it in self.instances if name.rpartition("-")[0] == it.name)
+
+    # Starting
+
+    def launch(self, role="web", *, server=None, workers=2, volume=None, code=ROOT, arguments=(), label="", **env):
+        """Start an instance without waiting for it. `code` is the folder that contains the `zhero` package."""
+        options = {"server": server, "workers": workers, "volume": volume, **env}
+        program = PROGRAMS[server or ("zhero-run" if role == "worker" else self.server)]
+        number = next(self._numbers)
+        name = f"{label or role}{number}"
+        placement = self.platform.place(number, name, role, volume)
+        instance = Instance(name, role, program, workers if program.has_workers else 1, placement, options)
+        words = program.arguments.format(host=placement.host, port=placement.port, workers=workers).split()
+        logs = self._file.parent
+        environment = {
+            "PATH": os.environ.get("PATH", ""),
+            "HOME": str(self.folder),
+            "PYTHONPATH": f"{code}:{placement.env['SHOP_CODE']}",
+            "PYTHONUNBUFFERED": "1",
+            "SHOP_ADDRESS": f"{placement.host}:{placement.port}",
+            "SHOP_EVENTS": str(self._file),
+            "SHOP_FINISH": str(self.folder / "finish"),
+            "SHOP_INSTANCE": name,
+            "SHOP_LOG": str(logs / f"{name}.log"),
+            "ZHERO_DRAIN_TIMEOUT": str(self._drain_s),
+        }
+        instance.start([sys.executable, *words, *arguments], environment | self._env | env, logs / f"{name}.out")
+        self.instances.append(instance)
+        return instance
+
+    def start(self, count=1, role="web", **options):
+        """Start instances together and wait until they are ready."""
+        return self.wait_ready([self.launch(role, **options) for _ in range(count)])
+
+    def wait_ready(self, instances):
+        names = ", ".join(it.name for it in instances)
+        wait_for(f"{names} to become ready", lambda: all([self.is_ready(it) for it in instances]))  # noqa: C419
+        return instances
+
+    # Stopping gracefully
+
+    def announce_stop(self, processes):
+        self.record("stop", processes=[it.process for it in processes], drain_s=self._drain_s)
+
+    def terminate(self, instances):
+        """Begin a graceful stop of the instances, and return at once."""
+        for instance in instances:
+            instance.retired = True
+            thread = threading.Thread(target=self._terminate, args=[instance], daemon=True)
+            thread.start()
+            self._stops.append(thread)
+
+    def stop(self, instances):
+        """Stop the instances gracefully and wait until they are gone."""
+        self.terminate(instances)
+        self.wait_stopped()
+
+    def wait_stopped(self):
+        for thread in self._stops:
+            thread.join()
+
+    def _terminate(self, instance):
+        time.sleep(DEREGISTER_S)
+        if not instance.server.has_workers:
+            # `zhero run` is no web server, so it does not wait for the requests that the application serves beside it.
+            holds_within(GRACE_S, lambda: not instance.requests)
+        self.announce_stop(self.processes(instance))
+        instance.signal_server(signal.SIGTERM)
+        if not holds_within(GRACE_S, lambda: instance.exit_code is not None):
+            self.record("overdue", instance=instance.name)
+            self.kill([instance])
+        self.platform.disconnect(instance.placement)
+
+    def reload(self, instance):
+        """Send SIGHUP and wait until all workers have been replaced. Only for instances on the host."""
+        old = self.processes(instance)
+        self.announce_stop(old)
+        instance.signal_server(signal.SIGHUP)
+        wait_for("new workers", lambda: len(self.processes(instance)) >= len(old) + instance.workers)
+        wait_for("the old workers to exit", lambda: not {it.pid for it in old} & set(instance.pids()))
+
+    # Faults
+
+    def announce_fault(self, processes, duration_s=0.0):
+        self.record("fault", processes=[it.process for it in processes], duration_s=duration_s)
+
+    def kill(self, instances):
+        """Kill all processes of the instances. Their peers see the connections close."""
+        self.announce_fault(self.processes(*instances))
+        for instance in instances:
+            instance.retired = True
+            instance.signal_all(signal.SIGSTOP)  # no instance may react to the death of another
+        for instance in instances:
+            instance.kill()
+
+    def lose(self, instances):
+        """Remove the machines of the instances: the network goes first, so their peers only notice silence."""
+        self.announce_fault(self.processes(*instances))
+        for instance in instances:
+            instance.retired = True
+            self.platform.disconnect(instance.placement)
+        self.kill(instances)
+
+    def kill_worker(self, instance):
+        """Kill the oldest worker and wait for its replacement. Only for instances on the host."""
+        before, pids = self.processes(instance), instance.pids()
+        victim = next(it for it in before if it.pid in pids)
+        self.announce_fault([victim])
+        os.kill(victim.pid, signal.SIGKILL)
+        wait_for("a new worker", lambda: len(self.processes(instance)) > len(before))
+
+    def suspend(self, instance, duration_s):
+        instance.signal_all(signal.SIGSTOP)
+        time.sleep(duration_s)
+        instance.signal_all(signal.SIGCONT)
+
+    def close(self):
+        """End the run. All processes are stopped before any is killed, so that none logs the death of another."""
+        for instance in self.instances:
+            instance.signal_all(signal.SIGSTOP)
+        for instance in self.instances:
+            instance.kill()
+        self.platform.close()

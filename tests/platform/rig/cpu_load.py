@@ -1,0 +1,22 @@
+"""Keep every core busy, because some faults appear only on a busy machine."""
+
+import contextlib
+import os
+import subprocess
+import sys
+
+# The loop ends when its parent does, even if the parent is killed.
+SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"
+
+
+@contextlib.contextmanager
+def cpu_load():
+    # Linux can share the CPU between sessions first, so each loop gets its own, as each instance does.
+    command = [sys.executable, "-c", SPIN, str(os.getpid())]
+    processes = [subprocess.Popen(command, start_new_session=True) for _ in os.sched_getaffinity(0)]
+    try:
+        yield
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()

@@ -1,0 +1,111 @@
+"""One running copy of the application: a server with its worker processes, on the host or in a pod."""
+
+import contextlib
+import http.client
+import json
+import os
+import signal
+import subprocess
+import threading
+from dataclasses import dataclass, field
+from pathlib import Path
+
+REQUEST_S = 60.0
+
+
+@dataclass
+class Placement:
+    """Where an instance runs. `wrapper` is the command that enters its namespaces."""
+
+    host: str
+    port: int
+    folder: Path
+    env: dict = field(default_factory=dict)
+    wrapper: list = field(default_factory=list)
+
+
+class Instance:
+    """A server process and its descendants.
+
+    Attributes:
+        role: `web` instances get the requests of users; a `worker` only runs jobs; a `visitor` exits by itself.
+        options: the arguments of `Cluster.launch` that created it.
+        routable: whether the load balancer may send it requests.
+        retired: whether it was stopped or killed.
+    """
+
+    def __init__(self, name, role, server, workers, placement, options):
+        self.name = name
+        self.role = role
+        self.server = server
+        self.workers = workers
+        self.placement = placement
+        self.options = options
+        self.routable = False
+        self.retired = False
+        self.requests = set()
+        self._process = None
+
+    def start(self, command, env, output):
+        with output.open("ab") as file:
+            self._process = subprocess.Popen(
+                [*self.placement.wrapper, *command],
+                cwd=self.placement.folder,
+                env=env | self.placement.env,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
+
+    @property
+    def exit_code(self):
+        return self._process.poll()
+
+    def pids(self):
+        """Return the ids of the server and its descendants, the server first."""
+        found = [self._process.pid] if self.exit_code is None else []
+        for pid in found:
+            with contextlib.suppress(OSError):  # the process has just exited
+                for file in Path(f"/proc/{pid}/task").glob("*/children"):
+                    found += map(int, file.read_text().split())
+        return found[1:] if self.placement.wrapper else found
+
+    def signal_server(self, number):
+        _send(self.pids()[:1], number)
+
+    def signal_all(self, number):
+        _send(self.pids(), number)
+
+    def kill(self):
+        """Kill the server with all its descendants."""
+        pids = self.pids()
+        if self.exit_code is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+        _send(pids, signal.SIGKILL)
+        self._process.wait()
+
+    def get(self, path):
+        """Send a request. Return the decoded reply, or None after an error status, which the application records.
+
+        Raises:
+            OSError: there was no complete reply.
+        """
+        connection = http.client.HTTPConnection(self.placement.host, self.placement.port, timeout=REQUEST_S)
+        self.requests.add(threading.current_thread())
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return json.loads(response.read()) if response.status == 200 else None
+        except (http.client.HTTPException, ValueError) as error:
+            raise ConnectionError(error) from error
+        finally:
+            self.requests.discard(threading.current_thread())
+            connection.close()
+
+
+def _send(pids, number):
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)

@@ -1,0 +1,103 @@
+"""Deploys and scaling. Nothing here is a fault, so every guarantee holds."""
+
+import time
+
+from ..rig.waiting import wait_for
+from .scenario import roll, scenario, web
+
+
+def split(cluster):
+    """Start web instances that run no jobs, and separate workers."""
+    web_instances = [cluster.launch(ZHERO_WORKERS="0") for _ in range(2)]
+    cluster.wait_ready(web_instances + [cluster.launch("worker") for _ in range(2)])
+
+
+@scenario("steady", web(2), platforms=("host", "pods"))
+def steady(cluster):
+    """Nothing happens."""
+    time.sleep(3)
+
+
+@scenario("rolling", web(3))
+@scenario("rolling-latency", web(3), platforms=("pods",), round_trip_ms=30)
+def rolling(cluster):
+    """Three instances are replaced, with one extra and one unavailable at a time."""
+    roll(cluster, surge=1, unavailable=1)
+
+
+@scenario("rolling-surge", web(3), server="gunicorn-sync")
+def rolling_surge(cluster):
+    """All new instances start at once, and an old one stops for each that becomes ready."""
+    roll(cluster, surge=3, unavailable=0)
+
+
+@scenario("blue-green", web(2), server="uvicorn")
+def blue_green(cluster):
+    """A second set of instances starts, then all old ones stop at once."""
+    old = cluster.live()
+    cluster.start(len(old))
+    time.sleep(2)
+    cluster.stop(old)
+
+
+@scenario("single", web(1), server="gunicorn-sync")
+def single(cluster):
+    """The only instance is replaced by one that starts first."""
+    roll(cluster, surge=1, unavailable=0)
+
+
+@scenario("autoscale", web(2), server="zhero-run")
+def autoscale(cluster):
+    """The number of instances goes from 2 to 5, to 2 and to 1."""
+    cluster.start(3)
+    time.sleep(2)
+    cluster.terminate(cluster.live()[2:])
+    time.sleep(3)
+    cluster.stop(cluster.live()[:1])
+
+
+@scenario("drain", web(4), server="uvicorn")
+def drain(cluster):
+    """A machine is drained: two of four instances stop at once, and two new ones start."""
+    cluster.terminate(cluster.live()[:2])
+    cluster.start(2)
+
+
+@scenario("split-rolling", split)
+def split_rolling(cluster):
+    """Web instances and separate workers are replaced at the same time."""
+    roll(cluster, surge=1, unavailable=0, roles=("web", "worker"))
+
+
+@scenario("split-zero", split, without=("send_for_result",), gap_s=60, warnings=(r"^! missing ",))
+def split_zero(cluster):
+    """All workers stop while the web instances keep accepting jobs. New workers start later."""
+    cluster.stop(cluster.live("worker"))
+    time.sleep(3)
+    cluster.start(2, "worker")
+
+
+@scenario("versions", web(2), warnings=(r"^! mixed (un)?versioned",))
+def versions(cluster):
+    """Old and new code run side by side. The new code passes an argument that the old tasks do not have."""
+    old = cluster.live()
+    cluster.start(2, SHOP_VERSION="2")
+    time.sleep(5)
+    cluster.stop(old)
+
+
+@scenario("visitors", web(3))
+def visitors(cluster):
+    """Short-lived clients and nodes enqueue jobs and exit, while the service name still lists a removed instance."""
+    cluster.platform.freeze_names()
+    cluster.stop(cluster.live()[-1:])
+    for _ in range(2):
+        group = [cluster.launch("visitor", server=it) for it in ("visiting-client", "visiting-node")]
+        for visitor in group:
+            wait_for(f"{visitor.name} to start", lambda it=visitor: cluster.processes(it) or it.exit_code is not None)
+            cluster.announce_stop(cluster.processes(visitor))
+        for visitor in group:
+            wait_for(f"{visitor.name} to exit", lambda it=visitor: it.exit_code is not None)
+            cluster.platform.disconnect(visitor.placement)
+            if visitor.exit_code:
+                cluster.record("error", request=visitor.name, error=f"exit code {visitor.exit_code}")

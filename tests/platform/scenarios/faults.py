@@ -1,0 +1,121 @@
+"""Some instances freeze, starve, run out of disk or memory, or disappear, while others keep running."""
+
+import contextlib
+import time
+from functools import partial
+
+from .scenario import roll, scenario, stateful, web
+
+on_pods = partial(scenario, platforms=("pods",))
+DISK_MIB = 24
+
+
+@scenario("frozen", web(3))
+def frozen(cluster):
+    """The owner's instance is suspended for long enough to be declared dead, and then continues."""
+    instance, duration_s = cluster.owner(), 12
+    instance.routable = False
+    cluster.announce_fault(cluster.processes(instance), duration_s)
+    cluster.suspend(instance, duration_s)
+    time.sleep(2)
+    cluster.wait_ready([instance])
+
+
+@scenario("throttled", web(3))
+def throttled(cluster):
+    """The owner's instance gets a twentieth of the time. That is overload, not a fault: nothing may run twice."""
+    instance = cluster.owner()
+    for _ in range(20):
+        cluster.suspend(instance, 0.475)
+        time.sleep(0.025)
+
+
+def small_disk(cluster):
+    cluster.platform.volume("shop-0", size_mib=DISK_MIB)
+    stateful(cluster)
+
+
+@on_pods("full-disk", small_disk, warnings=(r"disk under the journal is full",))
+def full_disk(cluster):
+    """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
+    filler = cluster.platform.volume("shop-0") / "filler"
+    with filler.open("wb", buffering=0) as file:
+        for _ in range(80):
+            with contextlib.suppress(OSError):
+                file.write(bytes(DISK_MIB << 20))
+            time.sleep(0.1)
+    filler.unlink()
+    time.sleep(2)
+
+
+def lose_and_replace(cluster, instances):
+    cluster.lose(instances)
+    time.sleep(10)
+    cluster.start(len(instances))
+
+
+def others(cluster, instance):
+    return [it for it in cluster.live() if it is not instance]
+
+
+@on_pods("lose-one", web(1, 2), gap_s=30)
+def lose_one(cluster):
+    """The machine of the owner disappears. The owner's pod started first, so it has the two oldest nodes."""
+    lose_and_replace(cluster, [cluster.owner()])
+
+
+@on_pods("lose-half", web(2), gap_s=30)
+def lose_half(cluster):
+    """One of two machines disappears."""
+    lose_and_replace(cluster, others(cluster, cluster.owner()))
+
+
+@on_pods("lose-two", web(4), gap_s=30)
+def lose_two(cluster):
+    """Two of four pods disappear at the same moment, one of them the owner's."""
+    owner = cluster.owner()
+    lose_and_replace(cluster, [owner, others(cluster, owner)[0]])
+
+
+def workers_with_volumes(cluster):
+    for volume in ("shop-0", "shop-1"):
+        cluster.start(1, "worker", volume=volume)
+    cluster.start()
+
+
+@on_pods("old-journal", workers_with_volumes, gap_s=30)
+def old_journal(cluster):
+    """A pod returns with its volume after a schedule was removed and all other pods were replaced."""
+    away = cluster.owner()
+    cluster.lose([away])
+    time.sleep(12)
+    cluster.ask("remove_schedule")
+    time.sleep(70)  # longer than results are kept by default
+    roll(cluster, surge=1, unavailable=0)
+    old_workers = cluster.live("worker")
+    cluster.start(1, "worker")
+    cluster.stop(old_workers)
+    cluster.start(1, "worker", volume=away.options["volume"])
+    time.sleep(8)
+
+
+@on_pods("oom", web(3), gap_s=60, warnings=(r" hog id=",))
+@on_pods("oom-volumes", stateful, gap_s=60, warnings=(r" hog id=",))
+def out_of_memory(cluster):
+    """One job gets every pod killed that runs it. A killed pod is replaced after three seconds."""
+    cluster.ask("send_hog")
+    restarts, deadline = [], time.monotonic() + 20
+    while restarts or time.monotonic() < deadline:
+        full = {it.process.rpartition("-")[0] for it in cluster.events("out_of_memory")}
+        for instance in cluster.live():
+            if instance.name in full:
+                cluster.kill([instance])
+                restarts.append((time.monotonic() + 3, instance))
+            else:
+                cluster.is_ready(instance)
+        if restarts and restarts[0][0] < time.monotonic():
+            _, killed = restarts.pop(0)
+            cluster.platform.disconnect(killed.placement)
+            cluster.launch(**killed.options)
+        time.sleep(0.2)
+    cluster.wait_ready(cluster.live())

@@ -1,0 +1,99 @@
+"""The usual ways to replace the workers of a web server on one host."""
+
+import importlib.util
+import shutil
+import time
+from functools import partial
+
+from ..rig.servers import PROGRAMS, SERVERS
+from ..rig.waiting import wait_for
+from .scenario import scenario, web
+
+on_host = partial(scenario, platforms=("host",))
+WITH_WORKERS = tuple(name for name, it in SERVERS.items() if it.has_workers)
+RECYCLE_AFTER_REQUESTS = 40
+
+
+@on_host("reload", web(1, workers=3), server="gunicorn-sync", servers=WITH_WORKERS)
+def reload(cluster):
+    """SIGHUP replaces all workers, three times, so that one long job is interrupted by three deploys."""
+    for _ in range(3):
+        cluster.reload(cluster.live()[0])
+
+
+def recycling(cluster):
+    option, count = PROGRAMS[cluster.server].recycle_option, str(RECYCLE_AFTER_REQUESTS)
+    cluster.start(workers=3, arguments=[option, count, f"{option}-jitter", count])
+
+
+# The rig cannot see when a worker begins to drain, so no job may outlast the drain, and any worker may be stopping.
+@on_host(
+    "recycle",
+    recycling,
+    server="gunicorn-threads",
+    servers=WITH_WORKERS,
+    without=("send_export", "send_broadcast"),
+    drain_s=25,
+)
+def recycle(cluster):
+    """Each worker exits after a number of requests, and the server starts another."""
+    wait_for("four workers to be replaced", lambda: len(cluster.processes(*cluster.live())) >= 7)
+
+
+@on_host("restart", web(1, workers=3), server="uvicorn", gap_s=60)
+def restart(cluster):
+    """The server stops, and starts again in a new release folder. Only the journals keep the jobs."""
+    cluster.stop(cluster.live())
+    cluster.platform.release()
+    cluster.start(workers=3)
+
+
+@on_host("one-by-one", web(3, workers=1), server="uvicorn")
+@on_host("one-by-one-no-journal", web(3, workers=1), server="zhero-run", env={"ZHERO_DATA_DIR": "none"})
+def one_by_one(cluster):
+    """Each of three servers stops and starts again in turn."""
+    for instance in cluster.live():
+        cluster.stop([instance])
+        cluster.start(workers=1)
+
+
+@on_host("release", web(1), server="gunicorn-threads")
+def release(cluster):
+    """A new release starts beside the old one, whose folder is deleted while it still runs jobs."""
+    old, folder = cluster.live(), cluster.platform.current
+    cluster.platform.release()
+    cluster.start()
+    shutil.rmtree(folder)
+    time.sleep(4)
+    cluster.stop(old)
+
+
+@on_host("kill-worker", web(1, workers=3), server="gunicorn-sync", servers=WITH_WORKERS)
+def kill_worker(cluster):
+    """The oldest worker is killed, and the server starts another."""
+    cluster.kill_worker(cluster.live()[0])
+    time.sleep(3)
+
+
+@on_host("kill-all", web(1, workers=3), server="gunicorn-threads", gap_s=60)
+def kill_all(cluster):
+    """The server is killed with all its workers, and starts again from the journals."""
+    cluster.kill(cluster.live())
+    cluster.start(workers=3)
+
+
+def django_unavailable():
+    found = importlib.util.find_spec("django") and any(map(importlib.util.find_spec, ("django.tasks", "django_tasks")))
+    return "" if found else "neither Django 6 nor django-tasks is installed"
+
+
+with_django = partial(on_host, setup=web(1, workers=3), unavailable=django_unavailable)
+
+
+@with_django("django", server="django-wsgi", servers=("django-wsgi",))
+@with_django("django-asgi", server="django-asgi", servers=("django-asgi",))
+def django(cluster):
+    """A Django project with Django's own tasks is reloaded, and then loses a worker."""
+    cluster.reload(cluster.live()[0])
+    time.sleep(2)
+    kill_worker(cluster)

@@ -1,0 +1,86 @@
+"""The definition of a scenario, and the steps that several scenarios share."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from ..findings import Known
+from ..rig.waiting import wait_for
+
+SCENARIOS = {}
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A first deployment, and something that happens to it under load.
+
+    Attributes:
+        setup: starts the first instances, before the load.
+        act: what happens under load.
+        platforms: where it can run, in order of preference.
+        server: the default server.
+        servers: the servers that it can use. Empty: all of them.
+        without: requests that the load leaves out.
+        env: variables for all instances.
+        unavailable: returns a reason to skip the scenario, or an empty string.
+        gap_s, warnings: see `Expectations`.
+    """
+
+    name: str
+    setup: Callable
+    act: Callable
+    platforms: tuple[str, ...] = ("pods", "host")
+    server: str = "gunicorn-uvicorn"
+    servers: tuple[str, ...] = ()
+    without: tuple[str, ...] = ()
+    env: dict = field(default_factory=dict)
+    drain_s: float = 4.0
+    dns_delay_s: float = 3.0
+    round_trip_ms: float = 0.0
+    gap_s: float = 20.0
+    warnings: tuple[str, ...] = ()
+    known: tuple[Known, ...] = ()
+    unavailable: Callable = str
+
+
+def scenario(name, setup, **options):
+    """Register the decorated function as the action of a scenario."""
+
+    def register(act):
+        SCENARIOS[name] = Scenario(name, setup, act, **options)
+        return act
+
+    return register
+
+
+def web(*counts, **options):
+    """Return a setup that starts groups of web instances, one group after the other."""
+
+    def setup(cluster):
+        for count in counts:
+            cluster.start(count, **options)
+
+    return setup
+
+
+def stateful(cluster):
+    """Start three pods that keep their names and volumes, like those of a StatefulSet."""
+    cluster.wait_ready([cluster.launch(volume=f"shop-{index}") for index in range(3)])
+
+
+def roll(cluster, *, surge, unavailable, roles=("web",)):
+    """Replace all instances as a Kubernetes Deployment does: count the ready ones, and do not wait for exits."""
+    groups = [(role, cluster.live(role), [], len(cluster.live(role))) for role in roles]
+    templates = {role: old[0].options for role, old, _, _ in groups}
+
+    def advance():
+        finished = True
+        for role, old, new, wanted in groups:
+            ready = sum(cluster.is_ready(it) for it in new)
+            while old and len(old) + ready > wanted - unavailable:
+                cluster.terminate([old.pop(0)])
+            while len(new) < wanted and len(old) + len(new) < wanted + surge:
+                new.append(cluster.launch(role, **templates[role]))
+            finished &= not old and ready == wanted
+        return finished
+
+    wait_for("the rollout", advance)

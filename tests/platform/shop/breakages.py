@@ -1,0 +1,52 @@
+"""Faults that `SHOP_BREAK` patches into zhero, to show that a real run of the checker finds them."""
+
+import os
+
+import zhero
+
+
+def _wrap_enqueue(wrapper):
+    enqueue = zhero.Node.enqueue
+    zhero.Node.enqueue = lambda node, task, params, **options: wrapper(enqueue, node, task, params, options)
+
+
+def lose_jobs():
+    """Confirm delayed jobs, then drop them."""
+
+    async def wrapper(enqueue, node, task, params, options):
+        job = await enqueue(node, task, params, **options)
+        if task.name == "delayed":
+            await job.cancel()
+        return job
+
+    _wrap_enqueue(wrapper)
+
+
+def ignore_ids():
+    """Treat a job with a known id as a new job."""
+    _wrap_enqueue(lambda enqueue, node, task, params, options: enqueue(node, task, params, **options | {"id": None}))
+
+
+def ignore_limits():
+    """Define every task without its limits and without retries."""
+    task = zhero.task
+
+    def unlimited(function=None, **options):
+        kept = {name: value for name, value in options.items() if name not in IGNORED_OPTIONS}
+        return task(**kept) if function is None else task(function, **kept)
+
+    zhero.task = unlimited
+
+
+def skip_drain():
+    """Exit at once when the node is asked to stop."""
+    zhero.Node.aclose = zhero.Node.stop = lambda *args, **kwargs: os._exit(0)
+
+
+IGNORED_OPTIONS = ("max_running", "rate", "in_order", "limits", "retries")
+BREAKAGES = {it.__name__: it for it in (lose_jobs, ignore_ids, ignore_limits, skip_drain)}
+
+
+def apply():
+    for name in filter(None, os.environ.get("SHOP_BREAK", "").split(",")):
+        BREAKAGES[name]()

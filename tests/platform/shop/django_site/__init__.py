@@ -1,0 +1,1 @@
+"""A Django project that uses Django's own tasks with `zhero.django.Backend`."""

@@ -1,0 +1,27 @@
+"""Requests with which the rig looks at the cluster."""
+
+from ..recording import record
+from ..routes import route
+
+
+@route()
+async def members(node, key):
+    return [it.name for it in node.members() if it.standing == "alive"]
+
+
+@route()
+async def owner(node, key):
+    return getattr(node.owner(), "name", None)
+
+
+@route()
+async def record_state(node, key):
+    """Record what the cluster still holds. A job that must not run leaves no other evidence that it exists."""
+    stored = [job for task in ("distant", "paused") for job in (await node.all_jobs(task, limit=1000)).values()]
+    dead = (await node.failed_jobs(limit=1000)).values()
+    record(
+        "state",
+        stored=[[job.name, job.params.get("key")] for job in stored],
+        dead=[[job.name, job.params.get("key"), str(job.error)] for job in dead],
+    )
+    return True

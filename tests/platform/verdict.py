@@ -1,0 +1,60 @@
+"""Judge the evidence of a run, and describe the result."""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from .checks import check
+from .findings import Expectations, Finding
+from .history import EventReader, History
+from .scenarios.known import ON_PODS
+
+EXAMPLES_COUNT = 4
+
+
+@dataclass
+class Verdict:
+    """The result of one run. `known` maps each known failure that occurred to its findings."""
+
+    title: str
+    skipped: str = ""
+    findings: list = field(default_factory=list)
+    known: dict = field(default_factory=dict)
+    accepted: int = 0
+    began: float = 0.0
+    duration_s: float = 0.0
+    logs: Path | None = None
+
+    @property
+    def status(self):
+        return "SKIP" if self.skipped else "FAIL" if self.findings else "KNOWN" if self.known else "PASS"
+
+    def __str__(self):
+        if self.skipped:
+            return f"SKIP  {self.title}: {self.skipped}"
+        counts = Counter(it.kind for it in self.findings)
+        summary = [f"{self.accepted} jobs", f"{self.duration_s:.0f} s", *(f"{n} {kind}" for kind, n in counts.items())]
+        lines = [f"{self.status:5} {self.title}: {', '.join(summary)}"]
+        for kind in counts:
+            for it in [it for it in self.findings if it.kind == kind][:EXAMPLES_COUNT]:
+                lines.append(f"        {kind} at {it.at - self.began:.1f} s {it.process}: {it.text[:300]}")
+        lines += [f"        known, {len(found)} {it.kind}: {it.cause}" for it, found in self.known.items()]
+        if self.logs:
+            lines.append(f"        logs: {self.logs}")
+        return "\n".join(lines)
+
+
+def judge(title, scenario, platform, logs):
+    """Check the event file and the output of the servers in the folder `logs`."""
+    output = {file.stem: file.read_text(errors="replace") for file in logs.glob("*.out")}
+    history = History(EventReader(logs / "events.jsonl").read(), output)
+    began = history.time_of("begin", history.time_of("aborted", 0.0))
+    findings = check(history, Expectations(scenario.gap_s, scenario.warnings))
+    if not (history["aborted"] or (history["state"] and history.accepted)):
+        findings.append(Finding("aborted", "the run accepted no jobs or did not reach its end", began))
+    known = scenario.known + (ON_PODS if platform == "pods" else ())
+    groups = defaultdict(list)
+    for finding in findings:
+        groups[next((it for it in known if it.covers(finding, history)), None)].append(finding)
+    unexplained = groups.pop(None, [])
+    return Verdict(title, findings=unexplained, known=dict(groups), accepted=len(history.accepted), began=began)
