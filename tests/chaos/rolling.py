@@ -1,14 +1,10 @@
-"""A rolling restart of real nodes under load: each in turn is told to stop (SIGTERM), ends with 0, and starts again.
+"""Rotate the secret of a cluster under load, with three rolling restarts, as docs/security.md describes.
 
-    python -m tests.chaos.rolling [--rounds n] [--nodes n] [--profile name] [--no-data] [--rotate]
+    python -m tests.chaos.rolling [--rounds n] [--nodes n] [--profile name]
 
-Nodes are `zhero run`, with a journal each; clients, which are no members, enqueue all the while. What handlers and
-clients wrote down is judged (`book.py`): nothing lost, nothing run twice. Printed besides, as a deploy is to be felt by
-nobody: the longest time in which no job began, how long a job that was wanted at once waited at most, and how long an
-enqueue took at most.
-
-With `--rotate` the secret is changed meanwhile, as docs/security.md says: in a first round each node also takes
-the new one (as do clients), in a second it listens with that, in a third all forget the old one.
+In the first restart each node also accepts the new secret, in the second it listens with it, and in the third it
+forgets the old one. Nodes are `zhero run` with journals, and clients enqueue all the time. No job may be lost or run
+twice (`book.py`). The longest stall, wait and enqueue are printed too. Ordinary deploys belong to `tests/platform`.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ from zhero.core.limits import PROFILES
 from .book import Pen, Reader, judge
 from .herd import PATIENCE_S, ROOT, Failed, Patience, verdict, workplace
 
-NODES = 5
+NODES = 3
 CLIENTS = 4
 PAUSE_S = 0.02
 """Between two enqueues of one client."""
@@ -88,8 +84,7 @@ class Rolling:
 
     Args:
         folder: of everything.
-        journals: each node has one.
-        durability: what these survive.
+        durability: what the journals survive.
         result_s: how long results are kept.
 
     Attributes:
@@ -102,13 +97,12 @@ class Rolling:
         folder: Path,
         profile: str,
         *,
-        journals: bool = True,
         durability: str = "process",
         result_s: float = 600.0,
     ) -> None:
         self._folder = folder
         self._profile = profile
-        self._durability = durability if journals else "memory"
+        self._durability = durability
         self._result_s = result_s
         self._nodes: dict[int, asyncio.subprocess.Process] = {}
         self._names: dict[int, str] = {}  # of the processes, each used once
@@ -255,27 +249,16 @@ class Rolling:
         self._enough = True
 
 
-async def roll(
-    rounds: int,
-    profile: str = "fast",
-    *,
-    nodes: int = NODES,
-    journals: bool = True,
-    rotate: bool = False,
-    loud: bool = False,
-) -> Rolled:
-    """Restart each node so many times, under load.
-
-    Args:
-        rotate: change the secret so many times, with three restarts each.
+async def roll(rounds: int, profile: str = "fast", *, nodes: int = NODES, loud: bool = False) -> Rolled:
+    """Rotate the secret `rounds` times under load.
 
     Raises:
-        Failed: a node did not end as it is to, or the cluster did not become whole.
+        Failed: a node did not exit cleanly, or the cluster did not recover.
     """
-    steps = list(rotation(rounds)) if rotate else [((), None)] * (rounds + 1)
+    steps = list(rotation(rounds))
     rolled = Rolled(len(steps) - 1)
     with workplace("rolling", rolled) as folder:
-        it = Rolling(folder, profile, journals=journals)
+        it = Rolling(folder, profile)
         it.rolled = rolled
         clients: list[asyncio.Task[None]] = []
         try:
@@ -346,11 +329,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--nodes", type=int, default=NODES)
     parser.add_argument("--profile", choices=PROFILES, default="fast")
-    parser.add_argument("--no-data", action="store_true", help="without journals")
-    parser.add_argument("--rotate", action="store_true", help="a round is three restarts, which change the secret")
     args = parser.parse_args()
-    given = {"nodes": args.nodes, "journals": not args.no_data, "rotate": args.rotate}
-    return verdict(roll(args.rounds, args.profile, loud=True, **given))
+    return verdict(roll(args.rounds, args.profile, nodes=args.nodes, loud=True))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A deploy: each of five nodes in turn is stopped by SIGTERM and started again, under load. Nobody notices."""
+"""The secret of a cluster can be rotated under load."""
 
 from __future__ import annotations
 
@@ -13,17 +13,8 @@ STALL_MAX_S = 2.0
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-@pytest.mark.parametrize("journals", [True, False])
-def test_a_rolling_restart_loses_repeats_and_refuses_nothing(journals: bool) -> None:
-    rolled = asyncio.run(roll(1, journals=journals))
-    print(rolled.line())
-    assert not rolled.wrong, rolled.line()
-    assert rolled.accepted > 0
-    assert not rolled.refused, rolled.line()
-
-
 def test_the_secret_is_changed_with_nothing_lost_or_repeated_and_no_stall_above_two_seconds() -> None:
-    rolled = asyncio.run(roll(1, nodes=3, rotate=True))
+    rolled = asyncio.run(roll(1, nodes=3))
     print(rolled.line())
     assert not rolled.wrong, rolled.line()
     assert rolled.accepted > 0

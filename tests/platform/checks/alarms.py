@@ -11,7 +11,7 @@ ALWAYS_TRUE = (
     # A busy machine causes these.
     r"event loop (has been blocked|turns again|is late)",
     r"^! paused span=",
-    r"journal is full or slow",
+    r"journal writes are delayed|journal is full or slow",  # the second is the wording of 0.2.0
     r"^! left out plan .* is not over",
     # The first and the last node have no backup, and the name of a service has no address before its first pod.
     r"^! degraded jobs=",

@@ -75,6 +75,14 @@ def kill_worker(cluster):
     time.sleep(3)
 
 
+@on_host("cron", web(1, workers=3), server="gunicorn-threads", servers=WITH_WORKERS)
+def cron(cluster):
+    """A reload spans the start of one minute, and a worker is killed at the start of the next."""
+    for lead_s, disturb in ((1.0, cluster.reload), (0.1, cluster.kill_worker)):
+        time.sleep(-(time.time() + lead_s) % 60)
+        disturb(cluster.live()[0])
+
+
 @on_host("kill-all", web(1, workers=3), server="gunicorn-threads", gap_s=60)
 def kill_all(cluster):
     """The server is killed with all its workers, and starts again from the journals."""

@@ -1,0 +1,163 @@
+"""The checker finds each kind of fault in a hand-made event file, and accepts sound histories."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from .findings import Known
+from .history import EventReader
+from .scenarios import SCENARIOS
+from .verdict import judge
+
+
+def event(kind, at, process="a", **fields):
+    return [{"event": kind, "at": at, "process": process, **fields}]
+
+
+def accepted(key="1", at=1.0, expect="run", delay_s=0, task="job", **rules):
+    return event("accepted", at, task=task, key=key, expect=expect, sent=at - 0.01, due=at + delay_s, **rules)
+
+
+def run(key="1", at=2.0, process="a", outcome="done", length_s=0.5, task="job", **rules):
+    name = f"{task} {key} {at}"
+    start = event("start", at, process, run=name, task=task, key=key, **rules)
+    return start + (event("end", at + length_s, process, run=name, outcome=outcome) if outcome else [])
+
+
+def fault(at, process="a", duration_s=0):
+    return event("fault", at, processes=[process], duration_s=duration_s)
+
+
+def stop(at, process="a"):
+    return event("stop", at, processes=[process], drain_s=4)
+
+
+def state(stored=(), dead=()):
+    return event("state", 101, stored=stored, dead=dead)
+
+
+def ticks(*times):
+    runs = [it for at in times for it in run(str(at), at, task="tick", length_s=0.01)]
+    return event("schedule", 0, task="tick", pause_s=1) + runs
+
+
+def log(message):
+    return event("log", 5, message=message)
+
+
+ONE = {"limit": ["one", 1]}
+IN_ORDER = accepted("1", 1, in_order=True) + accepted("2", 1.5, in_order=True)
+CANCELLED = (
+    accepted(delay_s=4) + event("cancelling", 2, task="job", key="1") + event("cancelled", 2, task="job", key="1")
+)
+CRON = event("cron", 0, task="cron", period_s=60, wall=6030.0)
+SAVED = run(outcome=None, resumed_from=0) + event("saved", 3, task="job", key="1", checkpoint=7) + fault(4)
+
+FAULTY = {
+    "job never runs": ("lost", accepted()),
+    "job is killed and not restarted": ("lost", accepted() + run(outcome=None) + fault(3)),
+    "stored job disappears": ("lost", accepted(expect="stored")),
+    "dead letter disappears": ("lost", accepted(expect="dead") + run(outcome="planned")),
+    "broadcast misses a node": ("lost", accepted(expect="everywhere", targets=["a", "b"]) + run("1@a")),
+    "job runs twice": ("repeated", run() + run(at=5, process="b")),
+    "fault is on another node": ("repeated", run() + fault(2.2, "c") + run(at=5, process="b")),
+    "job ended long before the fault": ("repeated", run() + fault(9) + run(at=10, process="b")),
+    "stop does not drain": ("repeated", run(outcome="interrupted") + stop(2.2) + run(at=5, process="b")),
+    "job fails for good": ("dead-letter", accepted() + run(outcome="failed") + state(dead=[["job", "1", "Error"]])),
+    "job starts early": ("early", accepted(delay_s=4) + run()),
+    "cancelled job runs": ("revived", CANCELLED + run(at=6)),
+    "paused job runs": ("revived", event("paused", 1, task="job") + run()),
+    "removed schedule runs": ("revived", ticks(1, 50) + event("unscheduled", 2, task="tick")),
+    "checkpoint goes back": ("checkpoint", SAVED + run(at=9, process="b", resumed_from=6)),
+    "runs overlap": ("limit", run("1", **ONE) + run("2", 2.4, "b", **ONE)),
+    "runs overlap in a deploy": ("limit", run(length_s=9, **ONE) + stop(3) + run("2", 8, "b", **ONE)),
+    "starts come too fast": ("rate", [it for n in range(6) for it in run(str(n), 2 + n / 100, rate=2)]),
+    "later job overtakes": ("order", IN_ORDER + run("2", 2) + run("1", 3)),
+    "schedule stops": ("missed", ticks(1, 2)),
+    "schedule has a gap": ("missed", ticks(1, 100.5)),
+    "cron misses a minute": ("missed", CRON + run("6060", 30, task="cron")),
+    "schedule runs too often": ("doubled", ticks(1, 1.1, *range(10, 102, 10), 100.6)),
+    "cron repeats a minute": (
+        "doubled",
+        CRON + run("6060", 30, task="cron") + run("6060", 31, task="cron") + run("6120", 90, task="cron"),
+    ),
+    "request fails": ("error", event("error", 3, request="send", error="NotAccepted()")),
+    "server does not exit": ("overdue", event("overdue", 3, instance="web1")),
+    "server does not start": ("aborted", event("aborted", 3, reason="web1 exited")),
+    "stopped node is called dead": ("alarm", stop(1, "b") + fault(1, "c") + log("! died b node=1 how=silent")),
+    "unknown warning": ("alarm", log("! something happened")),
+}
+
+SOUND = {
+    "job runs once": accepted() + run(),
+    "planned failure is retried": accepted() + run(outcome="planned") + run(at=4),
+    "killed run restarts": accepted() + run(outcome=None) + fault(2.2) + run(at=5, process="b"),
+    "run ends just before a kill": accepted() + run() + fault(2.6) + run(at=5, process="b"),
+    "run outlasts the drain": run(outcome="interrupted", length_s=5) + stop(2.5) + run(at=8, process="b"),
+    "stored job is still there": accepted(expect="stored") + state(stored=[["job", "1"]]),
+    "cancelled job does not run": CANCELLED,
+    "broadcast target stops": accepted(expect="everywhere", targets=["a", "b"]) + run("1@a") + stop(1, "b"),
+    "job resumes from its checkpoint": SAVED + run(at=9, process="b", resumed_from=7),
+    "limited runs take turns": run("1", **ONE) + run("2", 2.6, "b", **ONE),
+    "frozen run overlaps": run(length_s=12, **ONE) + fault(2.2, duration_s=11) + run("2", 9, "b", **ONE),
+    "late starts bunch up": [it for n, at in enumerate((4, 4, 4, 4, 4, 4.5)) for it in run(str(n), at, rate=2)],
+    "concurrent jobs have no order": (
+        accepted("1", 1, in_order=True) + accepted("2", 1.005, in_order=True) + run("2", 2) + run("1", 3)
+    ),
+    "schedule keeps running": ticks(*range(1, 102)),
+    "killed node is called dead": fault(1, "b") + log("! died b node=1 how=silent"),
+}
+
+
+@pytest.fixture
+def verdict_of(tmp_path):
+    def verdict_of(events, known=(), output=""):
+        frame = event("begin", 0) + accepted(task="other") + run(task="other") + event("load_ended", 100) + state()
+        (tmp_path / "events.jsonl").write_text("".join(json.dumps(it) + "\n" for it in frame + events))
+        (tmp_path / "web1.out").write_text(output)
+        return judge("test", replace(SCENARIOS["steady"], known=known), "host", tmp_path)
+
+    return verdict_of
+
+
+@pytest.mark.parametrize("name", FAULTY)
+def test_fault_is_found(verdict_of, name):
+    kind, events = FAULTY[name]
+    verdict = verdict_of(events)
+    assert (verdict.status, [it.kind for it in verdict.findings]) == ("FAIL", [kind])
+
+
+@pytest.mark.parametrize("name", SOUND)
+def test_sound_history_passes(verdict_of, name):
+    verdict = verdict_of(SOUND[name])
+    assert verdict.status == "PASS", str(verdict)
+
+
+def test_traceback_in_server_output_is_an_alarm(verdict_of):
+    output = 'Exception in thread x:\nTraceback (most recent call last):\n  File "x.py", line 1\nKeyError: 1\n'
+    assert [it.text for it in verdict_of([], output=output).findings] == [
+        "traceback in the output of web1: KeyError: 1"
+    ]
+
+
+def test_known_failure_hides_nothing_else(verdict_of):
+    known = (Known("lost", "a reason", r"^job 1 "),)
+    assert verdict_of(accepted("1"), known).status == "KNOWN"
+    verdict = verdict_of(accepted("1") + accepted("2") + run(outcome="failed") + run(at=5, outcome="failed"), known)
+    assert [(it.kind, it.text.split()[1]) for it in verdict.findings] == [("lost", "2"), ("repeated", "1")]
+
+
+def test_run_without_evidence_fails(tmp_path):
+    (tmp_path / "events.jsonl").touch()
+    assert judge("test", SCENARIOS["steady"], "host", tmp_path).status == "FAIL"
+
+
+def test_reader_waits_for_the_end_of_a_line(tmp_path):
+    file = tmp_path / "events.jsonl"
+    file.write_text('{"at": 1}\n{"at"')
+    reader = EventReader(file)
+    assert [it.at for it in reader.read()] == [1]
+    with file.open("a") as stream:
+        stream.write(": 2}\n")
+    assert [it.at for it in reader.read()] == [1, 2]

@@ -1,0 +1,28 @@
+"""The selection of scenarios that CI runs: each server, both platforms, and one run against a broken product."""
+
+import pytest
+
+from .runner import TRIAL_S, run
+
+pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.timeout(TRIAL_S + 60)]
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["rolling", "single", "blue-green", "autoscale", "versions", "frozen", "reload", "restart", "upgrade", "django"],
+)
+def test_scenario_keeps_the_guarantees(name):
+    verdict = run(name)
+    if verdict.skipped:
+        pytest.skip(verdict.skipped)
+    assert not verdict.findings, str(verdict)
+
+
+def test_checker_finds_faults_patched_into_the_product(tmp_path):
+    breakages = "SHOP_BREAK=lose_jobs,ignore_ids,ignore_limits,skip_drain"
+    verdict = run("blue-green", platform="host", variables=[breakages], keep=tmp_path)
+    if verdict.skipped:
+        pytest.skip(verdict.skipped)
+    found = {it.kind for it in verdict.findings}
+    assert found >= {"lost", "repeated", "limit", "rate", "dead-letter", "alarm"}, str(verdict)
+    assert any(it.kind == "alarm" and it.text.startswith("! died") for it in verdict.findings), str(verdict)
