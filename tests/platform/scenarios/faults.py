@@ -4,10 +4,30 @@ import contextlib
 import time
 from functools import partial
 
+from ..findings import Known
+from .known import state_is_lost
 from .scenario import roll, scenario, stateful, web
 
 on_pods = partial(scenario, platforms=("pods",))
 DISK_MIB = 24
+
+IN_DELAYED_QUEUE = "delayed|distant|flaky|broken|unique|identified|limited|keyed|rated|ordered|paused|step|total"
+SAME_POD = state_is_lost("the only backup of the delayed queue is in the owner's pod", IN_DELAYED_QUEUE)
+NO_ZONES = state_is_lost("replicas are placed without zones, so the two lost pods can hold every copy")
+SLOW_DETECTION = (
+    Known("error", "with two hosts, a lost one is declared dead only after the accept timeout", r": NotAccepted"),
+)
+CRASH_LOOP = "a job that kills its pod restarts at once on the next pod, until all are dead"
+POISONED = (
+    Known("dead-letter", CRASH_LOOP, "Poisoned"),
+    Known("alarm", CRASH_LOOP, "Poisoned"),
+)
+ALL_PODS_DIE = POISONED + state_is_lost(CRASH_LOOP, when=lambda finding, history: history.was_faulted(finding.process))
+FORGOTTEN_TAKEOVER = "a takeover is forgotten when its node is replaced, so an old journal brings its state back"
+OLD_STATE_RETURNS = tuple(
+    Known(kind, FORGOTTEN_TAKEOVER, when=lambda finding, history: finding.at > history.time_of("journal_returns"))
+    for kind in ("repeated", "revived", "order", "checkpoint")
+)
 
 
 @scenario("frozen", web(3))
@@ -58,19 +78,19 @@ def others(cluster, instance):
     return [it for it in cluster.live() if it is not instance]
 
 
-@on_pods("lose-one", web(1, 2), gap_s=30)
+@on_pods("lose-one", web(1, 2), gap_s=30, known=SAME_POD)
 def lose_one(cluster):
     """The machine of the owner disappears. The owner's pod started first, so it has the two oldest nodes."""
     lose_and_replace(cluster, [cluster.owner()])
 
 
-@on_pods("lose-half", web(2), gap_s=30)
+@on_pods("lose-half", web(2), gap_s=30, known=SLOW_DETECTION)
 def lose_half(cluster):
     """One of two machines disappears."""
     lose_and_replace(cluster, others(cluster, cluster.owner()))
 
 
-@on_pods("lose-two", web(4), gap_s=30)
+@on_pods("lose-two", web(4), gap_s=30, known=NO_ZONES)
 def lose_two(cluster):
     """Two of four pods disappear at the same moment, one of them the owner's."""
     owner = cluster.owner()
@@ -83,7 +103,7 @@ def workers_with_volumes(cluster):
     cluster.start()
 
 
-@on_pods("old-journal", workers_with_volumes, gap_s=30)
+@on_pods("old-journal", workers_with_volumes, gap_s=30, known=OLD_STATE_RETURNS)
 def old_journal(cluster):
     """A pod returns with its volume after a schedule was removed and all other pods were replaced."""
     away = cluster.owner()
@@ -95,12 +115,13 @@ def old_journal(cluster):
     old_workers = cluster.live("worker")
     cluster.start(1, "worker")
     cluster.stop(old_workers)
+    cluster.record("journal_returns")
     cluster.start(1, "worker", volume=away.options["volume"])
     time.sleep(8)
 
 
-@on_pods("oom", web(3), gap_s=60, warnings=(r" hog id=",))
-@on_pods("oom-volumes", stateful, gap_s=60, warnings=(r" hog id=",))
+@on_pods("oom", web(3), gap_s=60, known=ALL_PODS_DIE, warnings=(r" hog id=",))
+@on_pods("oom-volumes", stateful, gap_s=60, known=POISONED, warnings=(r" hog id=",))
 def out_of_memory(cluster):
     """One job gets every pod killed that runs it. A killed pod is replaced after three seconds."""
     cluster.ask("send_hog")

@@ -15,3 +15,27 @@ ON_PODS = (
     ),
 )
 """These apply to every run on pods."""
+
+
+def before_the_loss(finding, history):
+    """Return whether it concerns a job that was accepted before the fault, or by a process that was then stopped."""
+    return finding.at < history.time_of("fault", 0.0) or history.was_stopped(finding.process)
+
+
+def state_is_lost(cause, tasks=r"\w+", when=before_the_loss):
+    """Return the consequences of losing every copy of the delayed queue, and of the jobs of `tasks`."""
+    return (
+        Known("lost", cause, rf"^({tasks}) ", when),
+        Known("missed", cause, r"^planned stopped running"),
+        Known("error", cause, r"^(read_result|cancel): JobNotFound"),
+        Known("repeated", cause, r"^(unique|identified) .* was done"),
+    )
+
+
+def work_is_duplicated(cause):
+    """Return the consequences of several clusters that work from copies of the same state after a fault."""
+
+    def after_the_fault(finding, history):
+        return finding.at > history.time_of("fault")
+
+    return tuple(Known(kind, cause, when=after_the_fault) for kind in ("repeated", "doubled", "limit", "rate", "order"))

@@ -11,7 +11,7 @@ async def members(node, key):
 
 @route()
 async def owner(node, key):
-    return getattr(node.owner(), "name", None)
+    return getattr(node.owner, "name", None)
 
 
 @route()
