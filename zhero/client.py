@@ -180,7 +180,7 @@ class Client(Hub):
     ) -> None:
         super().__init__()
         self.around = around_enqueues(of_hub(middleware))
-        self._settings = settings.resolve(
+        self.settings = settings.resolve(
             cluster=cluster,
             join=join,
             runtime_dir=runtime_dir,
@@ -191,7 +191,7 @@ class Client(Hub):
             allow=allow,
         )
         self._timeout_s = timeout
-        self._cluster = self._settings.as_cluster()
+        self._cluster = self.settings.as_cluster()
         self._me: Life  # since it is open: one made before a fork would be that of all children
         self._ref = 0
         self._waiters: dict[int, _Waiter] = {}
@@ -346,7 +346,7 @@ class Client(Hub):
     async def _doors(self) -> list[_Door]:
         """Where to knock, and how. Who is gone of the nodes on this host is found out when it does not answer."""
         found: list[_Door] = []
-        for cluster in self._settings.as_cluster().also_known_as():
+        for cluster in self.settings.as_cluster().also_known_as():
             meeting = cluster.meeting()
             keyring = cluster.keyring(meeting)
             for name in cluster.join:
@@ -524,7 +524,7 @@ class Client(Hub):
         is_enqueue = type(call) is Enqueue
         patience_s = self._timeout_s
         if is_enqueue:
-            patience_s += self._settings.accept_timeout  # the node itself waits for the copies
+            patience_s += self.settings.accept_timeout  # the node itself waits for the copies
         timer = self._repeat_later(ref, call, self._loop.time() + patience_s)
         waiter = self._waiters[ref] = _Waiter(self._loop.create_future(), call, connection, timer)
         self._accepting += is_enqueue

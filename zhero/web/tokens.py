@@ -41,7 +41,7 @@ def cluster_tokens(hub: Hub) -> list[str]:
     """Derive one dashboard token from each secret of the cluster, the current one first."""
     if not isinstance(hub, Node | Client):
         return []
-    cluster = (hub.settings if isinstance(hub, Node) else hub._settings).as_cluster()  # pyright: ignore[reportPrivateUsage]
+    cluster = hub.settings.as_cluster()
     # A cluster with per-node keys, or an insecure one, has no shared secret: use this user's key on this host.
     secret = cluster.secret or cluster.meeting().own_secret()
     label = f"zhero dashboard token of {cluster.name}".encode()

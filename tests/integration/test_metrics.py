@@ -1,0 +1,99 @@
+"""Wait time and event loop lag in `/metrics`, as real nodes measure them."""
+
+import asyncio
+import contextlib
+import re
+import threading
+import time
+
+import pytest
+
+import zhero
+from zhero.testing import TestNode
+from zhero.web.metrics import metrics
+
+pytestmark = pytest.mark.anyio
+
+PATIENCE_S = 60
+HOUR_S = 3600
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+async def total(node, name, task=None):
+    """Sum the samples of a metric, optionally of one task."""
+    labels = "" if task is None else f'task="{task}"'
+    return sum(map(float, re.findall(rf"^{name}\{{{labels}.*\}} (\S+)$", await metrics(node), re.MULTILINE)))
+
+
+async def waits(node, task):
+    return [await total(node, f"zhero_job_wait_seconds_{part}", task) for part in ("count", "sum")]
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
+@pytest.mark.parametrize("kind", ["coroutine", "thread"])
+@pytest.mark.parametrize("remote", [False, True], ids=["local", "remote"])
+async def test_wait_excludes_the_run_time(remote, kind, fails):
+    released = threading.Event()
+
+    def in_thread():
+        released.wait(PATIENCE_S)
+        if fails:
+            raise ValueError("failed")
+
+    async def coroutine():
+        await asyncio.to_thread(in_thread)
+
+    work = zhero.task(name="work")(coroutine if kind == "coroutine" else in_thread)
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(PATIENCE_S):
+        node = await stack.enter_async_context(zhero.Node(tasks=[work], workers=0 if remote else 1))
+        if remote:
+            await stack.enter_async_context(zhero.Node(tasks=[work]))
+        stack.callback(released.set)
+        job = await work.on(node).enqueue()
+        while not await total(node, "zhero_job_wait_seconds_count", "work"):
+            await asyncio.sleep(0.01)
+        while_running = await waits(node, "work")
+        released.set()
+        with pytest.raises(zhero.JobFailed) if fails else contextlib.nullcontext():
+            await job.result()
+        assert await waits(node, "work") == while_running
+        assert while_running[0] == 1
+
+
+@zhero.task(retries=1, backoff=HOUR_S)
+async def instant(failures: int = 0) -> None:
+    if zhero.current().attempt <= failures:
+        raise ValueError("failed")
+
+
+@pytest.mark.parametrize(("failures", "runs"), [(0, 1), (1, 2), (2, 2)])
+async def test_each_run_counts_and_delays_are_not_waits(failures, runs):
+    async with TestNode([instant]) as node:
+        await instant.options(run_in=HOUR_S).enqueue(failures)
+        await node.advance(10 * HOUR_S)
+        count, sum_s = await waits(node, "instant")
+        assert count == runs
+        assert sum_s < PATIENCE_S
+
+
+async def test_wait_includes_the_time_in_the_queue():
+    async with TestNode([instant]) as node:
+        await node.pause("instant")
+        await instant.enqueue()
+        await node.advance(HOUR_S)
+        await node.resume("instant")
+        await node.advance(1)
+        count, sum_s = await waits(node, "instant")
+        assert count == 1
+        assert HOUR_S <= sum_s < HOUR_S + PATIENCE_S
+
+
+async def test_blocked_event_loop_shows_as_lag():
+    async with zhero.Node() as node, asyncio.timeout(PATIENCE_S):
+        time.sleep(1)
+        while await total(node, "zhero_loop_lag_seconds") < 0.5:
+            await asyncio.sleep(0.01)
