@@ -102,6 +102,11 @@ def test_the_manual_lists_every_page() -> None:
     ] == []
 
 
+def test_site_navigation_lists_every_page() -> None:
+    listed = re.findall(r'= "(\S+\.md)"', (DOCS.parent / "zensical.toml").read_text(encoding="utf-8"))
+    assert sorted(listed) == sorted(str(page.relative_to(DOCS)) for page in PAGES)
+
+
 def test_programs_that_read_the_manual_find_the_same_pages_as_people() -> None:
     rows = re.findall(
         r"^\| (\[.+?\]\(.+?\)) \| (.*) \|$", (DOCS / "README.md").read_text(encoding="utf-8"), re.MULTILINE
@@ -114,6 +119,15 @@ def test_the_reference_has_every_public_name() -> None:
     text = (DOCS / "reference.md").read_text(encoding="utf-8")
     shown = {*re.findall(r"^::: zhero\.(\w+)$", text, re.MULTILINE), *vars(zhero.errors)}
     assert sorted(name for name in zhero.__all__ if name not in shown and name not in ("Event", "__version__")) == []
+
+
+@pytest.mark.parametrize("module", ["web", "django", "fastapi", "flask", "sqlalchemy", "sentry", "opentelemetry"])
+def test_reference_lists_the_names_of_each_integration(module: str) -> None:
+    path = DOCS.parent / "zhero" / module
+    source = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text(encoding="utf-8")
+    (names,) = re.findall(r"^__all__ = (\[.*?\])", source, re.MULTILINE | re.DOTALL)
+    listed = re.findall(rf"^::: zhero\.{module}\.(\w+)$", (DOCS / "reference.md").read_text("utf-8"), re.MULTILINE)
+    assert sorted(listed) == sorted(ast.literal_eval(names))
 
 
 def anchors_of(page: Path) -> set[str]:

@@ -26,7 +26,7 @@ core.failover
 core.api
 core.recovery core.draining
 core.engine
-cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox
+cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
 views runtime.callers runtime.journal runtime.alarm
 settings runtime.execution runtime.log_limit runtime.network
 tasks runtime.driver

@@ -20,7 +20,7 @@ try:
     from opentelemetry import context as contexts
     from opentelemetry import metrics, propagate, trace
 except ImportError as error:
-    raise ImportError(f'{error}: pip install "zhero[opentelemetry]"', name=error.name) from error
+    raise ImportError(f"{error}: pip install opentelemetry-api", name=error.name) from error
 
 from ._version import __version__
 from .core.schema.values import Status

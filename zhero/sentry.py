@@ -20,7 +20,7 @@ try:
     from sentry_sdk.scope import add_global_event_processor
     from sentry_sdk.utils import current_stacktrace, event_from_exception
 except ImportError as error:
-    raise ImportError(f'{error}: pip install "zhero[sentry]"', name=error.name) from error
+    raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
 from .core.schema.values import Status
 from .errors import Signal
