@@ -89,10 +89,12 @@ class History:
 
     def hit_by_fault(self, run):
         """Return whether the process was killed or frozen before it could report this run."""
+        # A child process can take seconds to start, so its job may have been assigned at any time since it was sent.
+        assigned = self.accepted[run.job].sent if "in_child" in run.rules and run.job in self.accepted else run.start
         return any(
             run.process in fault.processes
             and run.end > fault.at - REPORT_S
-            and run.start < fault.at + fault.duration_s + REPORT_S
+            and assigned < fault.at + fault.duration_s + REPORT_S
             for fault in self["fault"]
         )
 

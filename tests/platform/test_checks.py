@@ -101,6 +101,9 @@ SOUND = {
     "job resumes from its checkpoint": SAVED + run(at=9, process="b", resumed_from=7),
     "limited runs take turns": run("1", **ONE) + run("2", 2.6, "b", **ONE),
     "frozen run overlaps": run(length_s=12, **ONE) + fault(2.2, duration_s=11) + run("2", 9, "b", **ONE),
+    "child of a frozen node starts late": (
+        accepted() + fault(2, duration_s=12) + run(at=19, in_child=True) + run(at=20, process="b", in_child=True)
+    ),
     "late starts bunch up": [it for n, at in enumerate((4, 4, 4, 4, 4, 4.5)) for it in run(str(n), at, rate=2)],
     "concurrent jobs have no order": (
         accepted("1", 1, in_order=True) + accepted("2", 1.005, in_order=True) + run("2", 2) + run("1", 3)

@@ -30,6 +30,8 @@ def false_alarms(history, expectations):
 def _is_true(event, history, expectations):
     if died := re.match(r"! died (\S+)", event.message):
         return history.was_faulted(died[1])
+    if re.match(r"! (lost|failed) broadcast ", event.message):  # one of its targets was declared dead
+        return event.at > history.time_of("fault")
     if event.message.startswith("! reborn"):
         return history.was_faulted(event.process)
     return any(re.search(pattern, event.message) for pattern in ALWAYS_TRUE + expectations.warnings)

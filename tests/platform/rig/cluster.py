@@ -19,6 +19,7 @@ from .waiting import Aborted, holds_within, wait_for
 ROOT = Path(__file__).parents[3]
 GRACE_S = 60.0
 """The time between SIGTERM and SIGKILL. It is generous, so that a busy machine does not turn a stop into a kill."""
+THROTTLE_S = 0.45
 DEREGISTER_S = 0.2
 """The time between the last new request and SIGTERM. Slower requests are still in progress during the stop."""
 
@@ -200,6 +201,17 @@ class Cluster:
         instance.signal_all(signal.SIGSTOP)
         time.sleep(duration_s)
         instance.signal_all(signal.SIGCONT)
+
+    def throttle(self, instance, share, duration_s):
+        """Limit each worker to a share of one core, as a CPU quota does.
+
+        The quota counts CPU time and not wall time, so a busy machine does not make it any smaller.
+        """
+        started, used_before = time.monotonic(), instance.cpu_s()
+        while (elapsed_s := time.monotonic() - started) < duration_s:
+            if instance.cpu_s() - used_before > elapsed_s * share * instance.workers:
+                self.suspend(instance, THROTTLE_S)
+            time.sleep(0.01)
 
     def close(self):
         """End the run. All processes are stopped before any is killed, so that none logs the death of another."""

@@ -71,6 +71,14 @@ class Instance:
                     found += map(int, file.read_text().split())
         return found[1:] if self.placement.wrapper else found
 
+    def cpu_s(self):
+        """Return the CPU time that the server and its workers have used."""
+        ticks = 0
+        for pid in self.pids()[: 1 + self.workers]:
+            with contextlib.suppress(OSError):
+                ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
+        return ticks / os.sysconf("SC_CLK_TCK")
+
     def signal_server(self, number):
         _send(self.pids()[:1], number)
 

@@ -43,11 +43,8 @@ def frozen(cluster):
 
 @scenario("throttled", web(3))
 def throttled(cluster):
-    """The owner's instance gets a twentieth of the time. That is overload, not a fault: nothing may run twice."""
-    instance = cluster.owner()
-    for _ in range(20):
-        cluster.suspend(instance, 0.475)
-        time.sleep(0.025)
+    """The owner's workers get 5 % of a core each. That is overload, not a fault: nothing may run twice."""
+    cluster.throttle(cluster.owner(), share=0.05, duration_s=10)
 
 
 def small_disk(cluster):

@@ -19,7 +19,7 @@ def threaded(key: str) -> None:
 
 @zhero.task(executor="process")
 def isolated(key: str) -> None:
-    with running("isolated", key):
+    with running("isolated", key, in_child=True):
         time.sleep(0.1)
 
 
