@@ -12,11 +12,21 @@ on_pods = partial(scenario, platforms=("pods",))
 DISK_MIB = 24
 
 IN_DELAYED_QUEUE = "delayed|distant|flaky|broken|unique|identified|limited|keyed|rated|ordered|paused|step|total"
-SAME_POD = state_is_lost("the only backup of the delayed queue is in the owner's pod", IN_DELAYED_QUEUE)
-NO_ZONES = state_is_lost("replicas are placed without zones, so the two lost pods can hold every copy")
-SLOW_DETECTION = (
-    Known("error", "with two hosts, a lost one is declared dead only after the accept timeout", r": NotAccepted"),
+SLOW_DETECTION = tuple(
+    Known(
+        kind,
+        "an enqueue waits for a lost pod until it is declared dead, which can take longer than the accept timeout",
+        r"\bNotAccepted\b",
+        when=lambda finding, history: -1 < finding.at - history.time_of("fault") < 25,
+    )
+    for kind in ("error", "dead-letter", "alarm")
 )
+SIBLING = "the backups of the first pod's jobs, and of the delayed queue, stay in that pod"
+SAME_POD = (
+    *state_is_lost(SIBLING, IN_DELAYED_QUEUE),
+    Known("lost", SIBLING, when=lambda finding, history: history.was_faulted(finding.process)),
+)
+NO_ZONES = state_is_lost("replicas are placed without zones, so the two lost pods can hold every copy")
 CRASH_LOOP = "a job that kills its pod restarts at once on the next pod, until all are dead"
 POISONED = (
     Known("dead-letter", CRASH_LOOP, "Poisoned"),
@@ -75,7 +85,7 @@ def others(cluster, instance):
     return [it for it in cluster.live() if it is not instance]
 
 
-@on_pods("lose-one", web(1, 2), gap_s=30, known=SAME_POD)
+@on_pods("lose-one", web(1, 2), gap_s=30, known=SAME_POD + SLOW_DETECTION)
 def lose_one(cluster):
     """The machine of the owner disappears. The owner's pod started first, so it has the two oldest nodes."""
     lose_and_replace(cluster, [cluster.owner()])
@@ -87,7 +97,7 @@ def lose_half(cluster):
     lose_and_replace(cluster, others(cluster, cluster.owner()))
 
 
-@on_pods("lose-two", web(4), gap_s=30, known=NO_ZONES)
+@on_pods("lose-two", web(4), gap_s=30, known=NO_ZONES + SLOW_DETECTION)
 def lose_two(cluster):
     """Two of four pods disappear at the same moment, one of them the owner's."""
     owner = cluster.owner()
