@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, cast
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from .logger import LOG
+from .settings.process_kind import is_test
 from .tasks.prepared import PreparedJob
 from .tasks.task import Task, internals, running_nodes
 from .testing import TestNode
@@ -28,7 +29,16 @@ __all__ = ["enqueue_after_commit"]
 @dataclass
 class _Pending:
     jobs: list[PreparedJob] = field(default_factory=list[PreparedJob])
+    connections: set[Connection] = field(default_factory=set[Connection])
     committed: bool = False
+
+
+@dataclass
+class _Held:
+    """The jobs of a committed session, and the number of connections that have yet to commit its changes."""
+
+    jobs: list[PreparedJob]
+    uncommitted: int
 
 
 _pending: WeakKeyDictionary[SessionTransaction, _Pending] = WeakKeyDictionary()
@@ -42,6 +52,9 @@ def enqueue_after_commit(
     **kwargs: Any,
 ) -> None:
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
+
+    If the job cannot be submitted then, because no node is running for example, `commit()` raises that error although
+    the data is committed.
 
     Args:
         args, kwargs: the task's arguments, as for `task.enqueue`. They are encoded at this call.
@@ -60,6 +73,11 @@ def _innermost(session: Session) -> SessionTransaction | None:
     return session.get_nested_transaction() or session.get_transaction()
 
 
+@event.listens_for(Session, "after_begin")
+def _on_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    _pending.setdefault(transaction, _Pending()).connections.add(connection)
+
+
 @event.listens_for(Session, "after_commit", insert=True)
 def _on_commit(session: Session) -> None:
     # Only mark it: the application's own after_commit listeners may still add jobs.
@@ -75,61 +93,90 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
         return
     if (enclosing := _innermost(session)) is not None:
         _pending.setdefault(enclosing, _Pending()).jobs.extend(pending.jobs)
-    elif isinstance(session.bind, Connection) and session.bind.in_transaction() and not _is_test_session(session):
-        if session.bind not in _outer_transactions:
-            _outer_transactions[session.bind] = _OuterTransaction(session.bind)
-        _outer_transactions[session.bind].jobs.extend(pending.jobs)
-    else:
-        _enqueue(pending.jobs)
+        return
+    outer = [bind for bind in {session.bind, *pending.connections} if _has_outer_transaction(bind)]
+    # SQLAlchemy's recipe for test suites wraps each test in an outer transaction that never commits.
+    if not outer or is_test() or any(isinstance(node, TestNode) for node in running_nodes):
+        _enqueue(pending.jobs)  # The transaction is closed by now, so an error leaves the session usable.
+        return
+    held = _Held(pending.jobs, len(outer))
+    for connection in outer:
+        if connection not in _outer_transactions:
+            _outer_transactions[connection] = _OuterTransaction(connection)
+        _outer_transactions[connection].held.append(held)
 
 
-def _is_test_session(session: Session) -> bool:
-    """Detect SQLAlchemy's recipe for test suites, in which the outer transaction never commits."""
-    uses_savepoints = session.join_transaction_mode == "create_savepoint"
-    return uses_savepoints and any(isinstance(node, TestNode) for node in running_nodes)
+def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
+    if not isinstance(bind, Connection) or not bind.in_transaction():
+        return False
+    # In autocommit mode the changes are already stored, and the application may never call commit().
+    is_autocommit: Callable[[], bool] = getattr(bind, "_is_autocommit_isolation", lambda: False)
+    return not is_autocommit()
 
 
-def _enqueue(jobs: list[PreparedJob]) -> None:
+def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed") -> None:
+    """Try to enqueue every job, then raise the first error."""
+    errors: list[Exception] = []
     for job in jobs:
         try:
             job.enqueue_soon()
-        except Exception:  # The data is committed: commit() must not appear to fail, and other jobs must not be lost.
-            LOG.exception("! enqueue after commit failed task=%s", job.name)
+        except Exception as error:
+            LOG.error("! enqueue after commit failed task=%s error=%r", job.name, error)
+            errors.append(error)
+    if errors:
+        errors[0].add_note(f"{note}, but {len(errors)} of its {len(jobs)} jobs could not be enqueued.")
+        raise errors[0]
+
+
+def _release(committed: list[_Held]) -> list[PreparedJob]:
+    """Count the commit of one connection, and return the jobs that wait for no other."""
+    for held in committed:
+        held.uncommitted -= 1
+    return [job for held in committed if not held.uncommitted for job in held.jobs]
 
 
 class _OuterTransaction:
     """Holds the jobs of committed sessions until the transaction of their connection commits."""
 
     def __init__(self, connection: Connection) -> None:
-        self.jobs: list[PreparedJob] = []
-        self._savepoints: list[int] = []  # The number of jobs at the start of each open savepoint.
+        self.held: list[_Held] = []
+        self._savepoints: list[int] = []  # The length of `held` at the start of each open savepoint.
         event.listen(connection, "savepoint", self._on_savepoint)
         event.listen(connection, "release_savepoint", self._on_release)
         event.listen(connection, "rollback_savepoint", self._on_rollback_to_savepoint)
         event.listen(connection, "rollback", self._take)
         event.listen(connection, "rollback_twophase", self._take)
-        # A connection's "commit" event fires before the commit, which may still fail, and no event follows it.
+        event.listen(connection, "commit", self._on_commit)
+        event.listen(connection, "commit_twophase", self._on_commit)
+        # The "commit" event fires before the commit, which may still fail, and no event follows it.
         for name in ("_commit_impl", "_commit_twophase_impl"):
-            setattr(connection, name, self._enqueue_after(getattr(connection, name)))
+            if hasattr(connection, name):
+                setattr(connection, name, self._enqueue_after(getattr(connection, name)))
 
     def _enqueue_after(self, commit: Callable[..., None]) -> Callable[..., None]:
         def commit_and_enqueue(*args: Any, **kwargs: Any) -> None:
-            jobs = self._take()
+            held = self._take()
             commit(*args, **kwargs)
-            _enqueue(jobs)
+            _enqueue(_release(held))
 
         return commit_and_enqueue
 
-    def _take(self, *_: object) -> list[PreparedJob]:
-        jobs, self.jobs, self._savepoints = self.jobs, [], []
-        return jobs
+    def _on_commit(self, *_: object) -> None:
+        # Jobs are still here only if SQLAlchemy has stopped calling the private methods that are wrapped above.
+        if jobs := _release(self._take()):
+            LOG.warning("! enqueueing just before the commit: upgrade zhero for this version of SQLAlchemy")
+            _enqueue(jobs, "The transaction was about to commit")
+
+    def _take(self, *_: object) -> list[_Held]:
+        held, self.held, self._savepoints = self.held, [], []
+        return held
 
     def _on_savepoint(self, *_: object) -> None:
-        self._savepoints.append(len(self.jobs))
+        self._savepoints.append(len(self.held))
 
     def _on_release(self, *_: object) -> None:
         del self._savepoints[-1:]
 
     def _on_rollback_to_savepoint(self, *_: object) -> None:
         # A savepoint that is not on the stack began before the first job.
-        del self.jobs[self._savepoints.pop() if self._savepoints else 0 :]
+        del self.held[self._savepoints.pop() if self._savepoints else 0 :]

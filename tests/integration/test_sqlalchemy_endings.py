@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import subprocess
+import sys
 
 import pytest
-from sqlalchemy import NullPool, create_engine, event
+from sqlalchemy import NullPool, create_engine, event, select
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
@@ -23,6 +25,11 @@ class Order(Base):
     number: Mapped[int] = mapped_column(primary_key=True)
 
 
+class Invoice(Base):
+    __tablename__ = "invoices"
+    number: Mapped[int] = mapped_column(primary_key=True)
+
+
 @zhero.task
 def send(number) -> None: ...
 
@@ -32,6 +39,15 @@ def enqueued():
     node = TestNode([send], workers=0)
     node.start()
     yield lambda: [params["number"] for params in node.enqueued()]
+    node.stop(0)
+
+
+@pytest.fixture
+def in_production():
+    """Like `enqueued`, with an ordinary node."""
+    node = zhero.Node([send], workers=0, data_dir="none")
+    node.start()
+    yield lambda: sorted(job.params["number"] for job in node.run_sync(node.all_jobs()).values())
     node.stop(0)
 
 
@@ -151,29 +167,159 @@ def test_jobs_match_committed_rows(make_engine, enqueued, kind, ending):
     assert enqueued() == rows == [*ENDINGS[ending], 9]
 
 
-def test_jobs_wait_for_the_outer_transaction_of_a_connection(make_engine, enqueued):
-    def order(number):
-        with Session(connection) as session, session.begin():
-            session.add(Order(number=number))
-            enqueue_after_commit(session, send, number)
+def place_order(session, number):
+    with session, session.begin():
+        session.add(Order(number=number))
+        enqueue_after_commit(session, send, number)
 
+
+@pytest.mark.parametrize("argument", ["bind", "binds"])
+def test_jobs_wait_for_the_outer_transaction_of_a_connection(make_engine, in_production, argument):
     with make_engine().connect() as connection:
+        session = Session(connection) if argument == "bind" else Session(binds={Order: connection})
         connection.begin()
-        order(1)
+        place_order(session, 1)
         connection.rollback()
         with connection.begin():
-            order(2)
+            place_order(session, 2)
             with contextlib.suppress(KeyError), connection.begin_nested():
-                order(3)
+                place_order(session, 3)
                 raise KeyError
-            assert enqueued() == []
-    assert enqueued() == [2]
+            assert in_production() == []
+    assert in_production() == [2]
 
 
-def test_test_suite_recipe_enqueues_at_session_commit(make_engine, enqueued):
-    with make_engine().begin() as connection, Session(connection, join_transaction_mode="create_savepoint") as session:
+@pytest.mark.parametrize(("ending", "expected"), [("commit", [1]), ("rollback", [])])
+def test_jobs_wait_for_every_connection_in_binds(in_production, ending, expected):
+    with create_engine("sqlite://").connect() as orders, create_engine("sqlite://").connect() as invoices:
+        Base.metadata.create_all(orders)
+        Base.metadata.create_all(invoices)
+        with Session(binds={Order: orders, Invoice: invoices}) as session, session.begin():
+            session.add_all([Order(number=1), Invoice(number=1)])
+            enqueue_after_commit(session, send, 1)
+        orders.commit()
+        assert in_production() == []
+        getattr(invoices, ending)()
+    assert in_production() == expected
+
+
+def test_engines_in_binds_enqueue_at_session_commit(make_engine, in_production):
+    place_order(Session(binds={Order: make_engine()}), 1)
+    assert in_production() == [1]
+
+
+def test_autocommit_connection_does_not_hold_jobs(in_production):
+    with create_engine("sqlite://", isolation_level="AUTOCOMMIT").connect() as connection:
+        Base.metadata.create_all(connection)
+        place_order(Session(connection), 1)
+    assert in_production() == [1]
+
+
+def test_jobs_survive_a_version_that_bypasses_the_commit_hook(make_engine, in_production, caplog):
+    with make_engine().begin() as connection:
+        place_order(Session(connection), 1)
+        del connection._commit_impl
+    assert in_production() == [1]
+    assert "upgrade zhero" in caplog.text
+
+
+class Broken(zhero.Middleware):
+    def enqueue(self, context):
+        raise OSError("broken middleware")
+
+
+@zhero.task(middleware=[Broken()])
+def unsendable() -> None: ...
+
+
+@pytest.mark.parametrize("committer", ["session", "block", "connection"])
+def test_commit_raises_when_an_enqueue_fails(make_engine, in_production, committer):
+    with make_engine().connect() as connection, Session(connection) as session:
+        if committer == "connection":
+            connection.begin()
+        transaction = session.begin()
+        session.add(Order(number=1))
+        enqueue_after_commit(session, unsendable)
+        enqueue_after_commit(session, send, 1)
+        with pytest.raises(OSError, match="was committed, but 1 of its 2 jobs"):  # noqa: PT012
+            if committer == "block":
+                with transaction:
+                    pass
+            else:
+                session.commit()
+                connection.commit()
+        if committer == "connection":
+            connection.rollback()
+        assert in_production() == list(session.scalars(select(Order.number))) == [1]
+
+
+SUITE = """
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+
+import zhero
+from zhero.sqlalchemy import enqueue_after_commit
+
+RAN = []
+
+@zhero.task
+def send(number):
+    RAN.append(number)
+
+pytestmark = pytest.mark.zhero_tasks([send])
+
+@pytest.fixture(params=["conditional_savepoint", "create_savepoint", "rollback_only", "control_fully"])
+def mode(request):
+    return request.param
+
+@pytest.fixture(params=["begin", "begin_nested"])
+def order(request, mode):
+    def order():
+        session.execute(text("SELECT 1"))
         enqueue_after_commit(session, send, 1)
         session.commit()
+
+    RAN.clear()
+    with create_engine("sqlite://").connect() as connection, Session(connection, join_transaction_mode=mode) as session:
+        getattr(connection, request.param)()
+        yield order
+
+def test_inline(order, zhero_inline):
+    order()
+    assert RAN == [1]
+
+def test_enqueued(order, zhero_enqueued):
+    order()
+    assert zhero_enqueued(send) == [{"number": 1}]
+
+def test_node(order, zhero_node):
+    order()
+    zhero_node.advance_sync()
+    assert RAN == [1]
+
+def test_ordinary_node(order):
+    node = zhero.Node([send], workers=0, data_dir="none")
+    node.start()
+    try:
+        order()
+        assert len(node.run_sync(node.all_jobs())) == 1
+    finally:
+        node.stop(0)
+"""
+
+
+@pytest.mark.slow
+def test_test_suite_recipe_enqueues_at_session_commit(tmp_path):
+    (tmp_path / "test_shop.py").write_text(SUITE)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "zhero.pytest_plugin"]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert "32 passed" in ran.stdout, ran.stdout
+
+
+def test_test_node_does_not_wait_for_the_connection(make_engine, enqueued):
+    with make_engine().begin() as connection:
+        place_order(Session(connection), 1)
         assert enqueued() == [1]
 
 
