@@ -50,6 +50,9 @@ ANSWER_S = 5.0
 WAIT_MAX_S = 60.0
 INSTALLED = {"site-packages", "dist-packages"}
 """Folders of packages that are not the project's, though its virtual environment may lie in it."""
+_ROUTE_EXIT_STACK = "fastapi_function_astack"
+"""FastAPI's private scope key for the exit stack of `Depends(scope="function")`. Declaring that scope instead would
+make FastAPI reject every dependency with `yield` that uses `BackgroundTasks`."""
 
 
 def lifespan(
@@ -106,9 +109,8 @@ class _Background:
         self._jobs: list[PreparedJob] = []
         # A WebSocket has no response to wait for.
         self._is_collecting = connection.scope["type"] == "http"
-        # This is the stack of Depends(scope="function"). Declaring that scope instead would make FastAPI reject
-        # every dependency with `yield` that uses BackgroundTasks.
-        connection.scope["fastapi_function_astack"].push_async_exit(self._on_route_exit)
+        if (stack := connection.scope.get(_ROUTE_EXIT_STACK)) is not None:
+            stack.push_async_exit(self._on_route_exit)
 
     def add_task(self, func: Callable[..., Any] | Task, *args: Any, **kwargs: Any) -> None:
         """Run a function or a task in the background. The job survives this worker.
@@ -127,11 +129,16 @@ class _Background:
         else:
             job.enqueue_soon()
 
+    def take_jobs(self) -> list[PreparedJob]:
+        """Stop collecting, and return the jobs collected so far."""
+        jobs, self._jobs, self._is_collecting = self._jobs, [], False
+        return jobs
+
     async def _on_route_exit(self, error_type: type[BaseException] | None, *_: object) -> None:
-        self._is_collecting = False
+        jobs = self.take_jobs()
         if error_type is not None:  # As in FastAPI, a route that raises runs no background tasks.
             return
-        for job in self._jobs:
+        for job in jobs:
             try:
                 await job.enqueue()
             except (QueueFull, NotRunning, NotReached, NotAccepted) as error:
@@ -139,7 +146,15 @@ class _Background:
                 raise HTTPException(503, "background task not accepted") from error
 
 
-BackgroundTasks = Annotated[_Background, Depends(_Background)]
+async def _background(connection: HTTPConnection) -> AsyncIterator[_Background]:
+    background = _Background(connection)
+    yield background
+    # Jobs remain only with a version of FastAPI that has no exit stack for the route.
+    for job in background.take_jobs():
+        job.enqueue_soon()
+
+
+BackgroundTasks = Annotated[_Background, Depends(_background)]
 """In place of `fastapi.BackgroundTasks`."""
 
 

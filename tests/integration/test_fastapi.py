@@ -11,15 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from websockets.sync.client import connect
 
-from tests.integration.web_server import served, until
+from tests.integration.web_server import LISTENS, PATIENCE_S, served, until
 
 APP = """
 import asyncio, os, shutil, sys, time
 from os import remove
 import pytest
 from contextlib import asynccontextmanager
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Request, WebSocket
 from pydantic import BaseModel
 import zhero, zhero.fastapi
 from zhero.fastapi import BackgroundTasks, Node
@@ -85,6 +86,13 @@ async def members(node: Node, background: BackgroundTasks):
     background.add_task(note, "mounted")
     return len(node.members())
 
+@inner.websocket("/socket")
+async def socket(socket: WebSocket, node: Node, background: BackgroundTasks):
+    await socket.accept()
+    async for text in socket.iter_text():
+        background.add_task(note, text)
+        await socket.send_json(await (await node.enqueue(slow, {"seconds": 0})).result(30))
+
 @app.get("/slow")
 async def enqueue(request: Request, node: Node, seconds: float):
     return {"id": (await slow.enqueue(seconds)).id, "members": len(node.members()), "db": request.app.state.database}
@@ -148,3 +156,12 @@ def test_routes_tell_of_a_job_to_those_who_may_see_it(ask: Callable[..., Any]) -
 def test_mounted_application_has_the_node(ask: Callable[..., Any], tmp_path: Path) -> None:
     until(lambda: ask("v2/members") == 3)
     until(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
+
+
+@pytest.mark.slow
+def test_websocket_route_runs_jobs_while_it_is_open(ask: Callable[..., Any], tmp_path: Path) -> None:
+    port = LISTENS.findall((tmp_path / "log").read_text())[0]
+    with connect(f"ws://127.0.0.1:{port}/v2/socket", open_timeout=PATIENCE_S) as socket:
+        socket.send("hello")
+        assert socket.recv(PATIENCE_S).isdigit()  # The result of a job.
+        until(lambda: (tmp_path / "notes").exists() and "hello" in (tmp_path / "notes").read_text())

@@ -61,3 +61,10 @@ def test_mounted_websocket_route_has_the_node(client):
     client.post("/v2/plain")
     with client.websocket_connect("/v2/socket") as socket:
         assert {"value": "plain"} in socket.receive_json()
+
+
+@pytest.mark.parametrize(("how", "count"), [("plain", 1), ("response", 1), ("raise", 0)])
+def test_jobs_survive_a_version_without_the_exit_stack(client, monkeypatch, how, count):
+    monkeypatch.setattr("zhero.fastapi._ROUTE_EXIT_STACK", "missing")
+    client.post(f"/v2/{how}")
+    assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
