@@ -8,9 +8,11 @@ travels with its jobs. Exceptions are captured where they are raised; all other 
 from __future__ import annotations
 
 import functools
+import json
 import re
 import time
 import uuid
+import zlib
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -22,11 +24,12 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
-from .core.schema.values import Status
+from .core.schema.values import PLANS, Status
 from .errors import Signal
 from .runtime.cron import parted
-from .runtime.execution.handlers import RUNNING, Context, Running, current
+from .runtime.execution.handlers import RUNNING, Context, Running, current, decoded
 from .tasks.middleware import EnqueueContext, Middleware
+from .tasks.plans import Order
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
 from .views.redaction import Veil
 
@@ -35,6 +38,8 @@ __all__ = ["Sentry"]
 _sdk: Any = sentry_sdk  # its span API differs between major versions
 _HAS_TRANSACTIONS = hasattr(sentry_sdk, "start_transaction")  # version 2
 _ORIGIN = "auto.queue.zhero"
+_MONITOR_HEADER = "sentry-monitor"
+_SLUG_MAX_LENGTH = 50
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 _FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", "fingerprint")
 
@@ -46,7 +51,7 @@ class Sentry(Middleware):
     are redacted from every event that a job captures.
 
     Args:
-        monitors: whether runs of periodic tasks send check-ins to Sentry Crons.
+        monitors: whether runs of periodic tasks and of `node.plan` schedules send check-ins to Sentry Crons.
     """
 
     def __init__(self, *, monitors: bool = True) -> None:
@@ -66,6 +71,10 @@ class Sentry(Middleware):
             if parent := sentry_sdk.get_traceparent():
                 context.headers["sentry-trace"] = parent
             context.add_baggage(sentry_sdk.get_baggage() or "")
+            if self._monitors and (plan := _running_plan()) is not None:
+                # The job of a runtime schedule is an ordinary job, so its worker cannot look the schedule up.
+                context.headers[_MONITOR_HEADER] = json.dumps(_monitor(plan.name, plan.cron, plan.every_ms))
+                context.optional.add(_MONITOR_HEADER)
             yield
 
     @contextmanager
@@ -74,8 +83,8 @@ class Sentry(Middleware):
         job, running = current(), RUNNING.get()
         with _job_scope(job.task, job.job_id, job.attempt) as scope:
             scope.add_event_processor(functools.partial(_redact_event, running))
-            is_monitored = self._monitors and job.number > 0
-            with _process_span(job, running), _check_in(job, running) if is_monitored else nullcontext():
+            monitor = _monitor_of(job) if self._monitors else None
+            with _process_span(job, running), _check_in(monitor, running) if monitor else nullcontext():
                 try:
                     yield
                 except Signal:
@@ -110,7 +119,7 @@ def _job_scope(task: str, job_id: str, attempt: int) -> Generator[Any]:
 
 def _capture(error: Exception, running: Running) -> None:
     client = sentry_sdk.get_client()
-    if not client.is_active():
+    if running.reported or not client.is_active():  # the node and the task may both have this middleware
         return
     options = {"client_options": client.options} if _HAS_TRANSACTIONS else {}
     event, hint = event_from_exception(error, mechanism={"type": "zhero", "handled": False}, **options)
@@ -220,13 +229,9 @@ def _process_span(job: Context, running: Running) -> Generator[None]:
 
 
 @contextmanager
-def _check_in(job: Context, running: Running) -> Generator[None]:
-    slug = re.sub(r"[^a-z0-9_-]+", "-", job.task.lower()).strip("-")[-50:]  # the limits of Sentry's slugs
+def _check_in(monitor: Mapping[str, object], running: Running) -> Generator[None]:
     # Not `capture_checkin`: unless "threads" is set, version 2 can attach the stack, with params in its variables.
-    check_in: dict[str, Any] = {"type": "check_in", "monitor_slug": slug, "check_in_id": uuid.uuid4().hex}
-    check_in["threads"] = {}
-    if config := _monitor_config(job):
-        check_in["monitor_config"] = config
+    check_in: dict[str, Any] = {**monitor, "type": "check_in", "check_in_id": uuid.uuid4().hex, "threads": {}}
     _sdk.capture_event({**check_in, "status": "in_progress"})
     started, is_ok = time.monotonic(), False
     try:
@@ -240,13 +245,36 @@ def _check_in(job: Context, running: Running) -> Generator[None]:
         _sdk.capture_event({**check_in, "status": status, "duration": time.monotonic() - started})
 
 
-def _monitor_config(job: Context) -> dict[str, object] | None:
-    """Return the schedule from which Sentry creates the monitor, or None if Sentry cannot express it."""
-    task = None if job.node is None else job.node.find_task(job.task)
-    if task is None:
+def _running_plan() -> Order | None:
+    """Return the runtime schedule that is enqueueing its job in this context, if any."""
+    running = RUNNING.get(None)
+    if running is None or running.run.header.task != PLANS:
         return None
-    expression, zone = parted(task.spec.cron)
+    params = decoded(running.run.params)
+    return Order.of(params) if isinstance(params, dict) else None
+
+
+def _monitor_of(job: Context) -> dict[str, object] | None:
+    """Return the monitor of a scheduled run, or None for any other job."""
+    if header := job.headers.get(_MONITOR_HEADER):
+        monitor: dict[str, object] = json.loads(header)
+        return monitor
+    if not job.number:
+        return None
+    task = None if job.node is None else job.node.find_task(job.task)
+    return _monitor(job.task) if task is None else _monitor(job.task, task.spec.cron, task.spec.frequency_ms)
+
+
+def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, object]:
+    """Return the check-in fields that name a monitor and, if Sentry can express its schedule, create it."""
+    slug = re.sub(r"[^a-z0-9_-]+", "-", name.lower()).strip("-")
+    if not slug or len(slug) > _SLUG_MAX_LENGTH or not name.isascii():  # a checksum keeps such names apart
+        slug = f"{slug}-{zlib.crc32(name.encode(errors='replace')):08x}"[-_SLUG_MAX_LENGTH:].lstrip("-")
+    monitor: dict[str, object] = {"monitor_slug": slug}
+    expression, zone = parted(cron)
+    minutes, rest_ms = divmod(frequency_ms, 60_000)
     if expression:
-        return {"schedule": {"type": "crontab", "value": expression}, "timezone": zone}
-    minutes, rest_ms = divmod(task.spec.frequency_ms, 60_000)
-    return {"schedule": {"type": "interval", "value": minutes, "unit": "minute"}} if minutes and not rest_ms else None
+        monitor["monitor_config"] = {"schedule": {"type": "crontab", "value": expression}, "timezone": zone}
+    elif minutes and not rest_ms:
+        monitor["monitor_config"] = {"schedule": {"type": "interval", "value": minutes, "unit": "minute"}}
+    return monitor

@@ -223,6 +223,35 @@ async def five() -> int:
     return 5
 
 
+@pytest.mark.parametrize("monitors", [True, False])
+def test_runtime_schedule_checks_in_under_its_own_name(monitors: bool) -> None:
+    async def main() -> None:
+        async with TestNode([five], middleware=[Sentry(monitors=monitors)]) as node:
+            await node.plan("Sync Acme", five, frequency=300_000)
+            await five.enqueue()
+            await node.advance(301)
+
+    asyncio.run(main())
+    config = {"schedule": {"type": "interval", "value": 5, "unit": "minute"}}
+    seen = [(it["monitor_slug"], it["status"], it["monitor_config"]) for it in CHECK_INS]
+    assert seen == ([("sync-acme", "in_progress", config), ("sync-acme", "ok", config)] if monitors else [])
+
+
+def test_schedules_with_names_that_sentry_rejects_get_separate_monitors() -> None:
+    names = ["東京", "大阪", "a" + "x" * 60, "b" + "x" * 60]
+
+    async def main() -> None:
+        async with TestNode([five], middleware=[Sentry()]) as node:
+            for name in names:
+                await node.plan(name, five, frequency=300_000)
+            await node.advance(301)
+
+    asyncio.run(main())
+    slugs = {it["monitor_slug"] for it in CHECK_INS}
+    assert len(slugs) == len(names)
+    assert all(slug.isascii() and 0 < len(slug) <= 50 for slug in slugs)
+
+
 def test_flow_whose_step_cannot_start_is_reported_once() -> None:
     async def main() -> None:
         async with TestNode([five, charge], middleware=[Sentry()]) as node:
