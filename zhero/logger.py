@@ -38,19 +38,19 @@ class Log(logging.Logger):
         """Filters of the logger hold here."""
         return self._named.filter(record)
 
-    def say(self, level: int, message: str, colour: str = "") -> None:
+    def say(self, level: int, message: object, colour: str = "") -> None:
         """Write what a task has to say to people: on stderr where nobody has set up any logging.
 
         Python shows only warnings then, and whoever writes `api.log("done")` wants to see it.
         """
-        first, _, rest = message.partition("\n")
-        message = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)
+        first, _, rest = str(message).partition("\n")
+        text = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)
         extra = {"colour": colour}
         unseen = not self.hasHandlers() and self._named.level <= level and level >= logging.INFO
         if unseen and logging.lastResort is not None and self.manager.disable < level:
-            logging.lastResort.handle(self.makeRecord(self.name, level, "", 0, message, (), None, extra=extra))
+            logging.lastResort.handle(self.makeRecord(self.name, level, "", 0, text, (), None, extra=extra))
         else:
-            self.log(level, "%s", message, extra=extra, stacklevel=3)
+            self.log(level, "%s", text, extra=extra, stacklevel=3)
 
 
 LOG = Log("zhero")
