@@ -382,8 +382,10 @@ def test_the_error_comes_without_the_insides_of_the_packer() -> None:
 
 
 def test_a_long_path_is_cut() -> None:
-    with pytest.raises(ParamsInvalid, match=r"^params.{190,210}: a value of type Foo"):
+    with pytest.raises(ParamsInvalid, match=r"^params(\['step'\]){11}\.\.\.: a value of type Foo"):
         encode(nested(lambda value: {"step": value if value != 1 else Foo()}, 100), "params")
+    with pytest.raises(ParamsInvalid, match=r"^params.{190,210}: a value of type Foo"):
+        encode(nested(lambda value: {"step" * 8: value if value != 1 else Foo()}, 10), "params")
 
 
 def test_the_error_does_not_show_values() -> None:
