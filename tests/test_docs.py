@@ -226,6 +226,7 @@ NOT_FROM_OUTSIDE = {
     "runtime.journal.data_dir.SLOTS_MAX_COUNT",
     "cluster.project.",  # of the own project
     "cluster.secrets._SCRYPT_MAX_BYTES",
+    "sentry._SLUG_MAX_LENGTH",  # Sentry's limit on a monitor name, not a bound on input
     "cli.",
     "sim.",
     "demo.",

@@ -47,7 +47,9 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     here = [it for it in status.members if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
     names = _names([*[it.member for it in here], *[it.member for it in stats.members]])
     tasks = {it.member.life: it.tasks for it in here}
-    members = [_with_zeros(it, {*tasks.get(it.member.life, ())}, set().union(*tasks.values())) for it in stats.members]
+    members = [
+        _with_zeros(it, {*tasks.get(it.member.life, ())}, set[str]().union(*tasks.values())) for it in stats.members
+    ]
     yield from _of_jobs(members, names)
     yield from _of_backlog(status, members)
     yield _family("zhero_members", "gauge", "Members of the cluster", [("", {}, len(here))])
