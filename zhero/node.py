@@ -227,7 +227,8 @@ class Node(Hub):
 
     def _specs(self) -> list[TaskSpec]:
         """What members are told of the tasks."""
-        specs = [replace(internals(it).spec, function=internals(it).function_name) for it in self._tasks.values()]
+        tasks = [internals(it) for it in self._tasks.values()]
+        specs = [replace(it.spec, function=it.function_name, definition=it.job_options.definition) for it in tasks]
         return [with_all_tasks(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:

@@ -39,6 +39,7 @@ from zhero.core.schema.values import (
     Status,
     TaskSpec,
     Verdict,
+    interrupted,
 )
 from zhero.sim.surroundings.disk import Disk
 
@@ -210,6 +211,9 @@ class Peer:
                 self.runs += runs
                 for run in runs if self.works_ms is not None else ():
                     self._begin(run)
+            case Stop(job, requeue=True):
+                if job in self.executing:
+                    cluster.later(1, partial(self._interrupt, self.executing[job]), self)
             case Stop(job):
                 if job in self.executing:
                     cluster.later(1, partial(self._end, self.executing[job], Verdict.CANCELLED), self)
@@ -237,6 +241,11 @@ class Peer:
         self.cluster.begun.append(Begun(self.name, run, self.cluster.now_ms))
         self.cluster.later(1, partial(self.do, partial(self.engine.started, [run.job])), self)
         self.cluster.later(1 + self.works_ms, partial(self._end, run, Verdict.DONE), self)
+
+    def _interrupt(self, run: Run) -> None:
+        if self.executing.get(run.job) is run:
+            del self.executing[run.job]
+            self.do(lambda now_ms: self.engine.finished([interrupted(run, has_started=True)], now_ms))
 
     def _end(self, run: Run, verdict: Verdict) -> None:
         if self.executing.get(run.job) is run:

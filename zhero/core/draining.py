@@ -1,27 +1,17 @@
-"""A node that leaves: it takes nothing new, hands over what is left, waits for what runs, and says farewell.
+"""Graceful shutdown: the node hands its shards over, lets running jobs finish, and sends its leave message.
 
-Its shards go at once to members that stay (`transfer.py`), with the outcomes of what has ended: so a kill that comes
-later costs only what still runs here. A job that has not begun here goes back to its home. Only when all homes have
-confirmed how their jobs ended here is it gone.
+Shards go at once to a member that stays (`failover/transfer.py`), so a later kill costs only the jobs that still run
+here. Running jobs and the application can use the node until the end; clients are sent to other nodes.
 
-Where all members leave at once, as in a deploy, nobody stays. With a journal that somebody has asked for each node
-leaves to that what has not begun. Else it may be a program that enqueues and ends, maybe for ever: each node does what
-is ready, and leaves only what is due later to its journal. Without any it gives the rest to the oldest that leaves;
-that one is the last to go, waits for a new member if it has jobs that would be lost, and says how many were.
+If no member stays, as when a whole service stops, what happens depends on the journal:
 
-Until then it keeps the copies that it has of others, and stays, if its time is not up, until each home has another in
-its place, or says that nobody else could keep one. If a home dies meanwhile it takes part in the takeover, and hands on
-what it takes over.
+- With a journal that the user configured, jobs that have not started are left in it.
+- With the default journal, the node runs the jobs that are ready, because the program may never start again.
+- Without a journal, the node runs what is ready and hands the rest to the oldest member. That member waits for a new
+  node if it has jobs that would be lost, and reports how many were.
 
-Clients that have asked for something lately are told at once, so that they ask another from then on; and it is there
-for a moment longer to refuse what was on its way. Else a request could arrive where nobody reads any more, and whoever
-sent it would not know whether it was heard. Nor does it go while somebody waits to hear what came of a request.
-
-Who has no time leaves to its backups what they have copies of. After its farewell it decides nothing any more, however
-long its process is still there: whoever has taken over does.
-
-State: who waits to hear that this node has left, and until when; members that have refused what it leaves; when clients
-were heard. Bounds: the roster; `CLIENTS_MAX_COUNT`, the latest.
+The node keeps its replicas until their primaries have other backups, and takes part in failovers until it has left.
+At the deadline it interrupts the remaining runs and waits for them to stop, so their permits are not released early.
 """
 
 from __future__ import annotations
@@ -45,6 +35,7 @@ from .replication.backup import Replicas
 from .replication.home import Replication
 from .replication.log import ShardLog, Shards
 from .schema.effects import Asker, Outbox
+from .schema.entries import Orphaned
 from .schema.messages import NO_COPY, Received
 from .schema.requests import TO_ALL, Leave, Left, Refusal, Refused, Response
 from .schema.values import Life, ShardId, earliest
@@ -58,6 +49,8 @@ ASK_MS = LATE_MS + 500
 """Who does not know yet what is still its own may find out for so long, though its time is up, and whose loop was late
 hears first what has come meanwhile: until then it can't say which jobs have ended here, and they would run again. So a
 member whose loop is late is waited for, too."""
+STOP_MS = 4_000
+"""How long the node waits for interrupted runs to stop. The executor ends them by force before this is over."""
 
 
 class Draining:
@@ -99,6 +92,8 @@ class Draining:
         self._inspection = inspection
         self._outbox = outbox
         self.is_visitor = False
+        self.has_waiting_jobs = False  # a running job is waiting for another job's result
+        self._stop_by_ms: int | None = None  # set once the runs have been interrupted
         self._askers: list[Asker] = []
         self._until_ms = 0
         self._refused_by: dict[Life, None] = {}
@@ -117,13 +112,15 @@ class Draining:
             del self._clients[next(iter(self._clients))]
 
     def begin(self, asker: Asker, call: Leave, now_ms: int) -> None:
-        """Take nothing new from now on; again: with another limit."""
+        """Start draining, or change the deadline if the node is draining already."""
         if not self._askers:
             for row in self._roster.others:
                 self.on_arrived(row)
             if self._roster.others or self._roster.gone:  # else it has always been alone
                 self._expects_heir_until_ms = now_ms + self._shards.own.shard.limits.heir_wait_ms
-        self._admission.closed = True
+        self._admission.draining = True
+        if not self._membership.is_member:  # it has no running jobs, and nobody to hand new ones to
+            self._admission.closed = True
         self._takeover.rests = self._journal.keeps
         self._calls.go_on(now_ms)
         self._replicas.leave()
@@ -165,6 +162,8 @@ class Draining:
         if not self._askers:
             return None
         until_ms = self._until_ms + ASK_MS if self._rejoin.is_open else self._until_ms
+        if self._stop_by_ms is not None:
+            until_ms = max(until_ms, self._stop_by_ms)
         return earliest(until_ms, self._lingers_until_ms, self._expects_heir_until_ms)
 
     def settle(self, now_ms: int) -> None:
@@ -172,8 +171,11 @@ class Draining:
         if not self._askers:
             return
         heir = self._heir()
-        if heir is not None:
+        if self._takes_jobs(heir):
+            self._loans.closed = False
+        else:
             self._loans.give_all_back()
+        if heir is not None:
             self._dispatcher.closed = self._takeover.closed = self._ownership.closed = True
             for log in list(self._shards):
                 if log.frozen or (_is_empty(log) and log.name != "delayed"):
@@ -181,8 +183,8 @@ class Draining:
                 if now_ms < self._until_ms or not self._has_copy(log):  # else it would have two homes
                     to = self._backup(log) or heir.life
                     self._transfer.give(log, to, partial(self._on_gift, to), now_ms)
-        else:  # whoever was to have it is gone: go on, or leave to the journal what has not begun
-            self._loans.closed = self._dispatcher.closed = self._journal.takes_work
+        else:  # other draining members may need a job from here
+            self._dispatcher.closed = self._stop_by_ms is not None
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
             self._lingers_until_ms = None
         if self._expects_heir_until_ms is not None and now_ms >= self._expects_heir_until_ms:
@@ -190,13 +192,34 @@ class Draining:
         owes = self._lingers_until_ms is not None or self._calls.owes_answers
         busy = owes or self._transfer.is_giving or self._takeover.is_busy or self._loans.is_busy
         busy = busy or self._shards.own.frozen or self._replicas.are_needed(self._roster)
-        if now_ms < self._until_ms and (busy or (heir is None and self._can_go_on())):
+        is_draining = self._stop_by_ms is None and now_ms < self._until_ms
+        if is_draining and (busy or (heir is None and self._can_go_on())):
             return
         if now_ms < self._until_ms + ASK_MS and self._rejoin.is_open:
             return
-        self._replication.closed = self._transfer.closed = True
+        if self._stop_by_ms is None:
+            self._stop_by_ms = now_ms + STOP_MS
+            self._dispatcher.closed = True
+            self._loans.interrupt_all()
+        if now_ms >= self._stop_by_ms or not self._loans.has_stoppable_runs:
+            self._leave(now_ms)
+
+    def _takes_jobs(self, heir: Row | None) -> bool:
+        """Whether this node still starts jobs."""
+        if self._stop_by_ms is not None:
+            return False
+        if self.has_waiting_jobs and not any(row.has_workers and not row.leaves for row in self._roster.others):
+            return True  # otherwise nobody would run the job that it waits for
+        return heir is None and not self._journal.takes_work
+
+    def _leave(self, now_ms: int) -> None:
+        """Send the leave message and reply to the callers that wait for it."""
+        self._admission.closed = self._replication.closed = self._transfer.closed = True
+        self._calls.go_on(now_ms)
         lost = 0 if self._journal.keeps else self._inspection.orphaned()
         for log in self._shards:
+            if self._journal.keeps and not log.frozen:
+                self._requeue_own_runs(log)
             if _is_empty(log) and not self._journal.failed:  # else it may come back from a journal that lacks the end
                 self._replication.retire(log)
             else:
@@ -211,6 +234,15 @@ class Draining:
         for asker in self._askers:
             self._outbox.answer(asker, Left(lost))
         self._askers = []
+
+    def _requeue_own_runs(self, log: ShardLog) -> None:
+        """Record that runs which could not be interrupted are over, or a restart would count them as crashes."""
+        mine = self._roster.mine.life
+        runs = [it for it in log.shard.records.values() if it.executor == mine]
+        # The restart finishes the others as lost or cancelled, without counting a crash.
+        jobs = [it.job for it in runs if not (it.header.once or it.target or it.cancel_asked)]
+        if jobs:
+            log.append(Orphaned(jobs, []))
 
     def _has_copy(self, log: ShardLog) -> bool:
         """Whether a member that stays has all of it, or will have read it when it hears the farewell."""
@@ -245,9 +277,11 @@ class Draining:
         """Whether something that is left here may still end, or find an heir."""
         if self._loans.is_busy or any(life in self._roster for log in self._shards for life in log.shard.lent):
             return True  # how that ends is to be recorded here
+        others_leave = any(row.leaves for row in self._roster.peers)
+        if others_leave and self._ownership.is_mine:
+            return True  # the owner leaves last: the others' jobs may still enqueue delayed jobs or start flows
         if self._journal.keeps:
             return self._has_work() and not self._journal.takes_work
-        others_leave = any(row.leaves for row in self._roster.peers)
         heir_may_come = others_leave or self._expects_heir_until_ms is not None
         return self._has_work() or (heir_may_come and self._shards.jobs_count > 0)
 

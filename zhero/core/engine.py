@@ -159,6 +159,7 @@ class Engine:
             lambda: homes.takeover.coming(),
             key_of,
             self._replication.knows_all,
+            roster.signatures,
         )
         self._starts = Starts(outbox, self._replicas.receipt_reaches)
         self._loans = Loans(roster, majority, outbox, shards, self._starts)
@@ -500,9 +501,17 @@ class Engine:
         self._journal.on_room()
         return self._settle_all(now_ms)
 
-    def capacity(self, count: int, now_ms: int, ahead: int = 0, *, more: bool = False) -> list[Effect]:
-        """How many unfinished jobs the executor wants to hold; `ahead`: so many of them only while jobs are short."""
+    def capacity(
+        self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, *, more: bool = False
+    ) -> list[Effect]:
+        """Set how many unfinished jobs the executor wants to hold.
+
+        Args:
+            ahead: how many of them it prefetches because jobs are short.
+            waiting: how many running jobs are waiting for another job's result.
+        """
         self._notice(now_ms)
+        self._draining.has_waiting_jobs = waiting > 0
         mine = self._roster.mine
         if (count > 0) != mine.has_workers:
             self._roster.rematch()
@@ -572,7 +581,7 @@ class Engine:
 
     @property
     def _makes_rounds(self) -> bool:
-        return not self._admission.closed and self._majority.holds
+        return not self._admission.draining and self._majority.holds
 
     def deadline_ms(self) -> int | None:
         """When `tick` is next needed; None: not before something else happens."""

@@ -213,9 +213,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         async def send() -> None:
             sent = known.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
-            function = "" if is_wrapped(sent) else options.function  # nodes of all versions run the wrapped form
+            # Nodes of all versions run the wrapped form.
+            routed = replace(options, function="", definition="") if is_wrapped(sent) else options
             try:
-                (job,) = await enqueue_all(hub, known.name, [sent], replace(options, function=function))
+                (job,) = await enqueue_all(hub, known.name, [sent], routed)
             except TaskNotFound as error:
                 raise TaskNotFound(
                     f"no running process has loaded the task {known.name}: define or import it in the tasks.py of an "

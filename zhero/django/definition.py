@@ -12,6 +12,7 @@ from typing import Annotated, Any, cast
 from ..codec.annotations import Scope, adapter_of
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
+from ..core.schema.definitions import parse_definition
 from ..errors import ParamsInvalid, TaskInvalid
 from ..logger import LOG
 from ..tasks import options as task_options
@@ -68,7 +69,8 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         self._signature = _Signature(function)
         self._signature.adapter.sensitive = definition.spec.sensitive
         self.function_name = f"{self.function_name}{NAMED_FORM}"[-NAME_MAX_LENGTH:]
-        self._job_options = replace(self._job_options, function=self.function_name)
+        code = parse_definition(self._job_options.definition)._replace(function=self.function_name)
+        self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
 
     @cached_property
     def _needs_names(self) -> bool:

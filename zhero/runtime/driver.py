@@ -297,7 +297,7 @@ class Driver:
         self.wake()
 
     def leave(self, drain_s: float) -> asyncio.Future[Answer]:
-        """Take nothing new, and let what can still end do so for at most `drain_s` seconds; again: with a new limit.
+        """Drain for at most `drain_s` seconds. Calling it again sets a new deadline.
 
         Returns:
             Has a `Left` once this node has no part in the cluster any more. What is open here is the caller's to close.
@@ -437,7 +437,7 @@ class Driver:
         capacity = executor.capacity()
         if capacity != self._capacity:
             self._capacity = capacity
-            effects += engine.capacity(capacity, now_ms, executor.ahead(), more=True)
+            effects += engine.capacity(capacity, now_ms, executor.ahead(), executor.waiting_count, more=True)
         self._is_idle = True
         begins = engine.has_more and self._carry_out(effects + engine.settle(now_ms))
         if looks:
@@ -572,7 +572,8 @@ class Driver:
                 case Tell():
                     self._tell(effect.fact)
                 case Stop():
-                    if not self._executor.cancel(effect.job):
+                    stop = self._executor.interrupt if effect.requeue else self._executor.cancel
+                    if not stop(effect.job):
                         self._carry_out(self._engine.cannot_stop(effect.job, self.clock.now_ms()))
                 case _:
                     self._network.carry_out(effect)

@@ -346,4 +346,4 @@ def _new(node: Channel, made: _Made, number: int, number_of: Mapping[int, int]) 
         delay_ms=its.run_in_ms or 0,
     )
     data = encode_params(node, made.task, made.params)
-    return NewStep(made.task, data, step, its.priority, its.announce, its.function)
+    return NewStep(made.task, data, step, its.priority, its.announce, its.function, its.definition)

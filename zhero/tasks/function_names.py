@@ -1,18 +1,19 @@
-"""What a function is called by all processes of a program, however each was started and wherever its release lies.
+"""How processes recognize a function: by its importable name, and by its source file and code.
 
-Two programs may have a task of one name. A job says which function it was enqueued for, as `app.tasks:clean_up`, and
-goes to members that have that one. A module that was run as the program, or loaded as a file, has the name under which
-others would import it from the project.
+A module that runs as the program, or is loaded by path, gets the name under which the project would import it. That
+name still depends on how the process was started, so the cluster compares file name and code (`identify_code`).
 """
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
+from typing import cast
 
 from ..cluster.project import find_project
 from ..core.limits import NAME_MAX_LENGTH
@@ -31,6 +32,29 @@ def function_name(function: object) -> str:
     if module in MAINS or module.startswith(LOADED):
         module = _name_of(sys.modules.get(module), module)
     return f"{module}:{name}"[-NAME_MAX_LENGTH:]
+
+
+def identify_code(function: object) -> tuple[str, str]:
+    """Return the name of the function's source file and a hash of its code. Neither depends on how it was imported.
+
+    The file name is empty for code that has no file, as in a notebook or with `python -c`.
+    """
+    while isinstance(function, partial):
+        function = function.func
+    code = getattr(inspect.unwrap(function), "__code__", None) if callable(function) else None
+    if not isinstance(code, CodeType):
+        return "", "unknown"
+    file = Path(code.co_filename).name if os.path.isfile(code.co_filename) else ""
+    return file, blake2b(_canonical(code).encode(errors="replace"), digest_size=6).hexdigest()
+
+
+def _canonical(value: object) -> str:
+    """Describe compiled code without its location, and independently of the hash seed."""
+    if isinstance(value, CodeType):
+        return f"{value.co_code!r} {value.co_names} {value.co_varnames} {[_canonical(it) for it in value.co_consts]}"
+    if isinstance(value, frozenset):
+        return str(sorted(map(repr, cast("frozenset[object]", value))))
+    return repr(value)
 
 
 def _name_of(module: ModuleType | None, known_as: str) -> str:

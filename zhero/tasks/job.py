@@ -141,6 +141,7 @@ class JobOptions:
         job: its id, if that was taken before (`Channel.take_ids`).
         unique: which others count as the same; None: as its task says.
         around: what the task has around each enqueue.
+        definition: the caller's version of the task, see `Enqueue.definition`.
     """
 
     run_in_ms: int | None = None
@@ -153,6 +154,7 @@ class JobOptions:
     job: JobId | None = None
     unique: UniqueRule | None = None
     around: tuple[Middleware, ...] = ()
+    definition: str = ""
 
     @property
     def of_task(self) -> JobOptions:
@@ -167,7 +169,9 @@ class JobOptions:
             self.job,
             self.unique,
         )
-        return self if said.count(None) == len(said) else JobOptions(function=self.function, around=self.around)
+        if said.count(None) == len(said):
+            return self
+        return JobOptions(function=self.function, around=self.around, definition=self.definition)
 
     def given(
         self,
@@ -198,7 +202,7 @@ class JobOptions:
             self.priority if priority is None else _read("priority", options.priority, priority),
             self.key if id is None else _read("id", _key, id),
             self.announce if announce is None else _read("announce", options.flag, announce),
-            *(self.function, self.typed, self.job, self.unique, self.around),
+            *(self.function, self.typed, self.job, self.unique, self.around, self.definition),
         )
         if made.run_in_ms is not None and made.run_at_ms is not None:
             raise ParamsInvalid("run_in and run_at are both given: when is the job to run?")
@@ -308,6 +312,7 @@ def _call_of(channel: Channel, task: str, data: bytes, job_options: JobOptions) 
         function=job_options.function,
         typed=job_options.typed,
         unique=job_options.unique,
+        definition=job_options.definition,
     )
 
 

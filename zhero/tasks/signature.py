@@ -28,6 +28,7 @@ from typing import Any, cast
 
 from ..codec.annotations import is_data, takes_dict
 from ..codec.function_adapter import FunctionAdapter, scope_of
+from ..core.schema.definitions import Definition
 from ..errors import ParamsInvalid
 from ..spelling import nearest
 from .functions import form_of
@@ -106,6 +107,15 @@ class Signature:
         self._names = {it.name for it in parameters if it.kind is not Parameter.VAR_KEYWORD}
         self._required = dict.fromkeys(it.name for it in parameters if _is_required(it)).keys()
         self._open = self.takes_dict or any(it.kind is Parameter.VAR_KEYWORD for it in parameters)
+
+    def added_to(self, definition: Definition) -> Definition:
+        """Return the definition with the names of this function's parameters."""
+        return definition._replace(
+            required=tuple(sorted(self._required)),
+            optional=tuple(sorted(self._names - self._required)),
+            takes_any=self._open,
+            has_signature=True,
+        )
 
     def unknown(self, names: Sequence[str]) -> str | None:
         """What is wrong with these as names of params; None: the function takes each of them."""

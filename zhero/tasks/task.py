@@ -30,6 +30,7 @@ from datetime import datetime, timedelta, tzinfo
 from typing import Any, Generic, Literal, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from ..codec.values import decode, encode
+from ..core.schema.definitions import Definition as Code
 from ..core.schema.values import Scope, TaskSpec, UniqueRule
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from ..logger import LOG
@@ -38,7 +39,7 @@ from ..runtime.execution.handlers import RUNNING, Backoff, Handler, Source
 from ..views.redaction import HIDDEN, Veil
 from . import options
 from .failures import judged
-from .function_names import function_name
+from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .inline import run_inline
 from .job import NO_OPTIONS, Channel, Job, JobOptions, encode_params, enqueue_all, enqueue_encoded, enqueue_soon
@@ -566,7 +567,12 @@ class Task:
             raise TaskInvalid(f"{place}: unique: {compared}")
         with_params(definition.spec, self._signature, is_final=False)
         self.function_name = function_name(home)
-        self._job_options = JobOptions(function=self.function_name, around=around_enqueues(definition.middleware))
+        code = Code(self.function_name, *identify_code(function), definition.spec.version)
+        self._job_options = JobOptions(
+            function=self.function_name,
+            around=around_enqueues(definition.middleware),
+            definition=self._signature.added_to(code).text,
+        )
         self._definition = definition
         self._function = function
         self._home = home

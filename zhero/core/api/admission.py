@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from operator import itemgetter
+from types import MappingProxyType
 
 from ..jobs.batches import in_parts
 from ..jobs.history import TOMB_MS
@@ -27,6 +28,7 @@ from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, FULL, KEY_MAX_LENGTH, PRIORITY_MAX, SPAN_MAX_MS, Limits
 from ..membership.majority import Majority
 from ..replication.log import ShardLog, Shards
+from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
 from ..schema.entries import Put
 from ..schema.facts import JobMerged, JobQueued
@@ -56,11 +58,14 @@ class Admission:
         coming: Callable[[], list[Shard]] = list,
         key_of: KeyOf = none,
         may_replace: Callable[[ShardLog], bool] = lambda log: True,
+        signatures: Mapping[str, Definition] = MappingProxyType({}),
     ) -> None:
         """`coming`: shards of which this node is home by now, and that are not all here yet.
 
         `key_of`: by what jobs count as the same; `may_replace`: whether who keeps a copy knows `Replaced`.
+        `signatures`: see `Roster.signatures`.
         """
+        self._signatures = signatures
         self._key_of = key_of
         self._may_replace = may_replace
         self._coming = coming
@@ -72,9 +77,10 @@ class Admission:
         self._specs = specs
         self._limits = limits
         self._outbox = outbox
-        self._headers: dict[tuple[str, int | None, bool | None, str], Header] = {}
+        self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
         self._given: deque[tuple[int, Shard]] = deque()  # forget at ms, what had been this node's until then
-        self.closed = False  # the node is leaving
+        self.draining = False  # the node is stopping, and still accepts jobs from its own process and from members
+        self.closed = False  # the node accepts no more jobs from anybody
 
     def on_given(self, shard: Shard, now_ms: int) -> None:
         """Another member is home of all these jobs from now on."""
@@ -116,6 +122,17 @@ class Admission:
             if len(params) > most_bytes:
                 return Refused(Refusal.TOO_LARGE, f"params of {len(params)} bytes, limit {most_bytes}")
         return None
+
+    def client_refusal(self, call: Enqueue) -> Refused | None:
+        """Refuse a client's new jobs while the node drains. The client then tries another node."""
+        return self._stopping() if self.draining and self._unknown(call.jobs) else None
+
+    def is_new(self, call: Enqueue) -> bool:
+        """Whether this node has seen none of the call's job ids."""
+        return not self._known(dict(call.jobs))
+
+    def _stopping(self) -> Refused:
+        return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
 
     def flow_refusal(self, call: Enqueue) -> Refused | None:
         """What is wrong with the steps of the call; None: nothing, or it is here already."""
@@ -197,7 +214,7 @@ class Admission:
         if not self._majority.holds:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if self.closed:
-            return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
+            return self._stopping()
         is_steady = not self._outbox.agenda.cluster  # then neither a disk nor a backup is full
         if not is_steady and self._disk_is_full():
             return Refused(
@@ -234,17 +251,31 @@ class Admission:
         return [job for shard in shards for job in shard.known(jobs)]
 
     def _header(self, call: Enqueue) -> Header:
-        alike = (call.task, call.priority, call.announce, call.function)
+        definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition
+        alike = (call.task, call.priority, call.announce, call.function, definition)
         header = self._headers.get(alike)
         if header is None:
             spec = self._specs[call.task]
+            needs = parse_definition(definition)
+            if spec.scope == "all":  # a broadcast is for every member that can run it, whatever its version
+                needs = needs._replace(version=0)
             header = self._headers[alike] = replace(
                 spec.header(),
                 priority=spec.priority if call.priority is None else call.priority,
                 announce=spec.announce if call.announce is None else call.announce,
                 function=call.function,
+                definition=needs.text if definition else "",
             )
         return replace(header, key=call.key, carried=call.carried) if call.key or call.carried else header
+
+    def _definition_in_deploy(self, call: Enqueue) -> str:
+        """Return the definition for jobs of a task whose parameters differ between members.
+
+        It names exactly the arguments that the jobs have, so that old code still gets the jobs it can run. At other
+        times the whole signature is used: that costs nothing per job, and keeps all jobs of a task in one queue.
+        """
+        definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
+        return definition.called_with(b"".join([params for _, params in call.jobs])).text
 
 
 def _is_over(held: int, more: int, most: int) -> bool:

@@ -168,9 +168,12 @@ class Calls:
     def _has_to_wait(self, call: Call) -> bool:
         """Whether this node has to find the others first, or what is its own."""
         majority = self._membership.majority
+        if self._admission.draining:  # only an enqueue waits, for the handoff of this node's shard
+            may_accept = majority.holds and not self._admission.closed
+            return isinstance(call, Enqueue) and may_accept and self._shards.own.frozen
         refuses = not majority.holds and isinstance(call, Enqueue)
         unsure = not self._membership.is_member or majority.is_awaited or (self._shards.own.frozen and not refuses)
-        return unsure and not isinstance(call, ASKED_OF_ALL) and not self._admission.closed
+        return unsure and not isinstance(call, ASKED_OF_ALL)
 
     def _put_off(self, asker: Asker, call: Call) -> None:
         """It is taken when the others are found, which may be long after; if there is room for it until then."""
@@ -217,7 +220,7 @@ class Calls:
             self._outbox.answer(asker, Refused(Refusal.PARAMS_INVALID, "that is not asked of a member"))
         elif not self._here(asker, call, to_owner, now_ms):
             job = JobId(getattr(call, "job", 0))
-            moving = to_owner or self._is_moving(job)
+            moving = to_owner or self._is_here(job)
             self._outbox.answer(asker, Refused(Refusal.NOT_HOME if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def _here(self, asker: Asker, call: Call, to_owner: bool, now_ms: int) -> bool:
@@ -231,6 +234,8 @@ class Calls:
             knows = log is not None or any(it.shard.memory.outcome(job) is not None for it in self._shards)
             if (log is not None and log.frozen) or not (knows or self._schedule.next_round(job) is not None):
                 return False
+            if isinstance(call, Save) and log is not None and self._replication.has_unknown_backup(log):
+                return False  # the call is repeated shortly; now, the checkpoint could not be replicated
         self._do[type(call)](asker, call, now_ms)
         return True
 
@@ -293,7 +298,7 @@ class Calls:
     @property
     def owes_answers(self) -> bool:
         """Whether somebody has asked for a change and does not know yet what came of it."""
-        return bool(self._accepting) or self.routing.is_changing
+        return bool(self._accepting or self._waiting) or self.routing.is_changing
 
     def on_gone(self, life: Life, now_ms: int) -> None:
         """That life is over: it waits for nothing, and answers nothing."""
@@ -398,6 +403,8 @@ class Calls:
 
     def _enqueue(self, asker: Asker, call: Enqueue, now_ms: int) -> None:
         refused = self._admission.refusal(call)
+        if refused is None and type(asker) is tuple:
+            refused = self._admission.client_refusal(call)
         spec = self._roster.specs.get(call.task)
         if refused is not None:
             self.answer(asker, refused)
@@ -414,15 +421,25 @@ class Calls:
             or call.task == FLOWS
             or (spec is not None and (spec.is_periodic or spec.limits or spec.unique is not None))
         ):
-            size = size_of_params(call) + 25 * len(call.jobs) + 100 * len(call.steps)
+            size = _relayed_bytes(call)
             several = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._ownership.is_mine and size > RELAYED_MAX_BYTES and several:
                 text = f"{size} bytes of params at once for later, limit {RELAYED_MAX_BYTES}"
                 self.answer(asker, Refused(Refusal.TOO_LARGE, text))
             else:
                 self._ask_owner(asker, call, now_ms)
+        elif self._admission.draining and self._can_relay(call):
+            self._ask_owner(asker, call, now_ms)  # in this node's shard, each job would need a handoff of its own
         else:
             self._put(self._shards.own, asker, call, now_ms)
+
+    def _can_relay(self, call: Enqueue) -> bool:
+        """Whether the owner is another member that is not stopping, and the call fits into a frame."""
+        owner = self._ownership.owner
+        row = None if owner is None else self._roster.get(owner)
+        if row is None or row is self._roster.mine or row.leaves or row.lagging:
+            return False
+        return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
     def _enqueue_at_owner(self, asker: Asker, call: Enqueue, now_ms: int) -> None:
         log = self._shards.delayed
@@ -624,3 +641,8 @@ class Calls:
         if spec is None:
             return Refused(Refusal.UNKNOWN_TASK, task)
         return None if spec.is_periodic else Refused(Refusal.NOT_PERIODIC, task)
+
+
+def _relayed_bytes(call: Enqueue) -> int:
+    """Estimate the size of the call in a frame."""
+    return size_of_params(call) + 25 * len(call.jobs) + 100 * len(call.steps)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from ..limits import PRIORITY_MAX, STEPS_MAX_COUNT
+from ..schema.definitions import parse_definition
 from ..schema.entries import Put
 from ..schema.requests import Enqueue, Refusal, Refused
 from ..schema.validation import is_valid_step
@@ -50,10 +51,18 @@ def puts_of_flow(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: 
     )
     for new in call.steps:
         step = replace(new.step, flow=flow)
+        job = step_id(flow, step.number)
+        definition = parse_definition(new.definition)
+        results = tuple([it.name for it in step.given if it.name in definition.optional])  # not among its params yet
+        definition = definition._replace(required=definition.required + results)
         header = header_of(
-            Enqueue(new.task, [], new.priority, new.announce, function=new.function, carried=call.carried)
+            Enqueue(
+                *(new.task, [(job, new.params)], new.priority, new.announce),
+                function=new.function,
+                carried=call.carried,
+                definition=definition.text if new.definition else "",
+            )
         )
         due_at_ms = now_ms + SOMEDAY_MS if step.needs else after(now_ms, step.delay_ms) if step.delay_ms else 0
         header = replace(header, step=step, limits=() if step.each else header.limits)
-        job = step_id(flow, step.number)
         yield Put(header, [(job, new.params)], now_ms, due_at_ms, header.once, more=step.number < last)

@@ -45,6 +45,8 @@ NEWS_MS = 1_000
 """After some members have come others may be on their way here for so long, and have jobs."""
 FIRST_REF = 1 << 48
 """Numbers from here on are not those of `gather.py`."""
+_TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_HOME, Refusal.LEAVING)
+"""Refusals that concern the member, not the request. An owner that is stopping will soon have a successor."""
 
 
 @dataclass(slots=True)
@@ -134,7 +136,7 @@ class Routing:
             is_other = owner is not None and owner in self._roster and owner != self._roster.mine.life
             errand.open = [owner] if owner is not None and is_other else []
         else:
-            knows = [row for row in self._roster.others if row.protocol or not isinstance(call, Save)]
+            knows = [row for row in self._roster.others if row.protocol != 0 or not isinstance(call, Save)]
             errand.open = [row.life for row in knows]
         for life in errand.open:
             self._outbox.post(life, Ask(self._ref, call), _about_bytes(call))
@@ -154,7 +156,7 @@ class Routing:
         if errand is None or sender not in errand.open:
             return True
         answer = message.answer
-        if not isinstance(answer, Refused) or answer.why not in (Refusal.UNKNOWN_JOB, Refusal.NOT_HOME):
+        if not isinstance(answer, Refused) or answer.why not in _TRY_ELSEWHERE:
             del self._errands[message.ref]
             self._answer(errand.asker, errand.honest(answer))
             for life in errand.open:

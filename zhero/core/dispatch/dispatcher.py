@@ -196,8 +196,7 @@ class Dispatcher:
         """Tell once of each function that jobs were enqueued for, and in whose place another runs."""
         renamed, self._roster.renamed = self._roster.renamed, []
         for task, function in renamed:
-            here = {row.specs[task].function for row in self._roster if task in row.specs}  # maybe without a worker
-            if function not in here and (task, function) not in self._renamed:
+            if task in self._roster.specs and (task, function) not in self._renamed:
                 self._renamed.add((task, function))
                 self._outbox.tell(FunctionMissing(task, function, self._roster.specs[task].function))
 
@@ -387,7 +386,7 @@ class Dispatcher:
             return  # whoever is home of it then asks after it
         if record.cancel_asked:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
-        elif to == self._roster.mine.life and self.closed:
+        elif to == self._roster.mine.life and self._loans.closed:
             log.append(Returned([job]))
         else:
             self._begin(log, to, [job])

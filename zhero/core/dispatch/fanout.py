@@ -74,11 +74,15 @@ class FanOut:
         if row is None:
             return
         leaves = row.lacks_workers and row is not self._roster.mine
-        if not leaves and not any(row.lacks(task) for task, _ in shard.pinned_tasks(life)):
+        wanted = shard.pinned_tasks(life).keys()
+        self._roster.match(wanted)
+        paused = self._roster.pauses.tasks
+        unable = {it for it in wanted if row.lacks(it[0]) or (row.tasks and it not in row.runs and it[0] not in paused)}
+        if not leaves and not unable:
             return
         ended: dict[JobId, Outcome] = {}
         for record in shard.pinned_to(life):
-            gone = row.lacks(record.header.task)
+            gone = record.header.work in unable
             if record.parent and (gone or (leaves and not record.attempt)):
                 ended[record.job] = Outcome(Status.LOST if record.attempt else Status.SKIPPED)
         if ended:

@@ -63,7 +63,7 @@ class Loan:
 
     `shard`: None: whoever lent it has given this life up; its end matters to nobody. `begun_as`: the attempt as which
     it was begun, where a home has lent the run that goes on here once more; 0: as `run` says. `apart`: its home is
-    given up here, and nobody has taken it over yet.
+    given up here, and nobody has taken it over yet. `unstoppable`: the executor cannot interrupt the run.
     """
 
     shard_id: ShardId | None
@@ -72,6 +72,7 @@ class Loan:
     report: Finished | None = None
     begun_as: int = 0
     apart: bool = False
+    unstoppable: bool = False
 
 
 class Loans:
@@ -431,6 +432,8 @@ class Loans:
     def cannot_stop(self, job: JobId) -> bool:
         """The executor can't stop that one. Returns: whether it is this node's own."""
         loan = self._held.get(job)
+        if loan is not None:
+            loan.unstoppable = True
         if loan is None or loan.shard_id is None:
             return False
         if loan.shard_id.home.node == self._roster.mine.life.node:
@@ -605,6 +608,20 @@ class Loans:
         self.closed = True
         self._line.clear()
         self._offered.clear()
+
+    def interrupt_all(self) -> None:
+        """Stop every run so that its job can continue on another node, and start no more."""
+        self.give_all_back()
+        for loan in self._waits.values():  # the primary requeues these when this node has left
+            self._uncount(loan)
+        self._waits.clear()
+        for job in self._held:
+            self.starts.stop(job, requeue=True)
+
+    @property
+    def has_stoppable_runs(self) -> bool:
+        """Whether the executor still holds a run that it can interrupt."""
+        return not all(loan.unstoppable for loan in self._held.values())
 
     @property
     def is_busy(self) -> bool:

@@ -51,12 +51,12 @@ class Starts:
             else:
                 self._outbox.start(runs)
 
-    def stop(self, job: JobId) -> None:
+    def stop(self, job: JobId, *, requeue: bool = False) -> None:
         """End a run. One that waits is given to the executor for that, which reports it and never begins it."""
         for _, _, runs in self.waiting:
             self._outbox.start([run for run in runs if run.job == job])
             runs[:] = [run for run in runs if run.job != job]
-        self._outbox.stop(job)
+        self._outbox.stop(job, requeue=requeue)
 
     def close(self) -> None:
         """This node has left: what waits runs elsewhere."""

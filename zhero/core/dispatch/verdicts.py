@@ -167,7 +167,7 @@ class Verdicts:
         again = verdict in (Verdict.RETRY, Verdict.SNOOZE)
         entry: Entry
         if verdict is Verdict.CANCELLED or (again and record.cancel_asked):
-            entry = Done([job], [_CANCELLED], now_ms)
+            entry = Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms)
         elif again:
             delay_ms = max(1, min(report.delay_ms, SPAN_MAX_MS))
             due_at_ms = after(now_ms, delay_ms)

@@ -283,10 +283,11 @@ def _chunk_of(loan: LoanHeld, executor: Life) -> Chunk:
     return Chunk(records=[record])
 
 
-def orphan(log: ShardLog, life: Life, now_ms: int, *, unseen: bool = False) -> None:
-    """That member is gone: what it held is run again, as far as it may be.
+def orphan(log: ShardLog, life: Life, now_ms: int, *, crashed: bool = True, unseen: bool = False) -> None:
+    """Requeue the jobs of a member that is gone, or finish those that cannot run again.
 
     Args:
+        crashed: the member died. Only then do its running jobs count towards `POISON_KILLS`.
         unseen: this node was not the home, so it can't tell what had been started there.
     """
     shard = log.shard
@@ -302,16 +303,16 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, unseen: bool = False) -> N
     again: list[JobId] = []
     killed: list[JobId] = []
     for record in [it for it in shard.records.values() if it.executor == life]:
-        may_have_begun = unseen or record.state is State.RUNNING
+        may_have_killed = crashed and (unseen or record.state is State.RUNNING)
         if record.header.once or record.target == life or is_overtaken(shard, record.job):
             log.append(Done([record.job], [_LOST], now_ms))
         elif record.cancel_asked:
             log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
-        elif may_have_begun and record.kills + 1 >= POISON_KILLS:
+        elif may_have_killed and record.kills + 1 >= POISON_KILLS:
             log.append(DeadLettered(record.job, _poisoned(record), now_ms))
         else:
             again.append(record.job)
-            if may_have_begun:
+            if may_have_killed:
                 killed.append(record.job)
     if again:
         log.append(Orphaned(again, killed))

@@ -254,8 +254,9 @@ class Transfer:
             replica.is_still = True  # should its home go on with it after all, it begins a new copy
             self._coming[message.shard_id] = _Coming(copy=replica.shard, behind_ms=behind_ms)
         else:
-            coming = self._coming.setdefault(message.shard_id, _Coming())
-            coming.pieces.append(message.chunk.shifted(behind_ms))
+            # One offset for all chunks keeps their timestamps in order.
+            coming = self._coming.setdefault(message.shard_id, _Coming(behind_ms=behind_ms))
+            coming.pieces.append(message.chunk.shifted(coming.behind_ms))
         if message.last:
             self._whole.append((sender, message.shard_id, now_ms))
 

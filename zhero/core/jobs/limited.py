@@ -31,6 +31,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from heapq import heappop, heappush
+from operator import attrgetter
 
 from ...errors import Bug
 from ..schema.values import Header, JobId, Limit, Pace, Work
@@ -39,6 +40,8 @@ from .places import Kind, Lane, Place, PlaceKey
 VALUE_MAX_BYTES = 32
 """A longer value of a param is remembered by its hash."""
 
+_IN_ORDER = attrgetter("in_order")
+
 ReadParam = Callable[[bytes, str], bytes | None]
 """Encoded params, and the name of one -> its encoded value; None: it is not among them."""
 
@@ -46,6 +49,10 @@ ReadParam = Callable[[bytes, str], bytes | None]
 def no_param(params: bytes, name: str) -> bytes | None:
     """Of an engine that can't read params: all are counted together."""
     return None
+
+
+def _is_in_order(header: Header) -> bool:
+    return True in map(_IN_ORDER, header.limits)
 
 
 class Limited:
@@ -57,6 +64,7 @@ class Limited:
         is_lent: whether a member has it.
         push: puts a job into the line.
         paces: until when limits rest, as copies know it.
+        ready_at_ms: when a ready job became ready.
     """
 
     def __init__(
@@ -66,7 +74,10 @@ class Limited:
         is_lent: Callable[[JobId], bool],
         push: Callable[[Header, JobId], None],
         paces: Mapping[PlaceKey, int],
+        ready_at_ms: Callable[[JobId], int],
     ) -> None:
+        self._ready_at_ms = ready_at_ms
+        self._is_out_of_order = False
         self._paces = paces
         self._look = look
         self._is_ready = is_ready
@@ -103,6 +114,10 @@ class Limited:
     def arrive(self, header: Header, jobs: list[JobId], *, front: bool) -> None:
         """They are ready. `front`: they were claimed before, and came back."""
         self._arrived.append((header, jobs, front))
+
+    def restore_order(self) -> None:
+        """Sort the `in_order` lanes at the next `settle`: jobs have arrived from another shard in a different order."""
+        self._is_out_of_order = True
 
     def adopt(self, job: JobId) -> None:
         """It turns out that a member has it: it holds its places, whether they were free or not."""
@@ -256,6 +271,8 @@ class Limited:
         arrived, self._arrived = self._arrived, []
         for header, jobs, front in arrived:
             self._take_in(header, jobs, front)
+        if self._is_out_of_order:
+            self._sort_lanes()
         while self._watched and self._watched[0][0] <= self._now_ms:
             at_ms, key = heappop(self._watched)
             opened = self._places.get(key)
@@ -266,6 +283,15 @@ class Limited:
         while self._changed:
             place, _ = self._changed.popitem()
             self._fill(place)
+
+    def _sort_lanes(self) -> None:
+        self._is_out_of_order = False
+        for lane in self._lanes.values():
+            if _is_in_order(lane.header):
+                jobs = [job for job in lane.jobs if self._is_ready(job)]
+                jobs.sort(key=lambda job: (job not in self._kept, self._ready_at_ms(job)))
+                self.size -= len(lane.jobs) - len(jobs)
+                lane.jobs = deque(jobs)
 
     def _keep(self, job: JobId) -> None:
         lane = self._lane_of(job)
@@ -339,7 +365,8 @@ class Limited:
         self._in_line[job] = lane
         for place in lane.places:
             place.line_up(lane.kind, 1)
-        self._push(lane.header, job)
+        found = self._look(job) if _is_in_order(lane.header) else None
+        self._push(lane.header if found is None else found[0], job)
 
     def _lets_in(self, place: Place, kind: Kind, job: JobId) -> bool:
         return place.is_free(job, self._now_ms, place.in_line.get(kind, 0))
@@ -392,7 +419,9 @@ class Limited:
 
     def _find(self, header: Header, params: bytes) -> Lane:
         keys = tuple([(it.name, self._value(it, params) if it.by else b"") for it in header.limits])
-        key = (header.work, header.priority), keys
+        # Jobs keep their order even if different versions of the task's code enqueued them.
+        work = (header.task, "") if _is_in_order(header) else header.work
+        key = (work, header.priority), keys
         lane = self._lanes.get(key)
         if lane is None:
             places = [self._place(its, limit) for its, limit in zip(keys, header.limits, strict=True)]

@@ -54,6 +54,7 @@ class Queue(Store):
         self._paces_max = STALE_MAX  # with more of them it is looked which are over
         self._limits: Mapping[str, Limit] = {}  # by name, as tasks have them now
         self._is_claimed = is_claimed
+        self._imported_at = -1  # number of the last entry that brought jobs from another shard
         self._due = DueQueue(self._waits)
 
     # --- taking -------------------------------------------------------------------------------------------------------
@@ -195,6 +196,15 @@ class Queue(Store):
         record = self._records.get(job)
         return record is not None and record.state is State.READY and not self.unique.is_held(record)
 
+    def _ready_at_ms(self, job: JobId) -> int:
+        """When a ready job became ready."""
+        held = self.ready.get(job)
+        if held is not None:
+            _, enqueued_at_ms, due_at_ms = self._read_head(held)
+            return due_at_ms or enqueued_at_ms
+        record = self._records[job]
+        return record.due_at_ms or record.enqueued_at_ms
+
     def _waits(self, due_at_ms: int, job: JobId) -> bool:
         held = self.delayed.get(job)
         if held is not None:
@@ -217,7 +227,7 @@ class Queue(Store):
         if self.withholds and (copies or self.is_journaled):
             self.withheld.add(copies, Group(self.last, header, jobs, target, front))
         else:
-            self._push(header, jobs, target, front)
+            self._push(header, jobs, target, front, imported=self.last == self._imported_at)
 
     def hold(self, holds: Holds | None, tasks: Container[str]) -> None:
         """From now on these jobs are paused, and no others. `tasks`: those of which some were, or are now."""
@@ -242,7 +252,9 @@ class Queue(Store):
                 free.append(job)
         return free
 
-    def _push(self, header: Header, jobs: list[JobId], target: Life | None, front: bool) -> None:
+    def _push(
+        self, header: Header, jobs: list[JobId], target: Life | None, front: bool, *, imported: bool = False
+    ) -> None:
         self.has_line = True
         if self._holds is not None:
             jobs = self._hold(header, jobs, self._holds)
@@ -254,9 +266,12 @@ class Queue(Store):
                     self._is_lent,
                     lambda header, job: self._lines.push(header, [job], None),
                     self.paces,
+                    self._ready_at_ms,
                 )
                 self._limited.follow(self._limits)
             self._limited.arrive(header, jobs, front=front)
+            if imported and header.is_own:  # a chunk lists such jobs after all others, whenever they were enqueued
+                self._limited.restore_order()
             self._tidy()
             return
         if front:
@@ -278,7 +293,7 @@ class Queue(Store):
         groups, ready = self.withheld.let_go(held), self.ready
         for it in groups:
             jobs = [job for job in it.jobs if job in ready or self._is_ready(job)]
-            self._push(it.header, jobs, it.target, it.front)
+            self._push(it.header, jobs, it.target, it.front, imported=it.number <= self._imported_at)
         return bool(groups)
 
     def lone(self) -> tuple[int, Group] | None:
@@ -348,6 +363,7 @@ class Queue(Store):
         """
         if not self._has_none(chunk.jobs):
             raise self._bug("a job that comes from another shard is here already")
+        self._imported_at = self.last
         numbers = [self.headers.number(header).to_bytes(4) for header in chunk.headers]
         ready, delayed = chunk.ready, chunk.delayed
         if any(int.from_bytes(number) != place for place, number in enumerate(numbers)):
@@ -389,7 +405,9 @@ class Queue(Store):
             if self._limited is not None and record.header.limits:
                 self._limited.adopt(record.job)
         if record.state is State.READY:
-            self._line_up(record.header, [record.job], record.target)
+            # A job with a shared header has a record only if it was assigned before, so it was first in its lane.
+            was_first = bool(record.header.limits) and not record.header.is_own
+            self._line_up(record.header, [record.job], record.target, front=was_first)
         elif record.state is State.DELAYED:
             self._due.push(record.due_at_ms, record.job)
 

@@ -381,6 +381,7 @@ class Shard(Queue):
         record = self.record_of(entry.job)
         self.bytes += len(entry.state) - len(record.saved)
         record.saved = entry.state
+        record.kills = 0  # a job that makes progress between crashes is not poisoned
 
     def _replace(self, entry: Replaced) -> None:
         job, due_at_ms = entry.job, entry.due_at_ms

@@ -310,6 +310,8 @@ class Membership:
         row.tasks = message.hash or hash_of(told)  # as its beats say it: else it would be asked again and again
         if not message.hash:  # only the first release leaves it out; its first beat says the same, but later
             row.protocol = 0
+        elif row.protocol is None:  # at least this; the first heartbeat gives the exact number
+            row.protocol = 1
         if not row.beats_count:  # it has just come: what waits here need not wait for its first beat
             row.slots = message.slots
         self._roster.pauses.learn(filter(is_valid_pause, message.pauses), now_ms)

@@ -24,6 +24,7 @@ from hashlib import blake2b
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
+from ..schema.definitions import Definition, parse_definition
 from ..schema.gossip import PROTOCOL
 from ..schema.values import Life, Member, NodeId, Pause, Rumour, Standing, TaskSpec, Work
 from .pauses import Matches, Pauses, never
@@ -129,6 +130,8 @@ class Roster:
         self.gone: dict[Life, Gone] = {}
         self.specs: dict[str, TaskSpec] = {}
         self.mixed: dict[str, int] = {}
+        # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
+        self.signatures: dict[str, Definition] = {}
         self.matched: set[Work] = set()
         self.renamed: list[Work] = []  # since the engine last took them
         self.arrived: list[Row] = []  # since the engine last took them
@@ -247,26 +250,43 @@ class Roster:
         for table, specs in tables.items():
             mixed.update({name: counts[table] for name, spec in specs.items() if _differ(spec, self.specs[name])})
         self.mixed = dict(mixed)
+        self.signatures.clear()
+        for name in self.specs if len(tables) > 1 else ():
+            found = [definition_of(specs[name]) for specs in tables.values() if name in specs]
+            signatures = {(it.required, it.optional) for it in found if it.has_signature}
+            if len(signatures) > 1:
+                names = sorted({name for required, optional in signatures for name in (*required, *optional)})
+                self.signatures[name] = Definition(optional=tuple(names), has_signature=True)
         return before
 
     def match(self, wanted: Set[Work]) -> None:
         """Find out who may run what jobs want: `Row.runs` and `matched` know it from then on.
 
-        It is those that work and have the function that is meant. Where there are none, as after a deploy in which it
-        was renamed, it is all that have a task of that name, and `renamed` says so.
+        Three conditions narrow down the members that have the task. A condition that no member meets is skipped, so
+        that a job does not wait for ever for code that a deploy has removed.
+
+        1. The member has workers and runs the same program. If no member has that program, `renamed` reports it.
+        2. Its function accepts the job's arguments.
+        3. Its `version` of the task is at least that of the job.
+
+        A member without workers counts for the last two: a job from new web code waits for the new workers.
 
         Cost: next to nothing where members and wishes are those of the last time.
         """
         for work in wanted - self.matched if not wanted <= self.matched else ():
-            task, function = work
+            task, needs = work[0], parse_definition(work[1])
             if task in self.pauses.tasks:
                 self.matched.add(work)  # nobody runs it
                 continue
             able = [row for row in self.rows.values() if task in row.specs]
-            meant = [row for row in able if row.specs[task].function in ("", function) and not row.lacks_workers]
-            if function and able and not meant:
-                self.renamed.append(work)
-            for row in (meant if function else able) or able:
+            same = [row for row in able if definition_of(row.specs[task]).is_same_program(needs)]
+            if able and not same:
+                self.renamed.append((task, needs.function))
+            if not all(row.lacks_workers for row in same):
+                able = same
+            able = [row for row in able if definition_of(row.specs[task]).accepts(needs)] or able
+            able = [row for row in able if row.specs[task].version >= needs.version] or able
+            for row in able:
                 row.runs.add(work)
             self.matched.add(work)
 
@@ -314,6 +334,14 @@ class Roster:
         """That is what it says of itself."""
         row.count, row.joined = count, joined
         self._view = self._peers = None
+
+    def has_crashed(self, life: Life) -> bool:
+        """Whether an incarnation that is gone is known to have died instead of stopping gracefully."""
+        gone = self.gone.get(life)
+        if gone is not None:
+            return gone.standing is Standing.DEAD
+        # A node requeues its own runs in its journal when it stops gracefully. Any that remain were cut by a crash.
+        return life.node == self.mine.life.node
 
     def ended_in_sight(self, life: Life) -> bool:
         """Whether that life has left, or died while it was heard: then it has begun nothing that its backups lack."""
@@ -365,8 +393,16 @@ class Roster:
 
 
 def _differ(one: TaskSpec, other: TaskSpec) -> bool:
-    """Whether they are two definitions; an earlier version does not tell its functions."""
-    return one != other and (one != replace(other, function=one.function) or "" not in (one.function, other.function))
+    """Whether the two have different options or are different programs. Changed code alone is an ordinary deploy."""
+    if one == other:
+        return False
+    same_options = one == replace(other, function=one.function, definition=one.definition)
+    return not (same_options and definition_of(one).is_same_program(definition_of(other)))
+
+
+def definition_of(spec: TaskSpec) -> Definition:
+    """Return what a member has advertised about the task's code."""
+    return parse_definition(spec.definition or spec.function)
 
 
 def beat_times(members: int) -> int:

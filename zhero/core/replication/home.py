@@ -197,6 +197,11 @@ class Replication:
             return ""  # whoever is to replace it follows already
         return "" if self._to_replace(log, len(log.followers)) else self._roster.name_of(full[0])
 
+    def has_unknown_backup(self, log: ShardLog) -> bool:
+        """Whether a backup has joined so recently that its protocol version is not known yet."""
+        rows = [self._roster.get(life) for life in log.followers]
+        return any(row is not None and row.protocol is None for row in rows)
+
     def knows_all(self, log: ShardLog) -> bool:
         """Whether all who keep a copy know each kind of entry. Members of zhero 0.1.0 lack `Replaced` and `Saved`."""
         rows = [self._roster.get(life) for life in log.followers]

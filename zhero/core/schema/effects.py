@@ -66,9 +66,13 @@ class Start:
 
 @dataclass(slots=True)
 class Stop:
-    """End this run, if that can be done; the world still owes its `finished`."""
+    """End this run, if that can be done; the world still owes its `finished`.
+
+    `requeue`: the job is not cancelled. The node is stopping, and the report is that of `values.interrupted`.
+    """
 
     job: JobId
+    requeue: bool = False
 
 
 @dataclass(slots=True)
@@ -141,11 +145,11 @@ class Outbox:
         """Run these, in this order."""
         self._starts += runs
 
-    def stop(self, job: JobId) -> None:
+    def stop(self, job: JobId, *, requeue: bool = False) -> None:
         if self._starts:  # it may be one of these
             self._effects.append(Start(self._starts))
             self._starts = []
-        self._effects.append(Stop(job))
+        self._effects.append(Stop(job, requeue))
 
     def answer(self, asker: Asker, answer: Answer, *, more: bool = False) -> None:
         """To whoever asked; `more`: another part follows."""

@@ -27,6 +27,7 @@ class NewStep:
     priority: int | None = None
     announce: bool | None = None
     function: str = ""
+    definition: str = ""
 
 
 @dataclass(slots=True)
@@ -47,6 +48,7 @@ class Enqueue:
         unique: which other jobs count as the same as these; None: as the definition says.
         steps: of `FLOWS`: the steps of the one job, which is a flow.
         gives: number of the step whose result is that of the flow; 0: the last one.
+        definition: the caller's version of the task, as `Definition.text`; empty: the caller knows only its name.
     """
 
     task: str
@@ -64,6 +66,7 @@ class Enqueue:
     unique: UniqueRule | None = None
     steps: list[NewStep] = field(default_factory=list[NewStep])
     gives: int = 0
+    definition: str = ""
 
 
 @dataclass(slots=True)

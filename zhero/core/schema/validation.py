@@ -35,6 +35,7 @@ from ..limits import (
     UNIQUE_KEY_MAX_BYTES,
     VERSION_MAX,
 )
+from .definitions import DEFINITION_MAX_LENGTH
 from .entries import Advanced, DeadLettered, Done, Entry, Imported, Lent, Planned, Put, Replaced, RetryAt, Saved, Spread
 from .facts import PeerMisbehaved
 from .gossip import Heartbeat
@@ -126,6 +127,7 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
                 len(header.sensitive) <= SENSITIVE_MAX_COUNT and sum(map(len, header.sensitive)) <= SENSITIVE_MAX_LENGTH
             )
         )
+        and len(header.definition) <= DEFINITION_MAX_LENGTH
         and (isinstance(header, TaskSpec) or header.carried_bytes <= CARRIED_MAX_BYTES)
         and (isinstance(header, TaskSpec) or header.step is None or is_valid_step(header.step))
         and (

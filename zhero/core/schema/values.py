@@ -17,6 +17,7 @@ from operator import itemgetter
 from typing import Literal, NamedTuple, NewType, cast
 
 from ..lazy_dataclass import dataclass
+from .definitions import parse_definition
 
 JobId = NewType("JobId", int)
 """128 bits."""
@@ -31,7 +32,7 @@ Carried = tuple[tuple[str, str], ...]
 """What travels with a job beside its params: name and value of each header."""
 
 Work = tuple[str, str]
-"""Name of a task and the function that is meant; "": whichever has that name."""
+"""Name of a task, and the definition that its jobs were enqueued for (`definitions.py`); "": any definition."""
 
 NO_JOB = JobId(0)
 NOTHING = b"\xc0"
@@ -385,6 +386,7 @@ class Header:
         limits: what it has to wait for besides a free slot, where its home is the owner of the delayed queue.
         unique: None: it counts as no other; else it shares its header with no other, as with `key`.
         step: None: it is in no flow; else it shares its header with no other, or with the other elements of its step.
+        definition: the code that enqueued it, as `Definition.text`; empty if zhero 0.2.0 or earlier stored the job.
     """
 
     task: str
@@ -401,6 +403,7 @@ class Header:
     limits: tuple[Limit, ...] = ()
     unique: UniqueKey | None = None
     step: Step | None = None
+    definition: str = ""
 
     @property
     def is_own(self) -> bool:
@@ -415,7 +418,7 @@ class Header:
     @property
     def work(self) -> Work:
         """What it wants to have run."""
-        return self.task, self.function
+        return self.task, self.definition or self.function
 
 
 @dataclass(frozen=True, slots=True)
@@ -436,6 +439,7 @@ class TaskSpec:
         max_late_ms: a round that is later is left out; 0: none is.
         limits: how many of its jobs may run at once.
         unique: which of its jobs count as one; None: none do.
+        definition: its code and parameters, as `Definition.text`; empty on members of zhero 0.2.0 or earlier.
     """
 
     name: str
@@ -457,6 +461,7 @@ class TaskSpec:
     max_late_ms: int = 0
     limits: tuple[Limit, ...] = ()
     unique: UniqueRule | None = None
+    definition: str = ""
 
     @property
     def is_periodic(self) -> bool:
@@ -465,6 +470,8 @@ class TaskSpec:
 
     def header(self) -> Header:
         """What its jobs have in common, where nobody says otherwise of them."""
+        # A scheduled run has no arguments, so every version of the program can run it.
+        program = parse_definition(self.definition)._replace(version=0, has_signature=False)
         return Header(
             self.name,
             self.scope,
@@ -476,6 +483,7 @@ class TaskSpec:
             self.sensitive,
             function=self.function,
             limits=self.limits,
+            definition=program.text if self.definition else "",
         )
 
 
@@ -577,6 +585,16 @@ class Finished:
     outcome: Outcome
     delay_ms: int = 0
     rests: bool = False
+
+
+def interrupted(run: Run, *, has_started: bool) -> Finished:
+    """Return the report of a run that was cut short because its node is stopping.
+
+    The job is requeued without using a retry. An at-most-once job that has started cannot run again, and is lost.
+    """
+    if has_started and run.header.once:
+        return Finished(run.job, run.attempt, Verdict.CANCELLED, Outcome(Status.LOST))
+    return Finished(run.job, run.attempt, Verdict.SNOOZE, Outcome(Status.CANCELLED))
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,18 @@ from typing import Any
 
 from ...core.limits import MIB
 from ...core.schema.requests import SPANS_MS, Answer, Did, Refused, Save
-from ...core.schema.values import Failure, Finished, JobId, Outcome, Progress, Run, Status, Verdict, shown_id
+from ...core.schema.values import (
+    Failure,
+    Finished,
+    JobId,
+    Outcome,
+    Progress,
+    Run,
+    Status,
+    Verdict,
+    interrupted,
+    shown_id,
+)
 from ...views.failure_reports import report_run
 from ...views.log import printable
 from . import stacks
@@ -177,6 +188,8 @@ class Executor:
         self._timer_at = 0.0
         self._coming: set[concurrent.futures.Future[None]] = set()  # threads whose jobs have waited, and come back
         self._returns: set[asyncio.Task[None]] = set()  # and for those, on the loop
+        self._interrupted: set[JobId] = set()  # runs that are being stopped because the node is stopping
+        self._force_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._closed = False
 
@@ -201,8 +214,9 @@ class Executor:
     async def close(self) -> None:
         """End everything: handlers are cancelled, children killed, busy threads left behind. Nobody is told of it."""
         self._closing = True
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._force_timer):
+            if timer is not None:
+                timer.cancel()
         if not self._loop.is_closed():  # else what ran there will never go on
             await self._end_handlers()
         self._threads.close()
@@ -217,8 +231,7 @@ class Executor:
             if not self._tasks:
                 break
             if cancels == CLOSE_CANCELS_MAX:
-                self._log.warning("%s will not stop and is ended by force", self._names())
-                self._coroutines.by_force = True
+                self._use_force()
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks, timeout=CANCEL_AGAIN_S)
@@ -226,6 +239,11 @@ class Executor:
             task.cancel()
         if self._returns:
             await asyncio.wait(self._returns)
+
+    def _use_force(self) -> None:
+        """Make the next cancellation close the coroutines that have ignored the earlier ones."""
+        self._log.warning("%s will not stop and is ended by force", self._names())
+        self._coroutines.by_force = True
 
     def submit(self, runs: list[Run]) -> bool:
         """Run these, in order, as slots become free. Returns: whether one begins now."""
@@ -270,6 +288,33 @@ class Executor:
             if not in_thread:
                 self._arm(self._interrupt(active))
         return not in_thread
+
+    def interrupt(self, job: JobId) -> bool:
+        """Stop a run because the node is stopping, and report it so that the job continues elsewhere.
+
+        Returns:
+            False if the job runs in a thread, which cannot be interrupted.
+        """
+        active = self._active.get(job)
+        if active is None:
+            for run in [run for run in self._queue if run.job == job]:
+                self._queue.remove(run)
+                self.finished.append(interrupted(run, has_started=False))
+                self._tell()
+            return True
+        if active.handler.mode == "thread":
+            self._log.warning(
+                "! %s is still running in a thread, which cannot be interrupted. It may start again on another node "
+                "before this process has exited, and exceed its limits. Raise drain_timeout to let it finish",
+                _name(active.run),
+            )
+            return False
+        if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
+            self._interrupted.add(job)
+            self.cancel(job)
+        if self._force_timer is None:
+            self._force_timer = self._loop.call_later((CLOSE_CANCELS_MAX - 0.5) * CANCEL_AGAIN_S, self._use_force)
+        return True
 
     def renew_children(self) -> None:
         """Code was reloaded: processes that hold the old one end, busy ones after their job."""
@@ -338,6 +383,11 @@ class Executor:
     def capacity(self) -> int:
         """How many unfinished jobs it wants to hold."""
         return self._workers + self._slots.waiting_count + self.ahead()
+
+    @property
+    def waiting_count(self) -> int:
+        """The number of running jobs that are waiting for another job's result."""
+        return self._slots.waiting_count
 
     def ahead(self) -> int:
         """How many of them it wants only because jobs are short."""
@@ -536,7 +586,12 @@ class Executor:
         run, stop = active.run, active.stop
         if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(ending, Raised):
             self._log.warning("%s timed out: its thread runs on", _name(run))
-        finished = active.handler.verdict(run, ending, stop, self._rng)
+        if run.job in self._interrupted:  # whatever it returned or raised, it was not allowed to finish
+            self._interrupted.remove(run.job)
+            self._log.info("· %s was interrupted because the node is stopping", _name(run))
+            finished = interrupted(run, has_started=True)
+        else:
+            finished = active.handler.verdict(run, ending, stop, self._rng)
         if finished.verdict is Verdict.DONE and finished.outcome.failure is not None:
             self._log.warning(
                 "! %s has done its work, and has no result: %s", _name(run), printable(finished.outcome.failure.message)

@@ -47,6 +47,11 @@ class _Place:
     begun: set[JobId] = field(default_factory=set[JobId])
 
 
+def _holds_permit(job: JobId, node: Node) -> bool:
+    """Whether a run counts against its limits. The one that does not is a thread whose process has to exit."""
+    return not (node.is_over or (node.notes.left and node.executor.cannot_interrupt(job)))
+
+
 class Limits:
     """Checks what runs of tasks that have limits."""
 
@@ -74,8 +79,7 @@ class Limits:
             BrokenPromise: a limit has no place for it.
         """
         for place in self._of(run.header.task, run.params):
-            # Seed 91290095: a node that leaves in a hurry says farewell first, and ends what it runs then.
-            place.runs = {it: since for it, since in place.runs.items() if not (it[1].is_over or it[1].notes.left)}
+            place.runs = {it: since for it, since in place.runs.items() if _holds_permit(*it)}
             place.tries.pop(run.job, None)
             place.begun.add(run.job)
             place.runs[run.job, node] = at_us

@@ -169,7 +169,7 @@ class Answers:
         if not isinstance(answer, Accepted) or params.keys() != set(answer.jobs):
             raise BrokenPromise(f"P7: {text(call)} was answered by {text(answer)}", *params)
         new = [job for job in params if job in self.put_in]
-        if new and (spec is None or self.leaving or not self._is_right(call)):
+        if new and (spec is None or (self.leaving and not isinstance(asker, int)) or not self._is_right(call)):
             raise BrokenPromise(f"P7: {text(call)} must not be accepted", *new)
         for job in params:
             if job in new:

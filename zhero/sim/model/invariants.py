@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, fields, replace
 from operator import attrgetter
 from typing import Protocol
 
-from ...core.draining import LINGER_MS
+from ...core.draining import LINGER_MS, STOP_MS
 from ...core.engine import Engine
 from ...core.failover.phases import Page
 from ...core.jobs.shard import Shard
@@ -316,7 +316,7 @@ class Fairness:
         ledger = self._ledger
         if ledger.books.held_count >= ledger.capacity or _is_unsettled(step) or ledger.doubtful:
             return
-        if self._draining.left:
+        if self._draining.is_over:
             return
         for line in self._lines.values():
             if line.jobs and line.task in self._ledger.specs:
@@ -332,6 +332,7 @@ class Draining:
         self._seen = seen
         self._askers: list[Asker] = []
         self._by_ms = 0
+        self._over_at_ms: int | None = None  # when it interrupted its runs
         self._lingers_ms = 0  # a client may still ask for something that it has to be refused
 
     def after(self, step: Step) -> None:
@@ -345,7 +346,14 @@ class Draining:
         answers = step.answers()
         goes_on = step.now_ms < self._lingers_ms or self._can_go_on(step)
         over = bool(self._askers) and (step.now_ms >= self._by_ms or not goes_on)
-        leaves = over and not _is_unsettled(step)
+        if over and self._over_at_ms is None:
+            self._over_at_ms = step.now_ms
+        has_left = any(isinstance(told[0], Left) for told in answers.values())
+        # Interrupted runs get time to stop. Whether the node waits for the right ones is checked with the limits.
+        may_wait = self._over_at_ms is not None and step.now_ms < self._over_at_ms + STOP_MS
+        is_stopping = may_wait and self._ledger.books.held_count > 0 and not has_left
+        over = over or (bool(self._askers) and self._over_at_ms is not None)
+        leaves = over and not is_stopping and not _is_unsettled(step)
         lost = sum(job.state is not State.SPREAD for job in self._ledger.books.live.values())
         owed = {asker: [Left(lost)] for asker in self._askers} if leaves else {}
         got = {asker: told for asker, told in answers.items() if isinstance(told[0], Left)}
@@ -354,6 +362,11 @@ class Draining:
         if leaves:
             self._askers, self.left = [], True
             self._seen["left"] += 1
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the node has stopped starting jobs."""
+        return self._over_at_ms is not None
 
     def _can_go_on(self, step: Step) -> bool:
         ledger = self._ledger

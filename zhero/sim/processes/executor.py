@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
 
-from ...core.schema.values import Finished, JobId, Outcome, Run, Status, Verdict
+from ...core.schema.values import Finished, JobId, Outcome, Run, Status, Verdict, interrupted
 from ..story import BrokenPromise
 from ..workload import Kind
 
@@ -74,12 +74,12 @@ class Executor:
         self._queued.clear()
         self.unheard = {report.job for report in self._finished}
 
-    def stop(self, job: JobId) -> bool:
+    def stop(self, job: JobId, *, requeue: bool = False) -> bool:
         """End that run; False: it can't be. Its end is reported in any case, now or later."""
         for run in self._queued:
             if run.job == job:
                 self._queued.remove(run)
-                self._report(_cancelled(run))
+                self._report(interrupted(run, has_started=False) if requeue else _cancelled(run))
                 return True
         current = self._running.get(job)
         if current is None:
@@ -88,8 +88,14 @@ class Executor:
             return False
         if job not in self._stopping:
             self._stopping.add(job)
-            self._later(self._rng.randint(0, 20_000), lambda: self._end(current, _cancelled(current)))
+            report = interrupted(current, has_started=True) if requeue else _cancelled(current)
+            self._later(self._rng.randint(0, 20_000), lambda: self._end(current, report))
         return True
+
+    def cannot_interrupt(self, job: JobId) -> bool:
+        """Whether the job is running in the manner of a thread."""
+        run = self._running.get(job)
+        return run is not None and not self._kinds[run.header.task].stoppable
 
     def resize(self, slots: int) -> None:
         """A job that waits for another gave its slot back, or took it again."""

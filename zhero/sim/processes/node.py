@@ -533,7 +533,7 @@ class Node:
             if self._drive is None:
                 raise BrokenPromise("something is to be persisted, and there is no journal")
             self._drive.append(effect)
-        elif not self.executor.stop(effect.job):
+        elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
             self._input("cannot_stop", job, lambda now_ms: self.engine.cannot_stop(job, now_ms))
 

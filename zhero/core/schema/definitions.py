@@ -1,0 +1,102 @@
+"""What identifies a task's code, and which versions of that code can run a job.
+
+Members advertise a definition for each task, and a job records the definition of the process that enqueued it. The
+primary compares the two when it assigns the job (`Roster.match`). A definition travels as one string, because it is
+part of every job header and is hashed on every assignment, but is parsed only when the members change.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+DEFINITION_MAX_LENGTH = 4_000
+_ANY = "**"
+
+
+class Definition(NamedTuple):
+    """One version of a task's code. The defaults mean "unknown", which never excludes a member.
+
+    Attributes:
+        function: module and qualified name, as the defining process imported them.
+        file: name of the source file, without its folder.
+        digest: hash of the code.
+        version: the task's `version` option.
+        required: names of the parameters without a default. For a job: the arguments that it certainly has.
+        optional: names of the parameters with a default. For a job: the arguments that it may have.
+        takes_any: the function accepts any keyword argument.
+        has_signature: the three fields above are known.
+    """
+
+    function: str = ""
+    file: str = ""
+    digest: str = ""
+    version: int = 0
+    required: tuple[str, ...] = ()
+    optional: tuple[str, ...] = ()
+    takes_any: bool = False
+    has_signature: bool = False
+
+    @property
+    def text(self) -> str:
+        """The form that is sent and stored."""
+        fields = [self.function, self.file, self.digest, str(self.version)]
+        optional = (*self.optional, _ANY) if self.takes_any else self.optional
+        signature = [" ".join(self.required), " ".join(optional)] if self.has_signature else []
+        text = "\0".join([*fields, *signature])
+        return text if len(text) <= DEFINITION_MAX_LENGTH else "\0".join(fields)
+
+    def is_same_program(self, other: Definition) -> bool:
+        """Whether both may be the same task. They are not only if both their code and their file names differ."""
+        if self.digest and other.digest:
+            return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
+        if not (self.function and other.function):
+            return True
+        # zhero 0.2.0 sends only the function's name. Its package path depends on how the file was imported.
+        return _without_package(self.function) == _without_package(other.function)
+
+    def accepts(self, job: Definition) -> bool:
+        """Whether this function can be called with the job's arguments."""
+        if not (self.has_signature and job.has_signature):
+            return True
+        if not set(self.required) <= set(job.required):
+            return False
+        names = {*self.required, *self.optional}
+        return self.takes_any or (not job.takes_any and names.issuperset((*job.required, *job.optional)))
+
+    def called_with(self, params: bytes) -> Definition:
+        """Narrow the optional parameters to those that occur in these encoded arguments.
+
+        The search for a name can also hit a value. That only makes the job prefer a member that knows the name.
+        """
+        given = tuple([name for name in self.optional if _as_key(name) in params])
+        return self._replace(required=self.required + given, optional=())
+
+
+@lru_cache(maxsize=4_096)
+def parse_definition(text: str) -> Definition:
+    """Read `Definition.text`, or a function's name alone. Never raises: what cannot be read is unknown."""
+    fields = text[:DEFINITION_MAX_LENGTH].split("\0")
+    if len(fields) < 4 or not (fields[3].isascii() and fields[3].isdigit()):
+        return Definition(fields[0])
+    definition = Definition(fields[0], fields[1], fields[2], int(fields[3]))
+    if len(fields) < 6:
+        return definition
+    optional = fields[5].split()
+    return definition._replace(
+        required=tuple(fields[4].split()),
+        optional=tuple([name for name in optional if name != _ANY]),
+        takes_any=_ANY in optional,
+        has_signature=True,
+    )
+
+
+def _without_package(function: str) -> tuple[str, str]:
+    module, _, name = function.partition(":")
+    return module.rpartition(".")[2], name
+
+
+def _as_key(name: str) -> bytes:
+    """Return the name as MessagePack writes it, with the length byte that precedes a short string."""
+    encoded = name.encode(errors="replace")
+    return bytes([0xA0 + len(encoded)]) + encoded if len(encoded) < 32 else encoded
