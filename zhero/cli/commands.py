@@ -18,7 +18,6 @@ from ..runtime.journal.data_dir import unheld
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
 from ..tasks.job import NO_OPTIONS, enqueue_typed
-from ..tasks.typed import guessed
 from ..views.models import ClusterView, JobView, JobViews
 from ..views.outcomes import Outcomes
 from ..views.redaction import text_of
@@ -34,8 +33,6 @@ from .ui import ui
 ENDED_WITHIN_S = 5.0
 """How long it may take to hear how a job has ended that is in no queue any more."""
 
-_KEYWORDS = ("none", "null", "true", "false", "yes", "no")
-
 _ENDS: dict[type[JobFailed], str] = {
     JobCancelled: "cancelled",
     JobTimedOut: "timed out",
@@ -49,7 +46,7 @@ Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     given = NO_OPTIONS.given(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
-    job = await enqueue_typed(client, args.name, args.json, _json_texts(args.json) | dict(args.params), given)
+    job = await enqueue_typed(client, args.name, args.json, dict(args.params), given)
     if job.existed:
         say("there is a job already that counts as the same (unique): this is its id")
     if not args.wait:
@@ -67,18 +64,6 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
         }
     )
     return _did(outcomes.ok, f"{args.name} did not succeed everywhere")
-
-
-def _json_texts(params: dict[str, object]) -> dict[str, str]:
-    """Select the strings of `--json` to read by their annotations, as `-p` values are: JSON has no dates or UUIDs.
-
-    A string that spells a number, a boolean or null was quoted on purpose, so it stays a string.
-    """
-    return {
-        name: value
-        for name, value in params.items()
-        if isinstance(value, str) and guessed(value) == value and value.lower() not in _KEYWORDS
-    }
 
 
 async def status(client: Client, args: argparse.Namespace) -> bool:

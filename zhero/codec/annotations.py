@@ -123,17 +123,22 @@ def takes_dict(hint: Any, scope: Scope) -> bool:
 
 
 def kinds_of(hint: Any, scope: Scope) -> list[type[Any]]:
-    """The classes that an annotation allows; none: it does not say."""
+    """Return the classes that an annotation names."""
+    return [kind for kind in alternatives_of(hint, scope) if kind is not None]
+
+
+def alternatives_of(hint: Any, scope: Scope) -> list[type[Any] | None]:
+    """Return the class of each alternative of an annotation, or None for one that names no class, such as `Any`."""
     try:
         hint = scope.evaluated(hint)
     except _MISSING_NAMES:
-        return []
+        return [None]
     kind, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
     if kind in _WRAPPERS:
-        return kinds_of(parts[0], scope)
+        return alternatives_of(parts[0], scope)
     if kind is typing.Union or kind is types.UnionType:
-        return [kind for part in parts for kind in kinds_of(part, scope)]
-    return [kind] if isinstance(kind, type) and kind not in (Any, object, Parameter.empty) else []
+        return [kind for part in parts for kind in alternatives_of(part, scope)]
+    return [kind] if isinstance(kind, type) and kind not in (Any, object, Parameter.empty) else [None]
 
 
 def _adapter_of_class(kind: Any, parts: tuple[Any, ...], scope: Scope) -> Adapter | None:

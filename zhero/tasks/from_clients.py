@@ -44,12 +44,12 @@ def _jobs(call: Enqueue, task: Task | None) -> Enqueue:
     jobs: list[tuple[JobId, bytes]] = []
     for job, encoded in call.jobs:
         given = _table_of(encoded)
-        if task is not None and call.typed:
+        if task is not None and call.typed is not None:
             encoded = encode(internals(task).plain_params(internals(task).read_typed(given, call.typed)), "params")
         elif task is not None:
             internals(task).plain_params(given)
         jobs.append((job, encoded))
-    return replace(call, jobs=jobs, typed=None) if call.typed else call
+    return call if call.typed is None else replace(call, jobs=jobs, typed=None)
 
 
 def _table_of(encoded: bytes) -> dict[str, Any]:

@@ -347,7 +347,7 @@ async def enqueue_typed(
 ) -> Job[Any]:
     """Enqueue a job with params of which some were typed in a shell: name -> text."""
     guesses = {name: guessed(text) for name, text in texts.items()}
-    options = replace(job_options, typed=texts or None)
+    options = replace(job_options, typed=texts)  # also if empty: it marks the other params as JSON
     (job,) = await enqueue_all(channel, task, [{**params, **guesses}], options)
     return job
 

@@ -32,7 +32,7 @@ from ..core.schema.definitions import Definition
 from ..errors import ParamsInvalid
 from ..spelling import nearest
 from .functions import form_of
-from .typed import guessed, read_as
+from .typed import guessed, read_as, refuses_strings
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -169,14 +169,21 @@ class Signature:
         """Name of the param that is given first by position; empty: there is none."""
         return next(iter(self._positional), "")
 
-    def read_typed(self, task: str, texts: Mapping[str, str]) -> dict[str, Any]:
-        """What texts mean that were typed in a shell, by the annotations.
+    def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
+        """Return the `given` params, with the `texts` from a shell read by their annotations.
+
+        JSON has no dates or decimals, so a given string is read like a text if its annotation allows no string.
 
         Raises:
             ParamsInvalid: a text is nothing of the kind that its annotation says.
         """
-        hints, params = self.adapter.hints(), dict[str, Any]()
-        for name, text in texts.items():
+        hints, params = self.adapter.hints(), dict(given)
+        strings = {
+            name: value
+            for name, value in given.items()
+            if isinstance(value, str) and name in hints and refuses_strings(*hints[name])
+        }
+        for name, text in {**strings, **texts}.items():
             try:
                 params[name] = read_as(*hints[name], text) if name in hints else guessed(text)
             except ValueError as error:

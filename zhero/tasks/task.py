@@ -483,7 +483,7 @@ class Task:
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
         """The params, with those that were typed in a shell read as the function is annotated."""
         task = internals(self)
-        return {**params, **task._signature.read_typed(task.name, texts)}
+        return task._signature.read_typed(task.name, params, texts)
 
     def typed(self, jobs: list[Job[Any]]) -> list[Job[Any]]:
         """These jobs of the task, with results as its annotation has them."""

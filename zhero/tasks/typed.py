@@ -17,7 +17,7 @@ from types import NoneType
 from typing import Any, NoReturn
 from uuid import UUID
 
-from ..codec.annotations import Scope, kinds_of
+from ..codec.annotations import Scope, alternatives_of, kinds_of
 
 _TRUTHS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _READERS: dict[type, Callable[[str], Any]] = {
@@ -67,8 +67,18 @@ def read_as(hint: Any, scope: Scope, text: str) -> Any:
             return reader(text)
         except (ValueError, KeyError, ArithmeticError):
             continue
+    if None in alternatives_of(hint, scope):  # `Literal["auto"] | int` may still accept it
+        return guessed(text)
     names = " or ".join("null" if kind is NoneType else kind.__name__ for kind in kinds)
     raise ValueError(f"{text!r} can't be read as {names}")
+
+
+def refuses_strings(hint: Any, scope: Scope) -> bool:
+    """Return whether an annotation allows only types that `read_as` can read, and `str` is not among them."""
+    return all(
+        kind is not None and kind is not str and (kind in _READERS or issubclass(kind, Enum))
+        for kind in alternatives_of(hint, scope)
+    )
 
 
 def _no_constant(text: str) -> NoReturn:

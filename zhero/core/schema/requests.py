@@ -42,6 +42,7 @@ class Enqueue:
         key: the id of the one job, as its caller gave it.
         function: what the caller means by `task`, where several functions have that name; empty: any.
         typed: name -> text of params that were typed in a shell; who takes them in reads them as its task says.
+            If it is not None, the other params came from JSON, and their strings are read by the annotations too.
         only: of `PLANS`: the one job with this `key` from now on; what had it is cancelled.
         follows: the same, but only as long as that job, which asks, is the one with this `key`.
         carried: what travels with each of them.

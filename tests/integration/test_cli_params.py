@@ -1,0 +1,55 @@
+"""`zhero enqueue` converts strings by the task's annotations."""
+
+import json
+import subprocess
+import sys
+from datetime import date
+from decimal import Decimal
+from typing import Literal
+
+import pytest
+
+import zhero
+
+pytestmark = pytest.mark.slow
+
+
+@zhero.task
+def echo(
+    price: Decimal | None = None,
+    count: int | None = None,
+    day: date | None = None,
+    label: date | int | str | None = None,
+    mode: Literal["auto"] | int | None = None,
+    unannotated=None,
+):
+    return [repr(it) for it in (price, count, day, label, mode, unannotated) if it is not None]
+
+
+def enqueue(*arguments):
+    node = zhero.Node(tasks=[echo], cluster="params")
+    node.start()
+    try:
+        command = [sys.executable, "-m", "zhero", "enqueue", "echo", "--wait", "--cluster", "params", *arguments]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60)
+    finally:
+        node.stop()
+
+
+def test_json_strings_are_converted_like_p_values():
+    params = {"price": "1.5", "count": "3", "day": "2026-01-02", "mode": "auto"}
+    expected = [repr(it) for it in (Decimal("1.5"), 3, date(2026, 1, 2), "auto")]
+    assert json.loads(enqueue("--json", json.dumps(params)).stdout) == expected
+    assert json.loads(enqueue(*[f"-p{name}={text}" for name, text in params.items()]).stdout) == expected
+
+
+@pytest.mark.parametrize("text", ["123", "null", "2026-01-02"])
+def test_json_string_stays_a_string_where_one_is_allowed(text):
+    done = enqueue("--json", json.dumps({"label": text, "unannotated": text}))
+    assert json.loads(done.stdout) == [repr(text)] * 2
+
+
+def test_unreadable_json_string_is_refused():
+    done = enqueue("--json", '{"price": "cheap"}')
+    assert done.returncode == 2
+    assert "param 'price': 'cheap' can't be read as Decimal" in done.stderr
