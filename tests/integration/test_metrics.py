@@ -80,6 +80,20 @@ async def test_each_run_counts_and_delays_are_not_waits(failures, runs):
         assert sum_s < PATIENCE_S
 
 
+async def test_wait_excludes_the_run_time_of_a_coroutine_that_never_suspends():
+    @zhero.task
+    async def blocks() -> None:
+        time.sleep(0.3)
+
+    async with zhero.Node(tasks=[blocks]) as node:
+        began_s = time.monotonic()
+        await (await blocks.enqueue()).result(PATIENCE_S)
+        elapsed_s = time.monotonic() - began_s
+        count, sum_s = await waits(node, "blocks")
+        assert count == 1
+        assert sum_s + 0.3 <= elapsed_s + 0.002  # wait and run do not overlap; the engine's clock counts whole ms
+
+
 async def test_wait_includes_the_time_in_the_queue():
     async with TestNode([instant]) as node:
         await node.pause("instant")

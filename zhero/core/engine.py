@@ -170,8 +170,8 @@ class Engine:
         self._fanout = FanOut(roster, shards)
         waiters = self._waiters = Waiters(roster, shards, limits, outbox)
         self._inspection = Inspection(roster, shards, waiters.by_task, now_ms, lambda: homes.takeover.homeless())
+        self._inspection.waits = self._dispatcher.wait_times.by_task
         self._verdicts = Verdicts(roster, waiters, outbox)
-        self._inspection.waits = self._verdicts.waits
         homes = self._placement = Placement(
             roster,
             shards,

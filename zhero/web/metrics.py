@@ -148,7 +148,7 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
             {"task": task, "node": names[it.member.life]}, it.waits.get(task, [0] * (len(SPANS_MS) + 2))
         )
     ]
-    yield _family("zhero_job_wait_seconds", "histogram", "Time from ready to started", waits)
+    yield _family("zhero_job_wait_seconds", "histogram", "Time from due to assigned to a worker", waits)
     lags = [
         ("", {"node": names[it.member.life]}, it.loop_lag_ms / 1000) for it in members if it.loop_lag_ms is not None
     ]

@@ -34,6 +34,7 @@ from ..schema.values import JobId, Life, Outcome, Run, ShardId, Status, Work, ea
 from .loans import Loans
 from .lots import in_grants, lots_of
 from .turns import QUICK_MS, STRIDE, Accounts
+from .wait_times import WaitTimes
 
 TURN_SHARE = 32
 """Where several have room, one is lent such a part of its own at a time: only windows of short jobs are so wide."""
@@ -69,6 +70,7 @@ class Dispatcher:
         self._outbox = outbox
         self._agenda = outbox.agenda
         self._accounts = Accounts()
+        self.wait_times = WaitTimes()
         self._grants: dict[tuple[Life, str], tuple[ShardLog, list[GrantedLot]]] = {}
         self._after: dict[tuple[Life, str], int] = {}  # of those that go with copies; see `Grant.after`
         self._holds_back_until_ms: int | None = None
@@ -151,6 +153,7 @@ class Dispatcher:
     def _lend_lone(self, log: ShardLog, row: Row, job: JobId, now_ms: int, after: int) -> None:
         shard, account = log.shard, self._accounts[row.life]
         log.append(Lent([job], row.life))
+        self.wait_times.observe(shard, (job,), now_ms)
         claim, params = shard.claims[job], shard.claimed[job][HEAD:]
         account.turn += STRIDE // (row.slots or 1)
         account.quick_until_ms = now_ms + QUICK_MS
@@ -337,6 +340,7 @@ class Dispatcher:
         shard = log.shard
         paces = shard.paces_of(jobs)
         log.append(Lent(jobs, life, paces))
+        self.wait_times.observe(shard, jobs, now_ms)
         claims = shard.claims
         at_once: list[JobId] = []
         before: Claim | None = None

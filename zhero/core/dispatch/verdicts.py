@@ -8,8 +8,6 @@ executor keeps what it has reported until copies know of it too (`Settled`).
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
@@ -21,7 +19,6 @@ from ..schema.entries import DeadLettered, Done, Entry, Orphaned, RetryAt, Retur
 from ..schema.facts import JobRetried, JobStarted, VerdictIgnored
 from ..schema.messages import Settled
 from ..schema.records import Record
-from ..schema.requests import SPANS_MS
 from ..schema.values import SOMEDAY_MS, Finished, JobId, Life, Outcome, State, Status, Verdict, after
 from .rounds import drop_overtaken, is_overtaken
 from .waiters import Waiters
@@ -36,7 +33,6 @@ class Verdicts:
         self._roster = roster
         self._waiters = waiters
         self._outbox = outbox
-        self.waits = defaultdict[str, list[int]](lambda: [0] * (len(SPANS_MS) + 2))  # see `MemberStats.waits`
 
     def on_started(self, log: ShardLog, executor: Life, jobs: Sequence[JobId], now_ms: int) -> None:
         """The executor has begun these."""
@@ -48,14 +44,11 @@ class Verdicts:
             record = log.shard.note_started(job, now_ms)
             if record is not None:
                 started.append(record)
-        self._count_started(started, now_ms)
+        self._count_started(started)
 
-    def _count_started(self, records: list[Record], now_ms: int) -> None:
+    def _count_started(self, records: list[Record]) -> None:
         for record in records:
             header = record.header
-            wait_ms = max(0, now_ms - max(record.enqueued_at_ms, record.due_at_ms))
-            self.waits[header.task][0] += wait_ms
-            self.waits[header.task][1 + bisect_left(SPANS_MS, wait_ms)] += 1
             self._waiters.by_task[header.task]["started"] += 1
             if self._outbox.listening:
                 self._outbox.tell(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
@@ -79,16 +72,6 @@ class Verdicts:
             ):
                 done[job] = report.outcome
                 by_task[claim.header.task]["started"] += 1  # it has no record, and needs none
-                # The wait is counted as in `_count_started`, but without calls: every short job passes here.
-                ready_at_ms = claim.due_at_ms if claim.due_at_ms > claim.enqueued_at_ms else claim.enqueued_at_ms
-                wait_ms = now_ms - ready_at_ms if now_ms > ready_at_ms else 0
-                cells, bucket = self.waits[claim.header.task], 1
-                for limit_ms in SPANS_MS:
-                    if wait_ms <= limit_ms:
-                        break
-                    bucket += 1
-                cells[0] += wait_ms
-                cells[bucket] += 1
                 continue
             record = shard.record(job)
             if (
@@ -100,7 +83,7 @@ class Verdicts:
                 self._outbox.tell(VerdictIgnored(job, report.attempt))
             elif report.verdict is Verdict.DONE and record.header.step is not None:
                 if record.state is State.LENT:
-                    self._count_started([record], now_ms)
+                    self._count_started([record])
                 log.append(RetryAt(job, report.outcome, now_ms + SOMEDAY_MS, counted=False))  # it keeps its result
             elif report.verdict is Verdict.DONE:
                 done[job] = report.outcome
@@ -109,7 +92,7 @@ class Verdicts:
             else:
                 self._act_on(log, record, report, now_ms)
         if untold:
-            self._count_started(untold, now_ms)
+            self._count_started(untold)
         if done:
             log.append(Done(list(done), list(done.values()), now_ms))
         if executor != self._roster.mine.life:

@@ -307,7 +307,7 @@ class MemberStats:
     tasks: dict[str, dict[str, int]]
     spans: dict[str, list[int]]
     backlog: dict[str, list[int]] | None = None  # task -> ready, paused, limited, oldest ready in ms; None: unknown
-    waits: dict[str, list[int]] | None = None  # like `spans`: from ready to the report of the start
+    waits: dict[str, list[int]] | None = None  # like `spans`: from due to assigned
     loop_lag_ms: int | None = None
 
 

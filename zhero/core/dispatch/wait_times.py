@@ -1,0 +1,40 @@
+"""Histograms of how long runs wait between becoming due and being assigned to a worker.
+
+The wait is measured at the assignment, not at the report of the start. A coroutine that never suspends reports its
+start only with its result, so its run time would count as waiting.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable
+
+from ..jobs.shard import Shard
+from ..schema.records import Claim, Record
+from ..schema.requests import SPANS_MS
+from ..schema.values import JobId
+
+
+class WaitTimes:
+    """One histogram per task, in the layout of `MemberStats.waits`."""
+
+    def __init__(self) -> None:
+        self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(SPANS_MS) + 2))
+
+    def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
+        """Count jobs that have just been assigned."""
+        claims = shard.claims
+        previous: Claim | Record | None = None
+        cells: list[int] = []
+        wait_ms = bucket = 0
+        for job in jobs:
+            state = claims[job] if job in claims else shard.record_of(job)
+            if state is not previous:  # jobs that were enqueued together share one claim
+                previous, cells = state, self.by_task[state.header.task]
+                # No calls to `max`: this runs before the job starts, so it adds to the latency.
+                due_at_ms = state.due_at_ms if state.due_at_ms > state.enqueued_at_ms else state.enqueued_at_ms
+                wait_ms = now_ms - due_at_ms if now_ms > due_at_ms else 0
+                bucket = 1 + bisect_left(SPANS_MS, wait_ms)
+            cells[0] += wait_ms
+            cells[bucket] += 1
