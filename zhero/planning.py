@@ -32,7 +32,7 @@ TRIES = 100
 PLANS_PER_TURN = 200
 """So many are read in one turn of the loop."""
 LATER_S = 30
-"""When a schedule tries again whose job nobody could take."""
+"""The longest time that a schedule waits before it tries again to enqueue a job that was not accepted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,7 +253,8 @@ class Planning(Channel):
             try:
                 await enqueue_encoded(self, order.task, data, JobOptions(key=last))
             except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
-                raise Snooze(str(error), run_in=LATER_S) from error
+                period_s = order.every_ms / 1000 or LATER_S
+                raise Snooze(str(error), run_in=min(period_s, LATER_S)) from error
         following = order.next(instant_ms, last, ran)
         if following is not None:
             await self._put_plan(following, job)
