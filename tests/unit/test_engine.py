@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from zhero.core.draining import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, PRIORITY_MAX, SPAN_MAX_MS, Limits
 from zhero.core.schema.effects import Reply, Send, Start, Stop, Tell
 from zhero.core.schema.entries import Entry
@@ -204,8 +205,9 @@ def test_who_asks_again_is_told_accepted_even_when_there_is_no_room_or_the_node_
     assert refusal(node, mail(A, B)) is Refusal.QUEUE_FULL
     node.ask(Leave(1000))
     assert node.ask(mail(A)) == Accepted([A])
+    node.finished(A)
+    assert node.ask(mail(A)) == Accepted([A])
     assert refusal(node, mail(B)) is Refusal.LEAVING
-    assert refusal(node, mail(A, B)) is Refusal.LEAVING
 
 
 def test_an_id_of_the_callers_own_is_one_job_also_when_its_result_is_forgotten() -> None:
@@ -521,12 +523,16 @@ def test_a_node_leaves_when_its_last_job_has_ended() -> None:
     assert list(node.answers.values()) == [Left(0)]
 
 
-def test_a_node_whose_time_is_up_leaves_whatever_runs() -> None:
+def test_node_leaves_even_if_an_interrupted_run_never_stops() -> None:
     node = Node(MAIL, capacity=1)
-    node.enqueue("mail", 3)
+    running, _, _ = node.enqueue("mail", 3)
     node.ask(Leave(1000))
     assert node.engine.deadline_ms() == node.now_ms + 1000
     node.tick(999)
+    assert node.answers == {}
+    node.tick(1)
+    assert node.stops == [running]
+    node.tick(STOP_MS - 1)
     assert node.answers == {}
     node.tick(1)
     assert list(node.answers.values()) == [Left(3)]
@@ -563,9 +569,10 @@ def test_what_was_cancelled_in_its_queue_is_not_waited_for() -> None:
 
 def test_an_all_job_is_one_lost_job_whatever_parts_it_has() -> None:
     node = Node(CLEAN, MAIL, capacity=1)
-    node.enqueue("mail")
+    (running,) = node.enqueue("mail")
     node.enqueue("clean", 2)
     node.ask(Leave(0))
+    node.cannot_stop(running)
     assert list(node.answers.values()) == [Left(3)]
 
 

@@ -185,6 +185,7 @@ class Draining:
                     self._transfer.give(log, to, partial(self._on_gift, to), now_ms)
         else:  # other draining members may need a job from here
             self._dispatcher.closed = self._stop_by_ms is not None
+            self._dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
             self._lingers_until_ms = None
         if self._expects_heir_until_ms is not None and now_ms >= self._expects_heir_until_ms:
@@ -229,7 +230,6 @@ class Draining:
             # in seed 7200242 a node left before it had met anybody, and became the owner of a queue that had another.
             log.frozen = log.frozen or bool(self._roster.others)
         self._rejoin.close()
-        self._loans.starts.close()
         self._membership.leave()
         for asker in self._askers:
             self._outbox.answer(asker, Left(lost))

@@ -41,6 +41,8 @@ TURN_SHARE = 32
 GRANT_MAX_COUNT = 1_000
 CHECK_MS = 5_000
 """How often loans that were there the last time are asked after."""
+CHECK_DRAINING_MS = 250
+"""The interval while the node drains: it does not leave before it knows what became of its assignments."""
 
 
 class Dispatcher:
@@ -82,6 +84,7 @@ class Dispatcher:
         self._renamed: set[Work] = set()  # was told of; bound: the kinds of jobs
         self.now_ms = 0  # of this settling, for what goes on when its copies exist
         self._check_at_ms = 0
+        self._check_ms = CHECK_MS
         self._checked: dict[tuple[ShardId, JobId], int] = {}  # lent to others at the last check -> attempt
 
     # --- what members say -----------------------------------------------------------------------------------------
@@ -453,6 +456,11 @@ class Dispatcher:
 
     # --- loans that got lost --------------------------------------------------------------------------------------
 
+    def check_often(self, now_ms: int) -> None:
+        """Look for lost assignments at short intervals from now on."""
+        self._check_ms = CHECK_DRAINING_MS
+        self._check_at_ms = min(self._check_at_ms, now_ms + CHECK_DRAINING_MS)
+
     def tick(self, now_ms: int) -> list[tuple[ShardLog, list[JobId]]]:
         """Ask after what was lent long ago: a home may have died between a lend and its grant.
 
@@ -464,7 +472,7 @@ class Dispatcher:
         """
         if now_ms < self._check_at_ms:
             return []
-        self._check_at_ms = now_ms + CHECK_MS
+        self._check_at_ms = now_ms + self._check_ms
         before, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
         for log in self._shards.logs:

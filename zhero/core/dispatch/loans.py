@@ -612,11 +612,12 @@ class Loans:
     def interrupt_all(self) -> None:
         """Stop every run so that its job can continue on another node, and start no more."""
         self.give_all_back()
-        for loan in self._waits.values():  # the primary requeues these when this node has left
+        unstarted = [*self._waits.values(), *[self._held.pop(job) for job in self.starts.drop_all()]]
+        for loan in unstarted:  # the primary requeues these when this node has left
             self._uncount(loan)
         self._waits.clear()
         for job in self._held:
-            self.starts.stop(job, requeue=True)
+            self._outbox.stop(job, requeue=True)
 
     @property
     def has_stoppable_runs(self) -> bool:

@@ -51,13 +51,14 @@ class Starts:
             else:
                 self._outbox.start(runs)
 
-    def stop(self, job: JobId, *, requeue: bool = False) -> None:
+    def stop(self, job: JobId) -> None:
         """End a run. One that waits is given to the executor for that, which reports it and never begins it."""
         for _, _, runs in self.waiting:
             self._outbox.start([run for run in runs if run.job == job])
             runs[:] = [run for run in runs if run.job != job]
-        self._outbox.stop(job, requeue=requeue)
+        self._outbox.stop(job)
 
-    def close(self) -> None:
-        """This node has left: what waits runs elsewhere."""
-        self.waiting = []
+    def drop_all(self) -> list[JobId]:
+        """Forget the runs that are waiting, and return their jobs."""
+        waiting, self.waiting = self.waiting, []
+        return [run.job for _, _, runs in waiting for run in runs]

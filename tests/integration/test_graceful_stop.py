@@ -1,0 +1,74 @@
+"""Real jobs on a node that is stopping."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import zhero
+
+pytestmark = pytest.mark.anyio
+
+
+async def until_draining(node):
+    async with asyncio.timeout(20):
+        while node.state != "draining":
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("journal", ["none", "configured"])
+async def test_job_on_the_last_node_can_use_every_feature(journal, tmp_path):
+    started, results = asyncio.Event(), []
+
+    @zhero.task(max_running=1)
+    async def double(number: int) -> int:
+        return 2 * number
+
+    @zhero.task
+    async def parent(api: zhero.Node) -> None:
+        started.set()
+        await until_draining(api)
+        await zhero.current().save(1)
+        results.append(await (await double.enqueue(1)).result(20))
+        flow = zhero.Flow("twice")
+        flow.add(double, number=flow.add(double, number=2))
+        results.append(await (await flow.enqueue()).result(20))
+
+    async with zhero.Node(tasks=[double, parent], data_dir="none" if journal == "none" else tmp_path / "journal"):
+        await parent.enqueue()
+        await started.wait()
+    assert results == [2, 8]
+
+
+@pytest.mark.parametrize("on_cancel", ["propagates", "returns", "raises"])
+async def test_interrupted_job_resumes_after_any_number_of_restarts(on_cancel, tmp_path):
+    saved = asyncio.Event()
+
+    @zhero.task
+    async def export() -> int:
+        page = (zhero.current().saved or 0) + 1
+        if page == 5:
+            return page
+        await zhero.current().save(page)
+        saved.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            if on_cancel == "propagates":
+                raise
+            if on_cancel == "raises":
+                raise OSError("the connection was closed") from None
+        return -1
+
+    def node():
+        return zhero.Node(tasks=[export], data_dir=tmp_path / "journal", drain_timeout=0.05)
+
+    for restart in range(4):
+        async with node():
+            if not restart:
+                job = await export.enqueue()
+            await asyncio.wait_for(saved.wait(), 20)
+            saved.clear()
+    async with node() as last:
+        assert await last.result(job.id, 20) == 5

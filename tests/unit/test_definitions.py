@@ -1,0 +1,105 @@
+"""Which members run a job while different versions of its task are in the cluster."""
+
+from __future__ import annotations
+
+import runpy
+
+import pytest
+
+import zhero
+from zhero.codec.values import encode
+from zhero.core.schema.definitions import Definition, parse_definition
+from zhero.core.schema.facts import TaskMixed
+from zhero.core.schema.requests import Enqueue
+from zhero.core.schema.values import TaskSpec
+from zhero.tasks.task import internals
+
+from .cluster import formed
+
+OLD = Definition("shop.tasks:send", "tasks.py", "1", required=("to",), has_signature=True)
+NEW = OLD._replace(digest="2", optional=("colour",))
+
+
+def cluster_of(scope="any", **members):
+    cluster = formed(*members)
+    for name, it in members.items():
+        cluster.peers[name].define(
+            TaskSpec("send", scope, version=it.version, function=it.function, definition=it.text)
+        )
+    cluster.run(3_000)
+    return cluster
+
+
+def runners(cluster, definition, **params):
+    """Enqueue jobs with these arguments and return the members that ran them."""
+    jobs = [cluster.new_id() for _ in range(30)]
+    text = "" if definition is None else definition.text
+    cluster.peers["a"].ask(Enqueue("send", [(job, encode(params, "params")) for job in jobs], definition=text))
+    cluster.run(5_000)
+    return set(cluster.shares(jobs))
+
+
+@pytest.mark.parametrize("caller", [NEW, None], ids=["by task", "by name"])
+def test_only_jobs_with_the_new_argument_avoid_old_code(caller):
+    cluster = cluster_of(a=OLD, b=NEW)
+    assert runners(cluster, caller, to="ann", colour="red") == {"b"}
+    assert runners(cluster, caller, to="ann") == {"a", "b"}
+    assert not cluster.peers["a"].told(TaskMixed)
+
+
+def test_old_jobs_avoid_code_with_a_new_required_argument():
+    cluster = cluster_of(a=OLD, b=OLD._replace(digest="2", required=("colour", "to")))
+    assert runners(cluster, OLD, to="ann") == {"a"}
+
+
+def test_job_needs_at_least_its_version():
+    cluster = cluster_of(a=OLD, b=OLD._replace(version=2))
+    assert runners(cluster, OLD._replace(version=2), to="ann") == {"b"}
+    assert runners(cluster, OLD, to="ann") == {"a", "b"}
+
+
+def test_broadcast_reaches_every_version_that_accepts_it():
+    cluster = cluster_of("all", a=OLD, b=NEW._replace(version=2))
+    cluster.peers["a"].ask(
+        Enqueue("send", [(cluster.new_id(), encode({"to": "ann"}, "params"))], definition=NEW._replace(version=2).text)
+    )
+    cluster.run(1_000)
+    assert [len(peer.runs) for peer in cluster.peers.values()] == [1, 1]
+
+
+def test_job_waits_for_new_workers_while_only_the_web_node_is_new():
+    cluster = cluster_of(a=NEW, b=OLD)
+    web = cluster.peers["a"]
+    web.do(lambda now_ms: web.engine.capacity(0, now_ms))
+    cluster.run(2_000)
+    assert runners(cluster, NEW, to="ann", colour="red") == set()
+    cluster.peers["b"].define(TaskSpec("send", definition=NEW.text))
+    cluster.run(5_000)
+    assert len(cluster.peers["b"].runs) == 30
+
+
+@pytest.mark.parametrize(
+    ("file", "digest", "expected"),
+    [("tasks.py", "2", {"a", "b"}), ("jobs.py", "1", {"a", "b"}), ("", "2", {"a", "b"}), ("jobs.py", "2", {"a"})],
+)
+def test_programs_differ_only_if_code_and_file_name_differ(file, digest, expected):
+    cluster = cluster_of(a=OLD, b=OLD._replace(function="other:send", file=file, digest=digest))
+    assert runners(cluster, OLD, to="ann") == expected
+
+
+def test_definition_does_not_depend_on_path_or_line_numbers(tmp_path):
+    def load(name, text):
+        (tmp_path / name).write_text(text)
+        task = zhero.task(runpy.run_path(str(tmp_path / name))["send"])
+        return parse_definition(internals(task).job_options.definition)
+
+    code = "def send(to, colour='red', **more):\n    return to in {'ann', 'bob'}\n"
+    one, moved, other = load("a.py", code), load("b.py", f"\n\n{code}"), load("c.py", code.replace("ann", "eve"))
+    assert one.is_same_program(moved)
+    assert not one.is_same_program(other)
+    assert (one.file, one.required, one.optional, one.takes_any) == ("a.py", ("to",), ("colour",), True)
+
+
+@pytest.mark.parametrize("text", ["", "shop:send", "a\0b\0c\0x", "\0" * 9, "a\0b\0c\0" + "9" * 9_000])
+def test_unreadable_definition_excludes_no_member(text):
+    assert OLD.accepts(parse_definition(text))

@@ -1,0 +1,143 @@
+"""A graceful stop is not a failure: calls still work, permits are kept, and jobs keep their order."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from zhero.core.schema.requests import Accepted, AwaitResult, Did, Ended, Enqueue, Leave, Left, Save
+from zhero.core.schema.values import NO_PARAMS, Limit, Status, TaskSpec
+
+from .cluster import T, formed
+
+ONE = TaskSpec("one", limits=(Limit("one", running=1),))
+ORDERED = TaskSpec("ordered", limits=(Limit("ordered", running=1, in_order=True),))
+
+
+def enqueue(peer, task="t", **fields):
+    job = peer.cluster.new_id()
+    assert peer.hear(Enqueue(task, [(job, NO_PARAMS)], **fields)) == Accepted([job])
+    return job
+
+
+def set_slots(peer, count, waiting=0):
+    peer.do(partial(peer.engine.capacity, count, waiting=waiting))
+
+
+def start_long_job(cluster, peer, task="t"):
+    """Start a job on that member that outlasts every drain."""
+    for other in cluster.peers.values():
+        set_slots(other, 4 if other is peer else 0)
+    cluster.run(1_500)
+    peer.works_ms = 600_000
+    job = enqueue(peer, task)
+    cluster.until(lambda: job in peer.executing)
+    peer.works_ms = 5
+    for other in cluster.peers.values():
+        set_slots(other, 4)
+    cluster.run(1_500)
+    return job
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.parametrize("after_ms", [0, 1, 500])
+def test_draining_node_accepts_jobs(is_owner, after_ms):
+    cluster = formed("a", "b", "c")
+    leaver = next(peer for peer in cluster.peers.values() if peer.owns == is_owner)
+    start_long_job(cluster, leaver)
+    leaver.ask(Leave(20_000))
+    cluster.run(after_ms)
+    jobs = [enqueue(leaver), enqueue(leaver, delay_ms=100)]
+    assert leaver.outcomes(jobs) == {"succeeded": 2}
+    assert len(cluster.runs_of(jobs)) == 2
+
+
+@pytest.mark.parametrize("disks", [True, False])
+def test_owner_leaves_last_when_all_nodes_stop(disks):
+    cluster = formed("a", "b", disks=disks)
+    owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.owns)
+    start_long_job(cluster, worker)
+    worker.ask(Leave(20_000))
+    ref = owner.ask(Leave(20_000))
+    cluster.run(2_000)
+    assert ref not in owner.replies
+    enqueue(worker, delay_ms=60_000)
+
+
+def test_last_node_runs_the_job_that_a_running_job_waits_for():
+    cluster = formed("a", disks=True)
+    (node,) = cluster.peers.values()
+    start_long_job(cluster, node)
+    node.ask(Leave(20_000))
+    child = enqueue(node)
+    cluster.run(500)
+    assert not cluster.runs_of([child])  # it is left in the journal
+    set_slots(node, 5, waiting=1)
+    answer = node.hear(AwaitResult(child))
+    assert isinstance(answer, Ended)
+    assert answer.outcome.status is Status.SUCCEEDED
+
+
+def test_permit_is_kept_until_the_interrupted_run_has_stopped():
+    cluster = formed("a", "b", specs=(ONE,))
+    a, b = cluster.peers.values()
+    first = start_long_job(cluster, b, "one")
+    second = enqueue(a, "one")
+    stop, b._interrupt = b._interrupt, lambda run: cluster.later(2_000, partial(stop, run), b)
+    ref = b.ask(Leave(0))
+    cluster.run(1_900)
+    assert len(cluster.runs_of([first, second])) == 1
+    cluster.run(1_000)
+    assert b.replies[ref] == Left(0)
+    assert a.outcomes([first, second]) == {"succeeded": 2}
+
+
+@pytest.mark.parametrize("is_thread", [True, False])
+def test_graceful_stops_use_no_retry_and_poison_no_job(is_thread):
+    cluster = formed("web", slots=0)
+    web = cluster.peers["web"]
+    (job,) = web.put("t")
+    for number in range(5):
+        worker = cluster.start(f"worker-{number}", "web")
+        worker.works_ms = 600_000
+        worker.define(T)
+        cluster.run(2_000)
+        assert worker.executing[job].tries == 1
+        if is_thread:
+            worker._interrupt = lambda run, worker=worker: worker.do(partial(worker.engine.cannot_stop, run.job))
+        assert worker.hear(Leave(100)) == Left(0)
+        cluster.run(10)
+        cluster.kill(worker.name)
+
+
+def test_new_member_can_save_at_once():
+    cluster = formed("web", slots=0)
+    (job,) = cluster.peers["web"].put("t")
+    worker = cluster.start("worker", "web")
+    worker.works_ms = 600_000
+    worker.define(T)
+    cluster.until(lambda: job in worker.executing)
+    assert worker.hear(Save(job, b"\x01")) == Did(True)
+    assert cluster.peers["web"].engine.shards.own.shard.record(job).saved == b"\x01"
+
+
+def test_handoff_keeps_the_order_of_jobs_with_different_headers():
+    cluster = formed("a", "b", slots=0, specs=(ORDERED,))
+    owner, other = sorted(cluster.peers.values(), key=lambda peer: not peer.owns)
+    kinds = [{}, {"carried": (("trace", "1"),)}, {"function": "new:ordered"}]
+    jobs = [enqueue(owner, "ordered", **kinds[number % 3]) for number in range(12)]
+    assert owner.hear(Leave(5_000)) == Left(0)
+    set_slots(other, 4)
+    cluster.run(5_000)
+    assert [it.run.job for it in cluster.runs_of(jobs)] == jobs
+
+
+def test_at_most_once_job_is_not_repeated_after_an_interruption():
+    cluster = formed("a", "b", specs=(replace(T, name="careful", once=True),))
+    a, b = cluster.peers.values()
+    job = start_long_job(cluster, b, "careful")
+    assert b.hear(Leave(500)) == Left(0)
+    assert a.outcomes([job]) == {"lost": 1}
+    assert len(cluster.runs_of([job])) == 1
