@@ -36,7 +36,7 @@ from .runtime.adoption import Adoption, may_have_guests
 from .runtime.clock import Clock
 from .runtime.driver import Driver, Setup, journal_in
 from .runtime.execution.greenlets import refuse_greenlets
-from .runtime.execution.handlers import RUNNING, Handler
+from .runtime.execution.handlers import RUNNING, Handler, redacted
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.journal.data_dir import DataDir, slot
 from .runtime.lifecycle import Lifecycle
@@ -262,11 +262,11 @@ class Node(Hub):
         return await result if asyncio.iscoroutine(result) else result
 
     def log(self, message: str, severity: str = "info") -> None:
-        """Write a line to the log `zhero`; takes a severity, or one of the origin's colours."""
+        """Write a line to the log `zhero`, with a severity or a colour. Sensitive params of the job are redacted."""
         if severity not in SEVERITIES and severity not in COLOURS:
             known = ", ".join([*SEVERITIES, *COLOURS])
             raise ParamsInvalid(f"log: no severity or colour {severity!r}; known are {known}")
-        self._log.say(SEVERITIES.get(severity, logging.INFO), message, severity)
+        self._log.say(SEVERITIES.get(severity, logging.INFO), redacted(str(message)), severity)
 
     # --- life -----------------------------------------------------------------------------------------------------
 

@@ -162,6 +162,22 @@ async def test_sensitive_value_is_in_no_output(
     assert task is in_child or "note on (hidden)" in outputs["spans"]
 
 
+async def test_api_log_is_redacted(caplog: pytest.LogCaptureFixture) -> None:
+    @zhero.task(name="logs", sensitive=("token",))
+    def logs(token: str) -> None:
+        node.log(f"using {token}")
+        node.log(KeyError(token))
+
+    caplog.set_level(logging.INFO, "zhero")
+    async with zhero.Node(tasks=[logs]) as node:
+        await (await logs.enqueue("s3cret\tkey")).result(PATIENCE_S)
+        logs.run("s3cret\tkey")
+        node.log("outside a job")
+    assert "s3cret" not in caplog.text
+    assert caplog.messages.count("using (hidden)") == caplog.messages.count("'(hidden)'") == 2
+    assert "outside a job" in caplog.messages
+
+
 @zhero.task(retries=1, backoff=0)
 async def rejects(name: str) -> None:
     raise ValueError(name)

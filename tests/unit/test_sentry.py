@@ -261,4 +261,5 @@ def test_flow_whose_step_cannot_start_is_reported_once() -> None:
             await node.advance()
 
     asyncio.run(main())
-    assert reported() == ["StepFailed"]
+    assert reported() == ["CanNotBegin"]
+    assert EVENTS[0]["tags"]["zhero.task"] == "charge"

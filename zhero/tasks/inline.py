@@ -14,11 +14,11 @@ from ..core.schema.values import Header, IdSource, Run, shown_id
 from ..runtime.execution.handlers import INLINE, Context, Running
 
 
-def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object) -> Any:
+def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, sensitive: tuple[str, ...]) -> Any:
     """Call a task's function as the first attempt of a job that was never queued."""
     job = IdSource(int.from_bytes(os.urandom(8))).take()
     now_ms = time.time_ns() // 1_000_000
-    running = Running(Run(job, Header(task), params, 1, 1, 0, now_ms), node)
+    running = Running(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)
     context = Context(shown_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
     with _current(context):
         result = call()

@@ -649,7 +649,8 @@ class Task:
                 copy = decode(data)
             except ParamsInvalid as error:
                 raise ParamsInvalid(f"task {self.name}: {error}") from error
-        return run_inline(lambda: self.call(copy, api), self.name, data, api or self._hub)
+        sensitive = self._definition.spec.sensitive
+        return run_inline(lambda: self.call(copy, api), self.name, data, api or self._hub, sensitive)
 
     @contextlib.contextmanager
     def hiding(self, *batch: Mapping[str, Any]) -> Generator[None]:

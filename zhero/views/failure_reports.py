@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..core.dispatch.graph import CAN_NOT_BEGIN, STEP_FAILED
+from ..core.dispatch.graph import could_not_start
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.facts import JobEnded
 from ..core.schema.values import Carried, Failure, Finished, Run, Status, Verdict, shown_id
@@ -57,11 +57,9 @@ def report_run(run: Run, finished: Finished) -> None:
 
 
 def report_finished(event: JobEnded) -> None:
-    """Report a job of this primary if it crashed, was lost, or is a flow with a step that could not start."""
-    default = _REPORTED_BY_PRIMARY.get(event.status)
-    failure = event.failure
-    if failure is not None and failure.kind == STEP_FAILED and f") failed: {CAN_NOT_BEGIN}: " in failure.message:
-        default = failure  # no worker ran the step, so none has reported it
+    """Report a job of this primary if it crashed, was lost, or is a flow step that could not start."""
+    # No worker ran a step that could not start, so none has reported it.
+    default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
     if default is not None:
         _send(FailureReport(event.task, shown_id(event.job, event.key), event.attempt, event.failure or default))
 

@@ -123,8 +123,12 @@ def record_of(shard: Shard, job: JobId) -> Record:
 
 def _never_began(record: Record) -> bool:
     """Whether somebody wants a step to be tried again that could not be given what it needs."""
-    failure = None if record.outcome is None else record.outcome.failure
-    return record.state is State.READY and failure is not None and failure.kind == CAN_NOT_BEGIN
+    return record.state is State.READY and record.outcome is not None and could_not_start(record.outcome.failure)
+
+
+def could_not_start(failure: Failure | None) -> bool:
+    """Return whether the flow failed a step without running it. An exception of the same name has a traceback."""
+    return failure is not None and failure.kind == CAN_NOT_BEGIN and not failure.traceback
 
 
 def step_of(shard: Shard, job: JobId) -> Step:

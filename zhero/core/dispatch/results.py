@@ -28,6 +28,7 @@ from ..schema.validation import is_valid_progress
 from ..schema.values import Finished, Header, JobId, Life, Outcome, Progress, ShardId, Status
 from .dispatcher import Dispatcher
 from .fanout import FanOut
+from .graph import could_not_start
 from .scheduler import Schedule
 from .verdicts import Verdicts
 from .waiters import Waiters
@@ -195,7 +196,8 @@ class Results:
             went_on = True
             record = ending.record
             step = record.header.step
-            is_gathered = step is not None and step.each != ""  # its elements have run, and were told
+            # The elements of a mapped step are reported in its place, unless the step itself could not start.
+            is_gathered = step is not None and step.each != "" and not could_not_start(ending.outcome.failure)
             if not is_gathered:
                 self._tell(
                     record.job, record.header, record.attempt, record.started_at_ms, ending.outcome, ending.at_ms

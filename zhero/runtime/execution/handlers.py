@@ -376,6 +376,15 @@ def _check_kept(why_not: str) -> None:
         raise NotRunning(why_not)
 
 
+def redacted(text: str) -> str:
+    """Return the text without the sensitive values of the current job and of the current `task.run()` call."""
+    inline = INLINE.get(None)
+    for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
+        if running is not None and (veil := running.veil()) is not None:
+            text = veil.over(text)
+    return text
+
+
 def current_or_none() -> Context | None:
     """The job that this code runs in, or None outside of one."""
     running = RUNNING.get(None)
