@@ -134,7 +134,7 @@ LINES: dict[str, Line] = {
         "P2",
         "failover.placement",
         "                follow(log, life, now)",
-        "                orphan(log, life, now_ms)",
+        "                orphan(log, life, now_ms, ended=self._roster.how_ended(life))",
     ),
     # --- P3: nothing early ---
     "clocks of two homes are taken for one": Line(

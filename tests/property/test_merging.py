@@ -56,6 +56,7 @@ from zhero.core.schema.values import (
     NodeId,
     Outcome,
     ShardId,
+    Standing,
     State,
     Status,
     round_id,
@@ -247,7 +248,7 @@ def test_a_round_that_may_have_begun_is_not_run_again_after_later_ones(how: str)
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = round_id("tick", 2)
     if how == "its member is gone":
-        orphan(log, A, 3_000, unseen=True)
+        orphan(log, A, 3_000, ended=Standing.DEAD, unseen=True)
     else:
         roster = Roster(Member(A, "a", "tcp://a:1", 1, "0"))
         Verdicts(roster, cast("Waiters", None), Outbox()).on_not_held(log, A, [job], 3_000)

@@ -10,7 +10,7 @@ import pytest
 from zhero.core.schema.requests import Accepted, AwaitResult, Did, Ended, Enqueue, Leave, Left, Save
 from zhero.core.schema.values import NO_PARAMS, Limit, Status, TaskSpec
 
-from .cluster import T, formed
+from .cluster import ALL, T, formed
 
 ONE = TaskSpec("one", limits=(Limit("one", running=1),))
 ORDERED = TaskSpec("ordered", limits=(Limit("ordered", running=1, in_order=True),))
@@ -141,3 +141,26 @@ def test_at_most_once_job_is_not_repeated_after_an_interruption():
     assert b.hear(Leave(500)) == Left(0)
     assert a.outcomes([job]) == {"lost": 1}
     assert len(cluster.runs_of([job])) == 1
+
+
+def test_node_starts_no_job_shortly_before_its_deadline():
+    cluster = formed("a", disks=True)
+    (node,) = cluster.peers.values()
+    start_long_job(cluster, node)
+    set_slots(node, 5, waiting=1)
+    node.ask(Leave(20_000))
+    early = enqueue(node)
+    cluster.run(16_000)
+    late = enqueue(node)
+    cluster.run(3_000)
+    assert [it.run.job for it in cluster.runs_of([early, late])] == [early]
+
+
+@pytest.mark.parametrize("after_ms", range(4))
+def test_broadcast_succeeds_while_a_member_leaves(after_ms):
+    cluster = formed("a", "b", "c")
+    leaver = next(peer for peer in cluster.peers.values() if not peer.owns)
+    caller = next(peer for peer in cluster.peers.values() if peer is not leaver)
+    leaver.ask(Leave(5_000))
+    cluster.run(after_ms)
+    assert caller.outcomes(caller.put(ALL.name)) == {"succeeded": 1}

@@ -49,6 +49,8 @@ ASK_MS = LATE_MS + 500
 """Who does not know yet what is still its own may find out for so long, though its time is up, and whose loop was late
 hears first what has come meanwhile: until then it can't say which jobs have ended here, and they would run again. So a
 member whose loop is late is waited for, too."""
+LAST_START_PERCENT = 75
+"""After this share of its drain time the node starts no job that can wait: the deadline might cut the run short."""
 STOP_MS = 4_000
 """How long the node waits for interrupted runs to stop. The executor ends them by force before this is over."""
 
@@ -96,6 +98,7 @@ class Draining:
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
         self._askers: list[Asker] = []
         self._until_ms = 0
+        self._last_start_ms: int | None = None  # None once it has passed
         self._refused_by: dict[Life, None] = {}
         self._clients: dict[Life, int] = {}
         self._lingers_until_ms: int | None = None
@@ -130,6 +133,8 @@ class Draining:
         self._clients.clear()
         self._askers.append(asker)
         self._until_ms = now_ms + call.within_ms
+        if len(self._askers) == 1 or self._last_start_ms is not None:
+            self._last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
 
     def visit(self) -> None:
         """It will leave soon, and others know so from the start."""
@@ -164,12 +169,15 @@ class Draining:
         until_ms = self._until_ms + ASK_MS if self._rejoin.is_open else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
-        return earliest(until_ms, self._lingers_until_ms, self._expects_heir_until_ms)
+        last_start_ms = self._last_start_ms if self._journal.keeps or self._roster.others else None
+        return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_heir_until_ms)
 
     def settle(self, now_ms: int) -> None:
         """Hand over what is left to do, and wait for what runs; a node that is alone works on instead."""
         if not self._askers:
             return
+        if self._last_start_ms is not None and now_ms >= self._last_start_ms:
+            self._last_start_ms = None
         heir = self._heir()
         if self._takes_jobs(heir):
             self._loans.closed = False
@@ -208,6 +216,8 @@ class Draining:
     def _takes_jobs(self, heir: Row | None) -> bool:
         """Whether this node still starts jobs."""
         if self._stop_by_ms is not None:
+            return False
+        if self._last_start_ms is None and (heir is not None or self._journal.keeps):
             return False
         if self.has_waiting_jobs and not any(row.has_workers and not row.leaves for row in self._roster.others):
             return True  # otherwise nobody would run the job that it waits for
@@ -281,7 +291,7 @@ class Draining:
         if others_leave and self._ownership.is_mine:
             return True  # the owner leaves last: the others' jobs may still enqueue delayed jobs or start flows
         if self._journal.keeps:
-            return self._has_work() and not self._journal.takes_work
+            return self._has_work() and not self._loans.closed
         heir_may_come = others_leave or self._expects_heir_until_ms is not None
         return self._has_work() or (heir_may_come and self._shards.jobs_count > 0)
 

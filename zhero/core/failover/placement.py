@@ -125,7 +125,7 @@ class Placement:
             if log.frozen:
                 continue
             if now is None:
-                orphan(log, life, now_ms, crashed=self._roster.has_crashed(life))
+                orphan(log, life, now_ms, ended=self._roster.how_ended(life))
             else:
                 follow(log, life, now)
         self.takeover.on_gone(gone, now_ms)

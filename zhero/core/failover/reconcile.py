@@ -38,11 +38,12 @@ from ..schema.entries import (
 from ..schema.messages import LoanHeld
 from ..schema.records import Chunk, Plan, Record, SpreadOut, whole_of
 from ..schema.validation import is_valid_chunk
-from ..schema.values import NO_JOB, Failure, JobId, Life, NodeId, Outcome, ShardId, State, Status
+from ..schema.values import NO_JOB, Failure, JobId, Life, NodeId, Outcome, ShardId, Standing, State, Status
 
 POISON_KILLS = 3
 """A job that so many members died of is not run again."""
 _LOST = Outcome(Status.LOST)
+_SKIPPED = Outcome(Status.SKIPPED)
 _WAITS = (State.READY, State.DELAYED)
 _UNBEGUN = (*_WAITS, State.DOUBTFUL)
 _LIVE = (*_UNBEGUN, State.LENT, State.RUNNING)
@@ -283,18 +284,20 @@ def _chunk_of(loan: LoanHeld, executor: Life) -> Chunk:
     return Chunk(records=[record])
 
 
-def orphan(log: ShardLog, life: Life, now_ms: int, *, crashed: bool = True, unseen: bool = False) -> None:
+def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, unseen: bool = False) -> None:
     """Requeue the jobs of a member that is gone, or finish those that cannot run again.
 
     Args:
-        crashed: the member died. Only then do its running jobs count towards `POISON_KILLS`.
+        ended: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
         unseen: this node was not the home, so it can't tell what had been started there.
     """
     shard = log.shard
     for parts in list(shard.parts.values()):
-        lost = [part for part, member in parts.open.items() if member == life]
-        if lost:
-            log.append(Done(lost, [_LOST] * len(lost), now_ms))
+        its = [shard.record_of(part) for part, member in parts.open.items() if member == life]
+        # A broadcast that reaches a member as it leaves has not failed.
+        outcomes = [_SKIPPED if ended is Standing.LEFT and not it.attempt else _LOST for it in its]
+        if its:
+            log.append(Done([it.job for it in its], outcomes, now_ms))
     revived = [it.job for it in shard.records.values() if it.target == life and it.state in _WAITS]
     if revived:
         log.append(Done(revived, [_LOST] * len(revived), now_ms))
@@ -303,7 +306,7 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, crashed: bool = True, unse
     again: list[JobId] = []
     killed: list[JobId] = []
     for record in [it for it in shard.records.values() if it.executor == life]:
-        may_have_killed = crashed and (unseen or record.state is State.RUNNING)
+        may_have_killed = ended is Standing.DEAD and (unseen or record.state is State.RUNNING)
         if record.header.once or record.target == life or is_overtaken(shard, record.job):
             log.append(Done([record.job], [_LOST], now_ms))
         elif record.cancel_asked:

@@ -535,7 +535,7 @@ class Takeover:
         for life in sorted(it for it in members if it not in self._roster and of in (None, it.node)):
             now = self._roster.now(life)
             if now is None:
-                orphan(target, life, now_ms, crashed=self._roster.has_crashed(life), unseen=True)
+                orphan(target, life, now_ms, ended=self._roster.how_ended(life), unseen=True)
             else:
                 follow(target, life, now)
 

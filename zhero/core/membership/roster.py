@@ -335,13 +335,13 @@ class Roster:
         row.count, row.joined = count, joined
         self._view = self._peers = None
 
-    def has_crashed(self, life: Life) -> bool:
-        """Whether an incarnation that is gone is known to have died instead of stopping gracefully."""
+    def how_ended(self, life: Life) -> Standing | None:
+        """Return DEAD or LEFT for an incarnation that is gone, or None if this node does not know."""
         gone = self.gone.get(life)
         if gone is not None:
-            return gone.standing is Standing.DEAD
+            return gone.standing
         # A node requeues its own runs in its journal when it stops gracefully. Any that remain were cut by a crash.
-        return life.node == self.mine.life.node
+        return Standing.DEAD if life.node == self.mine.life.node else None
 
     def ended_in_sight(self, life: Life) -> bool:
         """Whether that life has left, or died while it was heard: then it has begun nothing that its backups lack."""
