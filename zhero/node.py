@@ -38,6 +38,7 @@ from .runtime.driver import Driver, Setup, journal_in
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import RUNNING, Handler, redacted
 from .runtime.execution.main_module import refuse_while_imported
+from .runtime.forks import watch_forks
 from .runtime.journal.data_dir import DataDir, slot
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import Site
@@ -296,6 +297,7 @@ class Node(Hub):
         self.settings = it = self.settings.renamed()
         self.name = self._life.name = it.name
         refuse_greenlets()
+        watch_forks()
         self.renew_ids()
         wrong = "" if it.secret_file is None else who_reads(it.secret_file)
         if wrong:

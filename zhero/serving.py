@@ -23,6 +23,7 @@ from typing import Any, Self
 from .errors import NodeError, NotRunning
 from .logger import LOG
 from .node import Node
+from .runtime import forks
 
 SAME_S = 0.5
 NUMBERS = (signal.SIGINT, signal.SIGTERM)  # whoever waits for the second has both
@@ -101,9 +102,12 @@ class _Signals:
 
     def __enter__(self) -> Self:
         self._before = {number: signal.signal(number, self._on_signal) for number in NUMBERS}
+        forks.replaced_handlers.update(self._before)
+        forks.watch_forks()
         return self
 
     def __exit__(self, *_: object) -> None:
+        forks.replaced_handlers.clear()
         for number, handler in self._before.items():
             signal.signal(number, handler)
 

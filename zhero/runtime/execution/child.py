@@ -46,6 +46,7 @@ from msgpack import packb, unpackb
 
 from ...core.schema.values import SUCCEEDED, Failure, Header, JobId, Outcome, Progress, Run, Status
 from ...errors import TaskNotFound
+from ..forks import watch_forks
 from . import main_module
 from .handlers import (
     KEEP,
@@ -163,6 +164,7 @@ def main() -> None:
     _die_with(parent)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _ignore)
+    watch_forks()
     os.set_inheritable(descriptor, False)  # what a job starts must not keep the connection open
     connection = socket.socket(fileno=descriptor)
     requests: SimpleQueue[bytes] = SimpleQueue()

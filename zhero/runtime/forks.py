@@ -1,0 +1,58 @@
+"""Give forked children the signal handlers that they expect.
+
+A child inherits its parent's handlers. Those of `zhero.run` and of web servers only begin a graceful shutdown, so the
+child would survive SIGTERM, and `multiprocessing.Pool.terminate` would wait for it forever.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from typing import Any
+
+from .execution.handlers import RUNNING
+
+replaced_handlers: dict[signal.Signals, Any] = {}
+"""The handlers that `zhero.run` has replaced with its own. Children get them back."""
+
+_forking = threading.local()
+_is_watching = False
+_is_child_of_job = False
+
+
+def is_child_of_job() -> bool:
+    """Return whether a job forked this process."""
+    return _is_child_of_job
+
+
+def _before_fork() -> None:
+    # Block the signals, so that one that is sent right after the fork waits for the child's own handler.
+    if replaced_handlers or RUNNING.get(None) is not None:
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, *replaced_handlers})
+
+
+def _unblock() -> None:
+    mask = vars(_forking).pop("mask", None)
+    if mask is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _in_child() -> None:
+    global _is_child_of_job
+    for number, handler in replaced_handlers.items():
+        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+    replaced_handlers.clear()
+    if RUNNING.get(None) is not None and not _is_child_of_job:  # grandchildren keep what the child has set
+        _is_child_of_job = True
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _unblock()
+
+
+def watch_forks() -> None:
+    """Install the fork hooks. Further calls do nothing."""
+    global _is_watching
+    if not _is_watching and sys.platform != "win32":
+        _is_watching = True
+        os.register_at_fork(before=_before_fork, after_in_parent=_unblock, after_in_child=_in_child)
