@@ -23,7 +23,7 @@ from .tasks.loader import load
 from .testing import TestNode
 
 Enqueued = Callable[..., list[dict[str, Any]]]
-"""Takes a task, the name of a task, or nothing."""
+"""Takes a task (zhero's or Django's), the name of a task, or nothing."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -73,13 +73,22 @@ def zhero_node(request: pytest.FixtureRequest) -> Iterator[TestNode]:
 
 @pytest.fixture
 def zhero_inline(request: pytest.FixtureRequest) -> Iterator[TestNode]:
-    """The same, and each enqueue returns when its job has ended, with all that this has enqueued."""
+    """Like `zhero_node`, but an enqueue runs its job and all jobs that it enqueues. Delayed jobs and retries wait."""
     with _started(request, inline=True) as node:
         yield node
 
 
 @pytest.fixture
 def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
-    """Nothing runs in this test; what this returns lists the params of all that was enqueued, or of one task."""
+    """Run no jobs, and return a function that lists the arguments of the enqueued jobs: all, or of one task."""
     with _started(request, 0) as node:
-        yield node.enqueued
+
+        def enqueued(name: Any = None) -> list[dict[str, Any]]:
+            if hasattr(name, "module_path"):  # a Django task
+                from .django import get_hub
+
+                get_hub(name.backend)  # the test's node learns the tasks, also if nothing has been enqueued yet
+                name = name.module_path
+            return node.enqueued(name)
+
+        yield enqueued

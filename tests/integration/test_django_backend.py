@@ -1,7 +1,9 @@
 """Task options, results and signals of the Django backend, and the manual's test recipe."""
 # ruff: noqa: F811
 
+import json
 import os
+import signal
 import subprocess
 import sys
 
@@ -9,6 +11,7 @@ import pytest
 
 from tests.integration.postgres import postgres, postgres_server  # noqa: F401
 from tests.integration.test_django import PACKAGE, project, run  # noqa: F401
+from tests.integration.web_server import PATIENCE_S, environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -77,6 +80,121 @@ assert ended(tasks.add.get_result(wrapped.id)).return_value == 5
     run(project, PRELUDE + program)
 
 
+def test_refused_enqueue_after_commit_stops_nothing_else(project):
+    program = """
+from django.db import transaction
+@task(unique=zhero.Unique(then="raise"), backend="after")
+def once(order): ...
+hub = zhero.django.get_hub("after")
+hub.pause_sync("__main__.once")
+once.enqueue(1)
+hooks = []
+with transaction.atomic():
+    refused = once.enqueue(1)
+    later = tasks.add.using(backend="after").enqueue(2)
+    transaction.on_commit(lambda: hooks.append("ran"))
+assert hooks == ["ran"] and ended(later).return_value == 3
+assert (refused.status, refused.errors[0].exception_class) == ("FAILED", zhero.AlreadyQueued)
+try:
+    once.enqueue(1)
+except zhero.AlreadyQueued:
+    pass
+else:
+    raise AssertionError("outside a transaction the caller gets the error")
+"""
+    run(project, PRELUDE.replace("hub = zhero.django.get_hub()", "") + program)
+
+
+def test_id_of_a_deferred_duplicate_leads_to_the_earlier_job(project):
+    program = """
+from django.db import transaction
+@task(unique="order", backend="after")
+def ship(order, why):
+    return why
+hub.pause_sync("__main__.ship")
+hub.pause_sync("zhero.django.redirect")
+first = ship.enqueue(1, "first")
+with transaction.atomic():
+    second = ship.enqueue(1, "second")
+    stored = second.id
+assert ship.get_result(stored).id == second.id == first.id
+hub.resume_sync("__main__.ship")
+hub.resume_sync("zhero.django.redirect")
+assert (ended(second).args, second.return_value) == ([1, "first"], "first")
+hub.result_sync(stored, 30)
+assert ship.get_result(stored).return_value == "first"
+"""
+    run(project, PRELUDE + program)
+
+
+def test_invalid_backend_options_are_explained(project):
+    program = """
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+for wrong in (["shop.tasks.add"], {"shop.tasks.add": 5}):
+    with pytest.raises(ImproperlyConfigured, match="must map task paths to options"):
+        zhero.django.Backend("default", {"OPTIONS": {"TASKS": wrong}})
+backend = zhero.django.Backend("default", {"OPTIONS": {"enqueue_on_commit": "nodb"}})
+assert [it.id for it in backend.check()] == ["zhero.W002"]
+with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):
+    backend.enqueue(tasks.add, [1], {})
+"""
+    run(project, PRELUDE + program)
+
+
+def test_immediate_backend_accepts_task_options(project):
+    with (project / "settings.py").open("a") as file:
+        file.write('TASKS["now"] = {"BACKEND": "zhero.django.ImmediateBackend"}\n')
+    program = f"""
+from {PACKAGE} import task_backends
+def double(x):
+    return 2 * x
+assert task_backends["now"].task_class(func=double, backend="now", retries=5).enqueue(4).return_value == 8
+"""
+    run(project, program)
+
+
+FORKING_TASK = """
+@task
+def forks():
+    import multiprocessing, zhero.django
+    context = multiprocessing.get_context("fork")
+    sleeper = context.Process(target=time.sleep, args=(60,))
+    sleeper.start()
+    sleeper.terminate()
+    sleeper.join(20)
+    sleeper.kill()
+    with context.Pool(1) as pool:
+        return [sleeper.exitcode, *pool.apply(enqueue_in_child)]
+
+def enqueue_in_child():
+    import zhero.django
+    return [type(zhero.django.get_hub()).__name__, add.enqueue(1).status]
+"""
+
+
+@pytest.mark.parametrize("server", ["manage.py zhero", "-m gunicorn -b unix:web.sock wsgi"])
+def test_child_of_a_task_is_a_client_and_can_be_terminated(project, server):
+    with (project / "shop" / "tasks.py").open("a") as file:
+        file.write(FORKING_TASK)
+    with (project / "wsgi.py").open("a") as file:
+        file.write("import zhero.django\nzhero.django.wsgi(application)\n")
+    place = {"cwd": project, "env": environment(project)}
+
+    def zhero(*words):
+        command = [sys.executable, "-m", "zhero", *words]
+        return subprocess.run(command, **place, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    with subprocess.Popen([sys.executable, *server.split()], **place, start_new_session=True) as process:
+        try:
+            until(lambda: zhero("status").returncode == 0)
+            done = zhero("enqueue", "shop.tasks.forks", "--wait")
+            assert done.returncode == 0, done.stderr
+            assert json.loads(done.stdout) == [-signal.SIGTERM, "Client", "READY"]
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
 RECIPE = f"""
 import pytest
 from django.contrib.auth.models import User
@@ -100,6 +218,19 @@ def test_count(alias):
 
     import unittest
     unittest.TestSuite([Case()]).debug()
+
+def test_enqueued(zhero_enqueued):
+    from shop.tasks import add
+    assert zhero_enqueued(add) == []
+    add.enqueue(17)
+    assert zhero_enqueued(add) == [{{"a": 17}}]
+
+def test_retry_waits_for_the_clock(zhero_inline):
+    from shop.tasks import flaky
+    result = flaky.enqueue()
+    zhero_inline.advance_sync(60)
+    result.refresh()
+    assert result.return_value == 3
 """
 CONFTEST = """
 import django
@@ -124,4 +255,4 @@ def test_inline_task_runs_in_the_test_transaction(project, database, request):
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:django"]
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "settings"}
     done = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, timeout=120)
-    assert "2 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in done.stdout, done.stdout + done.stderr

@@ -54,16 +54,29 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
         return True
     result = await job.result()
     if not isinstance(result, Outcomes):
-        show_json(result)
+        show_json(_return_value(result))
         return True
     outcomes = cast("Outcomes[object]", result)
     show_json(
         {
-            name: {"status": it.status, "value": it.value, "error": str(it.error) if it.error is not None else None}
+            name: {
+                "status": it.status,
+                "value": _return_value(it.value),
+                "error": str(it.error) if it.error is not None else None,
+            }
             for name, it in outcomes.items()
         }
     )
     return _did(outcomes.ok, f"{args.name} did not succeed everywhere")
+
+
+def _return_value(result: object) -> object:
+    """Return what the task's function returned. The job of a Django task wraps it in a record."""
+    match result:
+        case {"task": str(), "asked": list(), "began": float(), "ended": float(), "value": value}:
+            return cast("object", value)
+        case _:
+            return result
 
 
 async def status(client: Client, args: argparse.Namespace) -> bool:
@@ -268,7 +281,7 @@ async def _show_ended(client: Client, args: argparse.Namespace) -> None:
     """How a job has ended, as long as that is remembered; it is raised if nobody knows it."""
     told: dict[str, object] = {"id": args.id, "state": "succeeded"}
     try:
-        told["result"] = await client.result(args.id, timeout=ENDED_WITHIN_S)
+        told["result"] = _return_value(await client.result(args.id, timeout=ENDED_WITHIN_S))
     except JobFailed as error:
         told |= {"state": _ENDS.get(type(error), "failed"), "error": str(error)}
     if args.json:

@@ -4,7 +4,7 @@ Each process that serves requests runs one node; `wsgi()` and `asgi()` start it 
 commands are clients of those nodes. With `"zhero.django"` in `INSTALLED_APPS`, `manage.py zhero` runs tasks only.
 """
 
-from .backend import Backend, get_hub
+from .backend import Backend, ImmediateBackend, get_hub
 from .servers import asgi, wsgi
 
-__all__ = ["Backend", "asgi", "get_hub", "wsgi"]
+__all__ = ["Backend", "ImmediateBackend", "asgi", "get_hub", "wsgi"]

@@ -11,8 +11,9 @@ from typing import Any, TypeVar, cast
 
 from ..core.schema.requests import FindJob, Listed
 from ..core.schema.values import NO_JOB, job_from_text, job_text
-from ..errors import ConfigError, JobFailed, JobNotFound, NotReached, TaskError, TaskNotFound
+from ..errors import ConfigError, JobFailed, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
 from ..hub import Hub
+from ..logger import LOG
 from ..settings.process_kind import is_test
 from ..tasks.job import JobOptions, encode_params, enqueue_all, refuse_on_a_loop
 from ..views.models import JobView
@@ -25,21 +26,26 @@ from .contract import (
     InvalidTask,
     TaskResultDoesNotExist,
     checks,
+    connections,
     normalize_json,
     request_started,
     sync_to_async,
     task_backends,
     transaction,
 )
+from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
 from .definition import BackendTask
+from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .process import Process, is_client, process_of
-from .results import from_job, from_record, new_result, update
+from .results import from_job, from_record, mark_refused, new_result, update
 
 T = TypeVar("T")
 
 RESULT_WAIT_S = 5.0
 """How long to wait for the stored result of a job that has finished."""
+LOOKUP_HEAD_START_S = 0.05
+"""How long the search for an unfinished job runs alone, before the search for a stored result joins it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,6 +89,12 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
 _OPTIONS = tuple(Task.__annotations__)
 
 
+class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
+    """Django's backend for tests, extended to accept zhero's options in `@task(...)`. It does not apply them."""
+
+    task_class = Task
+
+
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """`TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {...}}}`.
 
@@ -102,7 +114,12 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         options = dict(self.options)
         on_commit = options.pop("enqueue_on_commit", None)
         self._database: str | None = "default" if on_commit is True else on_commit or None
-        self._task_options: Mapping[str, Mapping[str, Any]] = options.pop("TASKS", {})
+        self._task_options: Mapping[str, Mapping[str, Any]] = options.pop("TASKS", None) or {}
+        if not _is_task_options(self._task_options):
+            raise ImproperlyConfigured(
+                f'TASKS["{alias}"]["OPTIONS"]["TASKS"] must map task paths to options, '
+                'as in {"shop.tasks.send_receipt": {"retries": 5}}'
+            )
         try:
             self._process = process_of(options)
         except (TypeError, ConfigError) as error:
@@ -147,14 +164,25 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return known
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
-        """Report options for tasks that do not exist, for `manage.py check`."""
+        """Report options that name a missing task or database, for `manage.py check`."""
         if self._task_options:
             self._process.discover()
-        return [
+        warnings = [
             checks.Warning(f'TASKS["{self.alias}"]["OPTIONS"]["TASKS"]: there is no task {path}', id="zhero.W001")
             for path in self._task_options
             if self._process.find(path) is None
         ]
+        if problem := self._database_problem():
+            warnings.append(checks.Warning(problem, id="zhero.W002"))
+        return warnings
+
+    def _database_problem(self) -> str | None:
+        if self._database is None or self._database in list(connections):
+            return None
+        return (
+            f'TASKS["{self.alias}"]["OPTIONS"]["enqueue_on_commit"]: there is no database {self._database!r}; '
+            "give True or an alias from DATABASES"
+        )
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 
@@ -163,20 +191,30 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: the task or its arguments are invalid; nothing was enqueued.
-            ZheroError: the cluster refused the job or cannot be reached.
+            ZheroError: the cluster refused the job or cannot be reached. After a commit, this is only logged.
+            ImproperlyConfigured: `enqueue_on_commit` names no database.
         """
         refuse_on_a_loop("enqueue()", "`await task.aenqueue(...)` here")
-        result, announcement, send = self._prepare(task, args, kwargs)
+        if problem := self._database_problem():
+            raise ImproperlyConfigured(problem)
+        is_deferred = self._database is not None and connections[self._database].in_atomic_block
+        result, announcement, send = self._prepare(task, args, kwargs, is_deferred=is_deferred)
 
         def send_and_announce() -> None:
             with announcement:
                 self._wait(send)
                 announcement.send()
 
+        def send_after_commit() -> None:
+            try:
+                send_and_announce()
+            except Exception:  # if this raised, Django would drop the transaction's remaining tasks and hooks
+                LOG.exception("! enqueue after commit failed task=%s id=%s", task.module_path, result.id)
+
         if self._database is None:
             send_and_announce()
         else:
-            transaction.on_commit(send_and_announce, using=self._database)
+            transaction.on_commit(send_after_commit if is_deferred else send_and_announce, using=self._database)
         return result
 
     async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
@@ -190,7 +228,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return result
 
     def _prepare(
-        self, task: Any, args: Any, kwargs: Any
+        self, task: Any, args: Any, kwargs: Any, *, is_deferred: bool = False
     ) -> tuple[Any, Announcement, Callable[[], Coroutine[Any, Any, None]]]:
         """Check and copy the arguments. Return the result, its signal, and a function that enqueues the job."""
         known = self._register(task)
@@ -211,7 +249,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         shown = known.arguments.redacted(call, known.definition.spec.sensitive)
         result = new_result(task, job_text(job_id), shown, enqueued_at=None)
 
-        async def send() -> None:
+        async def enqueue_job() -> str:
             sent = known.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
             # Nodes of all versions run the wrapped form.
             routed = replace(options, function="", definition="") if is_wrapped(sent) else options
@@ -222,7 +260,19 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                     f"no running process has loaded the task {known.name}: define or import it in the tasks.py of an "
                     "installed application, then restart the web server or `manage.py zhero`"
                 ) from error
-            update(result, id=job.id)  # with `unique`, this may be the id of an earlier job
+            return job.id
+
+        async def send() -> None:
+            try:
+                accepted_id = await enqueue_job()
+            except (NotAccepted, NotReached):  # the job may still run
+                raise
+            except Exception as error:
+                mark_refused(result, error)
+                raise
+            update(result, id=accepted_id)  # with `unique`, this may be the id of an earlier job
+            if is_deferred and known.spec.unique and accepted_id != job_text(job_id):
+                await add_redirect(hub, job_id, accepted_id)
 
         return result, Announcement(type(self), result, call.enqueued_at_s), send
 
@@ -251,12 +301,14 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Return the current result of a task from async code."""
         hub, result_id = self._process.hub(), str(result_id)
         try:
-            try:
-                job = await hub.job(result_id)
-                headers = await _headers_of(hub, job)
-            except JobNotFound:  # it has succeeded, or it never existed
-                record = _record_in(await hub.result(result_id, RESULT_WAIT_S), result_id)
+            job, returned = await _look_up(hub, result_id)
+            target = job.params[TARGET] if job is not None and job.name == REDIRECT else target_in(returned)
+            if target is not None:
+                return await self.aget_result(target)
+            if job is None:
+                record = _record_in(returned, result_id)
                 return from_record(self._find(record["task"]).origin, result_id, record)
+            headers = await _headers_of(hub, job)
         except (JobNotFound, JobFailed) as error:
             raise TaskResultDoesNotExist(result_id) from error
         except TimeoutError as error:
@@ -272,6 +324,37 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         if task is None:
             raise TaskResultDoesNotExist(f"this process has no Django task {path}: is its module imported?")
         return task
+
+
+def _is_task_options(given: Any) -> bool:
+    items: Any = cast("Any", given).items() if isinstance(given, Mapping) else [(None, None)]
+    return all(isinstance(path, str) and isinstance(options, Mapping) for path, options in items)
+
+
+async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
+    """Return the view of a job that is unfinished or has failed, or else None and what the job returned.
+
+    The cluster is slow to deny that it has a job while members change or journals are recovered. A stored result does
+    not wait for that answer.
+    """
+    view = asyncio.ensure_future(hub.job(job_id))
+    lookups: list[asyncio.Future[Any]] = [view]
+    try:
+        await asyncio.wait(lookups, timeout=LOOKUP_HEAD_START_S)
+        if not view.done():
+            result = asyncio.ensure_future(hub.result(job_id))
+            lookups.append(result)
+            await asyncio.wait(lookups, return_when=asyncio.FIRST_COMPLETED)
+            if result.done() and result.exception() is None:
+                return None, result.result()
+        try:
+            return await view, None
+        except JobNotFound:  # it has succeeded, or it never existed
+            return None, await hub.result(job_id, RESULT_WAIT_S)
+    finally:
+        for lookup in lookups:
+            lookup.cancel()
+        await asyncio.gather(*lookups, return_exceptions=True)
 
 
 def _is_on_a_loop() -> bool:

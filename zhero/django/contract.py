@@ -19,6 +19,7 @@ def _of(module: str) -> Any:
 _base, _errors, _signals = (_of(f"{PACKAGE}.{name}") for name in ("base", "exceptions", "signals"))
 
 BaseTaskBackend: Any = _of(f"{PACKAGE}.backends.base").BaseTaskBackend
+ImmediateBackend: Any = _of(f"{PACKAGE}.backends.immediate").ImmediateBackend
 InvalidTask: Any = getattr(_errors, "InvalidTask", None) or _errors.InvalidTaskError
 Status: Any = _base.TaskResultStatus
 Task: Any = _base.Task

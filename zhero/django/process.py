@@ -20,9 +20,11 @@ from ..errors import NotReached
 from ..hub import Hub
 from ..logger import LOG
 from ..node import Node
+from ..runtime.forks import is_child_of_job
 from ..settings.process_kind import django_command, is_reloader, is_test
 from .contract import autodiscover_modules, settings
 from .definition import BackendTask
+from .duplicates import redirect
 
 SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
 """Management commands that run tasks."""
@@ -83,7 +85,11 @@ class Process:
         with self._locked():
             self._tasks[task.name] = task
             if isinstance(self._hub, Node):
-                self._hub.set_tasks(self._tasks.values())
+                self._hub.set_tasks(self._node_tasks())
+
+    def _node_tasks(self) -> list[Any]:
+        tasks = list(self._tasks.values())
+        return [*tasks, redirect] if any(it.spec.unique for it in tasks) else tasks
 
     def find(self, path: str) -> BackendTask | None:
         """Return the task with this path, if its module has been imported."""
@@ -121,7 +127,7 @@ class Process:
             hub = self._hub
             # A draining node still serves its jobs, and a stopped one means that the process is about to exit.
             if not isinstance(hub, Node) or (hub.state == "closed" and (renew or hub.failure is not None)):
-                hub = self._hub = Node(tasks=[*self._tasks.values()], **self._options)
+                hub = self._hub = Node(tasks=self._node_tasks(), **self._options)
             return hub
 
     def hub(self) -> Hub:
@@ -174,9 +180,11 @@ def import_urlconf() -> None:
 
 
 def is_client() -> bool:
-    """Return whether this process is short-lived, such as a management command or a script."""
+    """Return whether this process is short-lived, such as a management command, a script or a task's child."""
     if is_test():
         return False
+    if is_child_of_job():
+        return True
     command = django_command()
     if command is not None:
         return command not in SERVING_COMMANDS or is_reloader()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import builtins
 import re
 from collections.abc import Mapping
+from dataclasses import fields as fields_of
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -40,6 +41,19 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
                 "store the data elsewhere and return its key"
             )
         return value
+
+    def refresh(self) -> None:
+        self._copy(self.task.get_backend().get_result(self.id))
+
+    async def arefresh(self) -> None:
+        self._copy(await self.task.get_backend().aget_result(self.id))
+
+    def _copy(self, current: Any) -> None:
+        """Unlike Django, also copy the arguments: with `unique`, the job may have those of another call."""
+        kept = {"task", "id", "backend"}
+        if not (current.args or current.kwargs):  # they may have been too large for the record
+            kept |= {"args", "kwargs"}
+        update(self, **{it.name: getattr(current, it.name) for it in fields_of(current) if it.name not in kept})
 
 
 def update(result: Any, **fields: Any) -> None:
@@ -130,6 +144,12 @@ def from_job(task: Any, job: JobView, call: Call) -> Any:
         worker_ids=[job.node or "?"] * job.attempt,
         errors=errors_of(job),
     )
+
+
+def mark_refused(result: Any, error: Exception) -> None:
+    """Make the result of a task that could not be enqueued FAILED."""
+    result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=str(error)))
+    update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
 
 
 # --- errors -------------------------------------------------------------------------------------------------------
