@@ -85,9 +85,7 @@ def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
 
         def enqueued(name: Any = None) -> list[dict[str, Any]]:
             if hasattr(name, "module_path"):  # a Django task
-                from .django import get_hub
-
-                get_hub(name.backend)  # the test's node learns the tasks, also if nothing has been enqueued yet
+                name.get_backend().process.hub()  # the test's node learns the tasks, even before the first enqueue
                 name = name.module_path
             return node.enqueued(name)
 
