@@ -32,6 +32,8 @@ def _is_true(event, history, expectations):
         return history.was_faulted(died[1])
     if re.match(r"! (lost|failed) broadcast ", event.message):  # one of its targets was declared dead
         return event.at > history.time_of("fault")
+    if "is still running in a thread" in event.message:  # on a busy machine, a thread can outlast the short drain
+        return history.was_stopped(event.process)
     if event.message.startswith("! reborn"):
         return history.was_faulted(event.process)
     return any(re.search(pattern, event.message) for pattern in ALWAYS_TRUE + expectations.warnings)

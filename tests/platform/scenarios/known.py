@@ -3,15 +3,19 @@
 from ..findings import Known
 
 
-def before_the_load(finding, history):
-    return finding.at < history.time_of("begin", 0.0)
+MERGE_S = 3
+"""The first pods are ready, and the load begins, up to this long before their clusters have merged."""
+
+
+def before_the_first_merge(finding, history):
+    return finding.at < history.time_of("begin", 0.0) + MERGE_S
 
 
 ON_PODS = (
     Known(
         "doubled",
         "the first pods each start a cluster of their own until the service name resolves",
-        when=before_the_load,
+        when=before_the_first_merge,
     ),
 )
 """These apply to every run on pods."""
