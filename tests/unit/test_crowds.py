@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.cluster import Cluster, Peer
+from tests.unit.cluster import Cluster, Peer, formed
 from zhero.core.limits import PROFILES, SOLO_AFTER_MS
 from zhero.core.membership.joining import FOUND_AFTER_MS
 from zhero.core.membership.roster import CROWD_COUNT, HEARD_COUNT, beat_times
@@ -101,3 +101,15 @@ def test_those_whose_elder_is_mute_are_one_cluster_before_either_gives_up() -> N
     two = cluster.start("two", "mute", "one", has_elder=True)
     cluster.run(SOLO_AFTER_MS - 100)
     assert one.view == two.view == ["one", "two"]
+
+
+def test_new_nodes_wait_for_a_slow_seed_instead_of_founding_a_second_cluster() -> None:
+    cluster = formed("old")
+    for name in ("one", "two"):
+        cluster.start(name, "old", "one", "two")
+        cluster.cut(name, "old")
+    cluster.run(1_000)
+    assert not any(cluster.peers[name].owns for name in ("one", "two"))
+    cluster.heal()
+    cluster.run(2_000)
+    assert all(peer.engine.owner == cluster.peers["old"].life for peer in cluster.peers.values())

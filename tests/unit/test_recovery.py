@@ -302,7 +302,8 @@ def test_one_that_does_not_come_back_is_taken_over_from_a_journal_of_others() ->
     for name in rest:
         back(cluster, name, *"abc".replace(name, ""))
     peer = cluster.peers[rest[0]]
-    cluster.run(1_000)
+    cluster.until(lambda: all(cluster.peers[name].engine.joined for name in rest))
+    cluster.run(400)
     assert not peer.told(TookOver)  # it might still come back, and what it has is shown
     counted, listed = peer.hear(CountJobs()), peer.hear(ListJobs())
     assert isinstance(counted, Counted)

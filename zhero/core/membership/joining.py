@@ -2,8 +2,8 @@
 
 A node that knows seeds or neighbours says `Sync` to two of them, then to more, until one takes it in: a member answers
 with all that it believes, and with the newcomer's join number, one more than the highest it knows. Of nodes that start
-together and find no member, the one that was started first begins the cluster as number 1. Who is not answered at all
-begins alone after `solo_after_ms`; who knows nobody begins at once.
+together and find no member, the one that was started first begins the cluster as number 1, once every seed has replied or
+`YIELD_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it has no seeds.
 
 Views heal by three means. A beat carries a hash of the sender's view: where it differs for `sync_ms` the two compare
 all that they believe, in one exchange. A life that was given up and still speaks is told so, and comes back under its
@@ -76,8 +76,10 @@ class Joining:
         self._solo_after_ms = solo_after_ms
         self._seeds: dict[str, None] = {}
         self._asked: dict[str, None] = {}  # seeds that were sent a join request
+        self._starting: set[str] = set()  # seeds that have replied and are not members either
         self._solo_at_ms: int | None = None
         self._found_at_ms = 0
+        self._seeds_reply_by_ms = 0
         self._retry_at_ms: int | None = None
         self._retry_span_ms = FIRST_RETRY_MS
         self._asked_count = FIRST_ASKED_COUNT
@@ -101,6 +103,7 @@ class Joining:
         if self._seeds:
             self._solo_at_ms = now_ms + self._solo_after_ms
             self._found_at_ms = now_ms + (YIELD_MS if has_elder else FOUND_AFTER_MS)
+            self._seeds_reply_by_ms = now_ms + YIELD_MS
             self._retry_at_ms = now_ms
         else:
             self._become(1, now_ms)
@@ -226,11 +229,15 @@ class Joining:
         if its.joined:
             return self._admit(its, now_ms) if self.is_member else self._swim.admit(its, now_ms)
         if not self.is_member:
+            if its.member.endpoint in self._seeds:
+                self._starting.add(its.member.endpoint)
             if not self._is_founder(life):
                 self._found_at_ms = max(self._found_at_ms, now_ms + YIELD_MS)  # that one is to begin, and to let us in
                 self._knock(its.member.endpoint, self._sync(wanted=True))  # it may not know of us
-            if now_ms < self._found_at_ms:
-                return None  # its next try finds us wiser
+            # A seed that has not replied may be a busy member of a running cluster, which must not get a rival.
+            awaits_seed = now_ms < self._seeds_reply_by_ms and not self._starting.issuperset(self._seeds)
+            if now_ms < self._found_at_ms or awaits_seed:
+                return None  # the other node repeats its request
             self._become(1, now_ms)
         number = min(self._roster.joined_max + 1, NUMBER_MAX)  # several may have the same
         return self._admit(Rumour(its.member, Standing.ALIVE, its.count, number), now_ms)
