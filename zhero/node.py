@@ -35,10 +35,10 @@ from .logger import LOG
 from .runtime.adoption import Adoption, may_have_guests
 from .runtime.clock import Clock
 from .runtime.driver import Driver, Setup, journal_in
+from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import RUNNING, Handler, redacted
 from .runtime.execution.main_module import refuse_while_imported
-from .runtime.forks import watch_forks
 from .runtime.journal.data_dir import DataDir, slot
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import Site

@@ -23,7 +23,7 @@ from typing import Any, Self
 from .errors import NodeError, NotRunning
 from .logger import LOG
 from .node import Node
-from .runtime import forks
+from .runtime.execution import forks
 
 SAME_S = 0.5
 NUMBERS = (signal.SIGINT, signal.SIGTERM)  # whoever waits for the second has both

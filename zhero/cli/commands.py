@@ -73,8 +73,8 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
 def _return_value(result: object) -> object:
     """Return what the task's function returned. The job of a Django task wraps it in a record."""
     match result:
-        case {"task": str(), "asked": list(), "began": float(), "ended": float(), "value": value}:
-            return cast("object", value)
+        case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
+            return cast("dict[str, object]", result).get("value")
         case _:
             return result
 

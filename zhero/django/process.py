@@ -20,7 +20,7 @@ from ..errors import NotReached
 from ..hub import Hub
 from ..logger import LOG
 from ..node import Node
-from ..runtime.forks import is_child_of_job
+from ..runtime.execution.forks import is_child_of_job
 from ..settings.process_kind import django_command, is_reloader, is_test
 from .contract import autodiscover_modules, settings
 from .definition import BackendTask

@@ -46,8 +46,8 @@ from msgpack import packb, unpackb
 
 from ...core.schema.values import SUCCEEDED, Failure, Header, JobId, Outcome, Progress, Run, Status
 from ...errors import TaskNotFound
-from ..forks import watch_forks
 from . import main_module
+from .forks import watch_forks
 from .handlers import (
     KEEP,
     PROGRESS_S,
