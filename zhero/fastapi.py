@@ -14,6 +14,7 @@ enqueue could run everything that Python has.
 import asyncio
 import inspect
 import json
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import lru_cache
@@ -110,7 +111,13 @@ class _Background:
         # A WebSocket has no response to wait for.
         self._is_collecting = connection.scope["type"] == "http"
         if (stack := connection.scope.get(_ROUTE_EXIT_STACK)) is not None:
+            # Exit last: a dependency that was declared earlier can still fail the request, as in a failed commit.
+            earlier = stack.pop_all()
             stack.push_async_exit(self._on_route_exit)
+            stack.push_async_exit(earlier)
+
+    async def __call__(self) -> None:
+        """Support `Response(background=...)`. The jobs are enqueued with or without this call."""
 
     def add_task(self, func: Callable[..., Any] | Task, *args: Any, **kwargs: Any) -> None:
         """Run a function or a task in the background. The job survives this worker.
@@ -170,8 +177,20 @@ def _task_of(function: Callable[..., Any]) -> Task:
         raise ParamsInvalid(f"{name} can't be found by other processes: give a function of a module, and what it needs")
     if not isinstance(function, FunctionType) or not _is_own(name.partition(":")[0]):
         raise ParamsInvalid(f"{name} is no function of this application's own modules: call it in one that is")
+    if _resolve(function) is not function:  # Workers find it by name, and would skip a wrapper.
+        raise ParamsInvalid(
+            f"{name} names a different object than the function given: apply decorators with @ where it is defined"
+        )
     made: Task = task(name=name)(function)
     return made
+
+
+def _resolve(function: FunctionType) -> object:
+    """Return the object that the function's module and qualified name refer to, or None."""
+    try:
+        return attrgetter(function.__qualname__)(sys.modules.get(function.__module__))
+    except AttributeError:
+        return None
 
 
 def _is_own(module: str) -> bool:

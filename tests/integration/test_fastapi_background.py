@@ -1,7 +1,10 @@
 """A successful response means that its background tasks were accepted."""
 
+import functools
+from typing import Annotated
+
 import pytest
-from fastapi import FastAPI, HTTPException, Response, WebSocket
+from fastapi import Depends, FastAPI, HTTPException, Response, WebSocket
 from fastapi.testclient import TestClient
 from starlette.background import BackgroundTask
 
@@ -14,6 +17,45 @@ def send(value) -> None: ...
 
 
 inner = FastAPI()
+
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(): ...
+
+    return wrapper
+
+
+def bare(): ...
+
+
+@logged
+def decorated(): ...
+
+
+def commit_fails():
+    yield
+    raise HTTPException(409)
+
+
+@inner.post("/failed_commit")
+def failed_commit(database: Annotated[None, Depends(commit_fails, scope="function")], background: BackgroundTasks):
+    background.add_task(send, "never")
+
+
+@inner.post("/function/{how}")
+def add_function(how: str, background: BackgroundTasks):
+    try:
+        background.add_task(decorated if how == "decorated" else logged(bare))
+    except zhero.ParamsInvalid as error:
+        return str(error)
+    return "accepted"
+
+
+@inner.post("/passed_on")
+def passed_on(background: BackgroundTasks):
+    background.add_task(send, "passed on")
+    return Response(background=background)
 
 
 @inner.post("/{how}")
@@ -41,7 +83,14 @@ def client():
 
 @pytest.mark.parametrize(
     ("how", "status", "count"),
-    [("plain", 200, 1), ("response", 200, 1), ("raise", 409, 0), ("object", 500, 0), ("large", 500, 0)],
+    [
+        ("plain", 200, 1),
+        ("response", 200, 1),
+        ("raise", 409, 0),
+        ("failed_commit", 409, 0),
+        ("object", 500, 0),
+        ("large", 500, 0),
+    ],
 )
 def test_job_exists_only_after_success(client, how, status, count):
     assert client.post(f"/v2/{how}").status_code == status
@@ -68,3 +117,13 @@ def test_jobs_survive_a_version_without_the_exit_stack(client, monkeypatch, how,
     monkeypatch.setattr("zhero.fastapi._ROUTE_EXIT_STACK", "missing")
     client.post(f"/v2/{how}")
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
+
+
+def test_wrapper_that_workers_would_skip_is_rejected(client):
+    assert "different object" in client.post("/v2/function/wrapped").json()
+    assert client.post("/v2/function/decorated").json() == "accepted"
+
+
+def test_background_tasks_can_be_passed_to_a_response(client):
+    assert TestClient(client.app, raise_server_exceptions=True).post("/v2/passed_on").status_code == 200
+    assert len(client.portal.call(client.app.state.zhero.all_jobs)) == 1
