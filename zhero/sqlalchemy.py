@@ -7,6 +7,7 @@ enclosing transaction, a committed outermost transaction enqueues them, and any 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 from weakref import WeakKeyDictionary
@@ -14,6 +15,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
+from .errors import TaskInvalid
 from .logger import LOG
 from .settings.process_kind import is_test
 from .tasks.prepared import PreparedJob
@@ -24,6 +26,10 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session  # Importing these requires greenlet.
 
 __all__ = ["enqueue_after_commit"]
+
+_PQTRANS_INERROR = 3
+"""libpq's status of a transaction in which a statement has failed."""
+_ABORTED = "! jobs discarded: a statement has failed, so PostgreSQL rolls the transaction back instead of committing it"
 
 
 @dataclass
@@ -60,8 +66,11 @@ def enqueue_after_commit(
         args, kwargs: the task's arguments, as for `task.enqueue`. They are encoded at this call.
 
     Raises:
+        TaskInvalid: `task` is not a task.
         ParamsInvalid: the arguments do not fit the task, cannot be encoded or are too large.
     """
+    if not isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
+        raise TaskInvalid(f"enqueue_after_commit needs a task, not {task!r}: decorate the function with @zhero.task")
     job = PreparedJob(task, internals(task).params_of(args, kwargs))
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
     sync = cast("Session", getattr(current, "sync_session", current))
@@ -76,6 +85,30 @@ def _innermost(session: Session) -> SessionTransaction | None:
 @event.listens_for(Session, "after_begin")
 def _on_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     _pending.setdefault(transaction, _Pending()).connections.add(connection)
+
+
+@event.listens_for(Session, "before_commit")
+def _before_commit(session: Session) -> None:
+    transaction = _innermost(session)
+    pending = None if transaction is None else _pending.get(transaction)
+    if pending is not None and pending.jobs and any(map(_is_aborted, pending.connections)):
+        LOG.warning(_ABORTED)
+        pending.jobs.clear()
+
+
+def _is_aborted(connection: Connection) -> bool:
+    """Return whether PostgreSQL will roll back at COMMIT, without an error, because a statement has failed."""
+    if connection.dialect.name != "postgresql" or connection.closed or connection.invalidated:
+        return False
+    info = getattr(connection.connection.driver_connection, "info", None)
+    if (status := getattr(info, "transaction_status", None)) is not None:  # psycopg knows without a round trip.
+        return bool(status == _PQTRANS_INERROR)
+    try:
+        with closing(connection.connection.cursor()) as cursor:
+            cursor.execute("SELECT 1")
+    except Exception:  # Drivers share no base class for their errors.
+        return True
+    return False
 
 
 @event.listens_for(Session, "after_commit", insert=True)
@@ -151,11 +184,14 @@ class _OuterTransaction:
         # The "commit" event fires before the commit, which may still fail, and no event follows it.
         for name in ("_commit_impl", "_commit_twophase_impl"):
             if hasattr(connection, name):
-                setattr(connection, name, self._enqueue_after(getattr(connection, name)))
+                setattr(connection, name, self._enqueue_after(connection, getattr(connection, name)))
 
-    def _enqueue_after(self, commit: Callable[..., None]) -> Callable[..., None]:
+    def _enqueue_after(self, connection: Connection, commit: Callable[..., None]) -> Callable[..., None]:
         def commit_and_enqueue(*args: Any, **kwargs: Any) -> None:
             held = self._take()
+            if held and _is_aborted(connection):
+                LOG.warning(_ABORTED)
+                held = []
             commit(*args, **kwargs)
             _enqueue(_release(held))
 

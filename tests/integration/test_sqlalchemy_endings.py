@@ -6,8 +6,8 @@ import subprocess
 import sys
 
 import pytest
-from sqlalchemy import NullPool, create_engine, event, select
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import NullPool, create_engine, event, select, text
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
@@ -221,6 +221,43 @@ def test_jobs_survive_a_version_that_bypasses_the_commit_hook(make_engine, in_pr
         del connection._commit_impl
     assert in_production() == [1]
     assert "upgrade zhero" in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("committer", ["session", "connection"])
+def test_jobs_match_rows_after_a_swallowed_error(make_engine, in_production, committer, is_async):
+    def scenario(connection):
+        if committer == "connection":
+            connection.begin()
+        with Session(connection) as session:
+            session.add(Order(number=1))
+            session.flush()
+            enqueue_after_commit(session, send, 1)
+            if committer == "connection":
+                session.commit()
+            with pytest.raises(DBAPIError):
+                connection.execute(text("SELECT * FROM missing"))
+            session.commit()
+        connection.commit()
+        place_order(Session(connection), 2)
+        return sorted(connection.scalars(select(Order.number)))
+
+    async def run_async():
+        async with engine.connect() as connection:
+            return await connection.run_sync(scenario)
+
+    engine = make_engine(is_async)
+    if is_async:
+        rows = asyncio.run(run_async())
+    else:
+        with engine.connect() as connection:
+            rows = scenario(connection)
+    assert in_production() == rows == ([2] if engine.name == "postgresql" else [1, 2])
+
+
+def test_plain_function_is_rejected():
+    with Session() as session, pytest.raises(zhero.TaskInvalid, match=r"@zhero\.task"):
+        enqueue_after_commit(session, print)
 
 
 class Broken(zhero.Middleware):
