@@ -13,7 +13,7 @@ import re
 import time
 import uuid
 import zlib
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -83,6 +83,8 @@ class Sentry(Middleware):
         job, running = current(), RUNNING.get()
         with _job_scope(job.task, job.job_id, job.attempt) as scope:
             scope.add_event_processor(functools.partial(_redact_event, running))
+            if running.sensitive:
+                _redact_streamed_spans()
             monitor = _monitor_of(job) if self._monitors else None
             with _process_span(job, running), _check_in(monitor, running) if monitor else nullcontext():
                 try:
@@ -176,6 +178,25 @@ def _redact_event(running: Running, event: Any, hint: Any) -> Any:
     for span in event.get("spans", []):
         _redact_fields(veil, span, ("description", "data", "tags"))
     return event
+
+
+def _redact_streamed_spans() -> None:
+    """Hook into the current client, because the spans of version 3 bypass event processors."""
+    client = sentry_sdk.get_client()
+    options: dict[str, Any] = client.options
+    own = options.get("before_send_span") or options.get("_experiments", {}).get("before_send_span")
+    if client.is_active() and getattr(own, "func", None) is not _redact_span:
+        options["before_send_span"] = functools.partial(_redact_span, own)
+
+
+def _redact_span(own: Callable[[Any, Any], Any] | None, span: Any, hint: Any) -> Any:
+    """Redact a span that ends inside a job, then pass it to the application's own `before_send_span`."""
+    running = RUNNING.get(None)
+    if running is not None and (veil := running.veil()) is not None:
+        _redact_fields(veil, span, ("name",))
+        attributes = span.get("attributes", {})
+        _redact_fields(veil, attributes, tuple(key for key in attributes if not key.startswith("sentry.")))
+    return span if own is None else own(span, hint)
 
 
 def _redact_fields(veil: Veil, holder: dict[str, Any], names: tuple[str, ...]) -> None:

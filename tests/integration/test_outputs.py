@@ -59,6 +59,9 @@ def leak(token: str) -> None:
     sentry_sdk.add_breadcrumb(message=f"using {token}", data={"url": f"/pay?token={quote_plus(token)}"})
     sentry_sdk.set_extra("credentials", {"all": [token.encode()]})
     sentry_sdk.set_tag("token", token)
+    sentry_sdk.set_user({"id": token})
+    with sentry_sdk.start_span(name=f"GET /pay?token={token}"):
+        pass
     sentry_sdk.capture_message(f"about to fail with {token}")
     try:
         raise ExceptionGroup("several", [KeyError(token)])
