@@ -174,6 +174,14 @@ async def test_what_makes_no_sense_is_refused(
     assert await node.plans() == []
 
 
+async def test_client_cannot_schedule_a_sensitive_argument() -> None:
+    async with zhero.Node([call_api]) as node, zhero.Client() as client:
+        with pytest.raises(ParamsInvalid, match="token is sensitive"):
+            await client.plan("leak", "call_api", {"token": "s3cret"}, cron="@daily")
+        await client.plan("safe", "call_api", cron="@daily")
+        assert [it.name for it in await node.plans()] == ["safe"]
+
+
 async def test_a_client_and_a_shell_may_do_the_same() -> None:
     def zhero_does(*words: str) -> str:
         command = [sys.executable, "-m", "zhero", *words, "--cluster", "plans-test"]

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from ..codec.values import decode, encode
 from ..core.schema.requests import Enqueue, PauseJobs
-from ..core.schema.values import JobId
+from ..core.schema.values import PLANS, JobId
 from ..errors import ParamsInvalid
 from .task import Task, internals
 
@@ -29,7 +29,20 @@ def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | 
             given = _table_of(new.params)
             internals(its).sent_params(given)
             internals(its).bound_params((), {**given, **{one.name: None for one in new.step.given}})
+    if isinstance(call, Enqueue) and call.task == PLANS:
+        _check_schedules(call, tasks)
     return _pause(call, task) if isinstance(call, PauseJobs) else _jobs(call, task)
+
+
+def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
+    """Refuse sensitive arguments, which a client cannot recognize if it knows the task only by name."""
+    for _, encoded in call.jobs:
+        params = _table_of(encoded)
+        match params:
+            case {"order": {"task": str(name), "params": dict()}} if name in tasks:
+                internals(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
+            case _:
+                pass
 
 
 def _pause(call: PauseJobs, task: Task | None) -> PauseJobs:
