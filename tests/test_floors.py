@@ -27,7 +27,7 @@ core.api
 core.recovery core.draining
 core.engine
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
-views runtime.callers runtime.journal runtime.alarm
+views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.log_limit runtime.network
 tasks runtime.driver
 planning

@@ -334,10 +334,11 @@ class Node(Hub):
         has_guests = may_have_guests(setup.site, driver.endpoint, majority=it.limits.majority)
         if place is not None and it.takes_a_slot and has_guests:
             self._adoption = adoption = Adoption(
-                setup, it.slots, it.durability, driver.known, lambda: not driver.is_settled
+                setup, it.slots, it.durability, driver.members, lambda: not driver.is_settled
             )
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.end
+            driver.lookups.is_recovering = adoption.is_recovering
             adoption.begin()
         watching = asyncio.create_task(self._leave_to_child())
         stack.callback(lambda: watching.get_loop().is_closed() or watching.cancel())

@@ -24,7 +24,9 @@ import asyncio
 import contextlib
 import logging
 import math
+import re
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -35,12 +37,14 @@ from ..cluster.addresses import is_loopback
 from ..cluster.directory import address_of, endpoint_of
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.facts import DiskFailed, Fact, IdentityTaken
-from ..core.schema.values import NodeId
+from ..core.schema.requests import MemberStatus
+from ..core.schema.values import NodeId, Standing
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from ..logger import LOG
 from .blocking import in_thread
 from .driver import Driver, Setup, journal_in
-from .journal.data_dir import DataDir, unheld
+from .journal.data_dir import DataDir, last_holders, unheld
+from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import Site
 
 FIRST_S = 1.0
@@ -61,6 +65,7 @@ HURRY_S = 2.0
 """How long guests get to settle once this node leaves itself."""
 GUESTS_MAX_COUNT = 8
 """At a time. Each has four threads, and a connection to each member."""
+_GUEST_NAME = re.compile(r"-journal-\d+$")
 
 
 def may_have_guests(site: Site, endpoint: str, *, majority: bool) -> bool:
@@ -79,7 +84,7 @@ class Adoption:
         setup: of the node that takes them up.
         roots: where they may be.
         durability: as the node's own journal has it.
-        alive: which nodes are, with their boots, as this one knows.
+        members: returns the member list of this node.
         waits: whether this one still waits for others.
     """
 
@@ -88,13 +93,13 @@ class Adoption:
         setup: Setup,
         roots: Callable[[], Iterable[Path]],
         durability: str,
-        alive: Callable[[], Collection[tuple[NodeId, int]]],
+        members: Callable[[], list[MemberStatus]],
         waits: Callable[[], bool],
     ) -> None:
         self._setup = setup
         self._roots = roots
         self._durability = durability
-        self._alive = alive
+        self._members = members
         self._waits = waits
         self._later: dict[Path, float] = {}
         self._guests: list[_Guest] = []
@@ -102,14 +107,22 @@ class Adoption:
         self._ends = asyncio.Event()
         self._until = math.inf  # when guests have to go, settled or not
         self._task: asyncio.Task[None] | None = None
+        self._recovering_until = -math.inf
+        self._watcher: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
         """Look from now on."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
+        self._expect_recovery()
 
     def look_soon(self) -> None:
         """Somebody has gone."""
         self._wanted.set()
+        self._expect_recovery()
+
+    def is_recovering(self) -> bool:
+        """Return whether a slot may have jobs or results that no member knows yet."""
+        return time.monotonic() < self._recovering_until and not self._ends.is_set()
 
     def end(self) -> None:
         """Take up no more. Guests that are here may hand over what they have: who is cut off runs jobs again."""
@@ -123,7 +136,7 @@ class Adoption:
         self.end()
         task = self._task
         if task is not None and task.get_loop() is asyncio.get_running_loop():
-            await asyncio.wait([task])
+            await asyncio.wait([task, self._watcher or task])
         for guest in self._guests:  # else that loop was closed
             await guest.close()
 
@@ -146,7 +159,10 @@ class Adoption:
 
     def _nodes(self) -> Collection[NodeId]:
         """Those that are alive."""
-        return {node for node, _ in self._alive()}
+        return {it.member.life.node for it in self._alive()}
+
+    def _alive(self) -> list[MemberStatus]:
+        return [it for it in self._members() if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
 
     async def _wait(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -155,6 +171,34 @@ class Adoption:
             if not self._ends.is_set():
                 self._wanted.clear()
                 await asyncio.sleep(SOON_S)
+
+    # --- progress of the recovery ---------------------------------------------------------------------------------
+
+    def _expect_recovery(self) -> None:
+        self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
+        if not self._ends.is_set() and (self._watcher is None or self._watcher.done()):
+            self._watcher = asyncio.get_running_loop().create_task(self._watch_recovery(), name="zhero-recovery")
+
+    async def _watch_recovery(self) -> None:
+        with contextlib.suppress(NotRunning):  # the node has stopped by itself
+            while self.is_recovering():
+                holders = await in_thread("zhero-journals", partial(last_holders, self._roots()))
+                if self._is_recovered(holders):
+                    self._recovering_until = -math.inf
+                    return
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(REPEAT_S):
+                        await self._ends.wait()
+
+    def _is_recovered(self, holders: dict[Path, int]) -> bool:
+        """Return whether each journal belongs to a regular member, apart from those that this node has given up on.
+
+        A lock is no proof: its holder may be a node that has not joined yet, or a guest that is still handing over.
+        """
+        now, visited = time.monotonic(), {guest.folder for guest in self._guests}
+        pids = [pid for folder, pid in holders.items() if folder in visited or self._later.get(folder, now) <= now]
+        members = [it.member.pid for it in self._alive() if not _GUEST_NAME.search(it.member.name)]
+        return Counter(pids) <= Counter(members)
 
     # --- looking --------------------------------------------------------------------------------------------------
 
@@ -173,7 +217,6 @@ class Adoption:
                 self._later[folder] = now + AGAIN_S
                 continue
             if waits or _is_needed(held, alive):
-                self._later[folder] = now + AGAIN_S
                 found.append(held)
             else:
                 held.close()
@@ -189,7 +232,10 @@ class Adoption:
         while time.monotonic() < self._until and not all(guest.is_settled for guest in self._guests):
             await asyncio.sleep(LOOK_AT_GUESTS_S)
         alive = self._nodes()
-        await asyncio.gather(*[guest.hand_over(alive) for guest in self._guests])
+        remaining = await asyncio.gather(*[guest.hand_over(alive) for guest in self._guests])
+        for guest, has_journal in zip(self._guests, remaining, strict=True):
+            if has_journal:  # an emptied slot may soon have the journal of another node
+                self._later[guest.folder] = time.monotonic() + AGAIN_S
         self._guests = []
 
     def _guest(self, held: DataDir) -> _Guest:
@@ -213,6 +259,7 @@ class _Guest:
     """A node with a journal that was left behind."""
 
     def __init__(self, held: DataDir, setup: Setup) -> None:
+        self.folder = held.folder
         self._held = held
         self._stack = AsyncExitStack()
         self._driver = Driver(replace(setup, on_fact=self._hear), {}, _quiet())
@@ -237,14 +284,15 @@ class _Guest:
         if isinstance(fact, DiskFailed | IdentityTaken) and self._is_open:
             self._driver.leave(0)
 
-    async def hand_over(self, alive: Collection[NodeId]) -> None:
-        """Leave, and give up the folder; a journal in which nothing is left that these nodes lack is removed."""
+    async def hand_over(self, alive: Collection[NodeId]) -> bool:
+        """Leave and release the folder. Return whether the journal remains, because it has what these nodes lack."""
         if self._is_open:
             await self._driver.leave(HAND_OVER_S)
             self._is_open = False
         await self._stack.aclose()
-        await in_thread("zhero-journals", partial(_is_needed, self._held, alive))
+        is_needed = await in_thread("zhero-journals", partial(_is_needed, self._held, alive))
         self._held.close()
+        return is_needed
 
     async def close(self) -> None:
         """Close it as it is."""

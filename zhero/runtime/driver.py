@@ -43,6 +43,7 @@ from ..core.schema.requests import (
     Answer,
     Call,
     Enqueue,
+    GiveUp,
     Leave,
     Left,
     MemberStatus,
@@ -63,6 +64,7 @@ from .execution.caller_thread import CallerThread
 from .execution.executor import Executor
 from .execution.handlers import Handler
 from .log_limit import Telling
+from .lookups import LOOKUPS, HeldLookups
 from .network.heart import Heart, Pulse
 from .network.network import Network, Site
 
@@ -142,7 +144,8 @@ class Driver:
         self.clock = setup.clock or Clock()
         self._setup = setup
         self._log = logger
-        self._callers = Callers(self._put, self.wake, lambda ref: self._engine.give_up(ref), self._not_running)
+        self.lookups = HeldLookups()
+        self._callers = Callers(self._put, self.wake, self._give_up, self._not_running)
         self.ask = self._callers.ask
         """Puts a call to the engine; on the driver's loop only."""
         self.ask_soon = self._callers.mailbox.put
@@ -309,6 +312,7 @@ class Driver:
         """No more turns."""
         self._running = False
         self._callers.close()
+        self.lookups.pending.clear()
         self._alarm.close()
         for handle in (self._turn_handle, self._beats_timer, self._wall_timer):
             if handle is not None:
@@ -370,6 +374,8 @@ class Driver:
     def _put(self, ref: int, call: Call) -> None:
         """Who is answered at once may ask for more before anything begins; who has to wait, waits for no turn."""
         engine, now_ms = self._engine, self.clock.now_ms()
+        if type(call) in LOOKUPS:
+            self.lookups.on_call(ref, call, partial(self._put, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
         if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
@@ -380,6 +386,10 @@ class Driver:
             self._carry_out(effects)
         if not (self._executor.owes_turn or (was_idle and type(call) is Enqueue and self._executor.offer_turn())):
             self.wake()
+
+    def _give_up(self, ref: int) -> None:
+        self.lookups.forget(ref)
+        self._engine.give_up(ref)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """While a job awaits another, its slot is another's."""
@@ -492,7 +502,8 @@ class Driver:
         """
         if not self._running:
             return
-        if frame.messages and any(isinstance(message, Request) for message in frame.messages):
+        if frame.messages and any(isinstance(message, Request | GiveUp) for message in frame.messages):
+            self._track_lookups(frame)
             frame = self._checked(frame)
         now_ms = self.clock.now_ms()
         effects = self._engine.receive(frame, now_ms, more=more)
@@ -538,6 +549,23 @@ class Driver:
         self._carry_out(effects)
         self.wake()
 
+    def _track_lookups(self, frame: Frame) -> None:
+        for message in frame.messages:
+            if isinstance(message, GiveUp):
+                self.lookups.forget((frame.sender, message.ref))
+            elif isinstance(message, Request) and type(message.call) in LOOKUPS:
+                repeat = partial(self.receive, replace(frame, messages=[message]), False)
+                self.lookups.on_call((frame.sender, message.ref), message.call, repeat)
+
+    def _without_held_answers(self, send: Send) -> Send:
+        frame = send.frame
+        kept = [
+            it
+            for it in frame.messages
+            if not (isinstance(it, Response) and self.lookups.holds((frame.to, it.ref), it.answer))
+        ]
+        return send if len(kept) == len(frame.messages) else replace(send, frame=replace(frame, messages=kept))
+
     def _checked(self, frame: Frame) -> Frame:
         """A frame without the requests that make no sense; whoever sent those is told."""
         kept: list[Message] = []
@@ -559,8 +587,10 @@ class Driver:
         for effect in effects:
             match effect:
                 case Send():
-                    self._network.carry_out(effect)
+                    self._network.carry_out(self._without_held_answers(effect) if self.lookups.pending else effect)
                 case Reply():
+                    if self.lookups.pending and self.lookups.holds(effect.ref, effect.answer):
+                        continue
                     self._callers.on_reply(effect)
                     if type(effect.answer) is Left:
                         self._executor.begin_no_more()  # at once: whoever waits for the answer has its turn later

@@ -20,7 +20,7 @@ import errno
 import os
 import socket
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from ...cluster.private_files import replace, try_lock
@@ -55,7 +55,7 @@ class DataDir:
             _lock(self._lock, folder)
             self._refuse_open_to_all()
             self._check_place()
-            with contextlib.suppress(OSError):  # this is for people, and the disk may be full
+            with contextlib.suppress(OSError):  # the disk may be full; the id is only a hint
                 os.ftruncate(self._lock, 0)
                 os.pwrite(self._lock, str(os.getpid()).encode(), 0)
         except OSError as error:
@@ -209,13 +209,27 @@ def _move(folder: Path, root: Path, warn: list[str]) -> None:
         held.close()
 
 
-def unheld(root: Path) -> Iterator[Path]:
-    """Slots that have a journal and that nobody holds: their jobs wait for a node."""
+def _slots(root: Path) -> list[Path]:
     try:
         numbers = sorted(int(name) for name in os.listdir(root) if name.isdecimal())
     except OSError:
-        return
-    for folder in [root / str(number) for number in numbers[:SLOTS_MAX_COUNT]]:
+        return []
+    return [root / str(number) for number in numbers[:SLOTS_MAX_COUNT]]
+
+
+def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
+    """Map each slot that has a journal to the id of the process that locked it last. This takes no lock."""
+    holders: dict[Path, int] = {}
+    for folder in [folder for root in roots for folder in _slots(root)]:
+        with contextlib.suppress(OSError, ValueError):  # another user's slot
+            if (folder / DATABASE).exists() or (folder / AWAY).exists():
+                holders[folder] = int((folder / LOCK).read_bytes() or 0)
+    return holders
+
+
+def unheld(root: Path) -> Iterator[Path]:
+    """Slots that have a journal and that nobody holds: their jobs wait for a node."""
+    for folder in _slots(root):
         try:
             lock = os.open(folder / LOCK, os.O_RDWR | os.O_CLOEXEC)
         except OSError:

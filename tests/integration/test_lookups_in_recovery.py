@@ -1,0 +1,51 @@
+"""A node does not deny a job that is in a journal which it has yet to recover."""
+
+import asyncio
+import contextlib
+import shutil
+
+import pytest
+
+import zhero
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@zhero.task(result_ttl=3600)
+async def double(x: int) -> int:
+    return 2 * x
+
+
+@pytest.mark.parametrize("through_client", [False, True])
+async def test_lookups_wait_for_the_journals_of_other_slots(tmp_path, monkeypatch, through_client):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
+    options = {"data_dir": "auto", "durability": "process"}
+    async with zhero.Node([double], **options) as old:
+        finished = await old.enqueue(double, {"x": 1})
+        await finished.result()
+        waiting, unwanted = [await old.enqueue(double, {"x": 2}, run_in=3600) for _ in range(2)]
+        await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
+    slot = old.settings.data_dir / "0"
+    shutil.move(slot, slot.with_name("1"))  # the next node takes the empty slot 0
+
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
+        hub = await stack.enter_async_context(zhero.Node([double], **options))
+        if through_client:
+            hub = await stack.enter_async_context(zhero.Client())
+        result, view, named, cancelled, unknown = await asyncio.gather(
+            hub.result(finished.id),
+            hub.job(waiting.id),
+            hub.job("own-id"),
+            hub.cancel(unwanted.id),
+            hub.job("f" * 32),
+            return_exceptions=True,
+        )
+    assert (result, cancelled) == (2, True)
+    assert (view.params, named.params) == ({"x": 2}, {"x": 3})
+    assert isinstance(unknown, zhero.JobNotFound)
