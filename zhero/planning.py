@@ -195,7 +195,7 @@ class Planning(Channel):
         """
         order = (await self._plan_of(name))[1]
         if not order.paused:
-            await self._put_plan(replace(order, paused=True))
+            await self._put_plan(replace(order, paused=True, params_were_stored=True))
 
     async def resume_plan(self, name: str) -> None:
         """Have a paused schedule go on with what comes next.
@@ -209,7 +209,7 @@ class Planning(Channel):
             if at_ms is None:
                 await self.remove_plan(name)
             else:
-                await self._put_plan(replace(order, paused=False, at_ms=at_ms))
+                await self._put_plan(replace(order, paused=False, at_ms=at_ms, params_were_stored=True))
 
     async def run_plan(self, name: str) -> Job[Any]:
         """Enqueue a job of a schedule now, besides those that it enqueues itself.

@@ -182,6 +182,21 @@ async def test_client_cannot_schedule_a_sensitive_argument() -> None:
         assert [it.name for it in await node.plans()] == ["safe"]
 
 
+async def test_client_can_pause_a_schedule_whose_argument_became_sensitive() -> None:
+    @zhero.task(name="call_api")
+    async def before(token: str) -> None: ...
+
+    async with zhero.Node([before]) as node, zhero.Client() as client:
+        await client.plan("old", "call_api", {"token": "s3cret"}, cron="@daily")
+        node.set_tasks([call_api])
+        await client.pause_plan("old")
+        assert [it.paused for it in await node.plans()] == [True]
+        with pytest.raises(ParamsInvalid, match="token is sensitive"):
+            await client.plan("old", "call_api", {"token": "other"}, cron="@daily")
+        await client.resume_plan("old")
+        assert [it.paused for it in await node.plans()] == [False]
+
+
 async def test_a_client_and_a_shell_may_do_the_same() -> None:
     def zhero_does(*words: str) -> str:
         command = [sys.executable, "-m", "zhero", *words, "--cluster", "plans-test"]

@@ -36,6 +36,7 @@ class Order:
         at_ms: the time that the next one stands for.
         last: id of the job that was enqueued last; empty: none was.
         paused: nothing is enqueued.
+        params_were_stored: a pause or resume copied `params` from the stored schedule, so they are not checked again.
     """
 
     name: str
@@ -49,6 +50,7 @@ class Order:
     at_ms: int = 0
     last: str = ""
     paused: bool = False
+    params_were_stored: bool = False
 
     @classmethod
     def of(cls, params: Mapping[str, Any]) -> Order:
@@ -62,7 +64,7 @@ class Order:
     @property
     def bare(self) -> Order:
         """Without what changes by itself."""
-        return replace(self, at_ms=0, done=0, last="", paused=False)
+        return replace(self, at_ms=0, done=0, last="", paused=False, params_were_stored=False)
 
     def after(self, instant_ms: int) -> int | None:
         """Its first time after that one; None: there is none."""
