@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from operator import itemgetter
-from types import MappingProxyType
 
 from ..jobs.batches import in_parts
 from ..jobs.history import TOMB_MS
@@ -58,14 +57,14 @@ class Admission:
         coming: Callable[[], list[Shard]] = list,
         key_of: KeyOf = none,
         may_replace: Callable[[ShardLog], bool] = lambda log: True,
-        signatures: Mapping[str, Definition] = MappingProxyType({}),
+        signatures: Mapping[str, Definition] | None = None,
     ) -> None:
         """`coming`: shards of which this node is home by now, and that are not all here yet.
 
         `key_of`: by what jobs count as the same; `may_replace`: whether who keeps a copy knows `Replaced`.
         `signatures`: see `Roster.signatures`.
         """
-        self._signatures = signatures
+        self._signatures = {} if signatures is None else signatures
         self._key_of = key_of
         self._may_replace = may_replace
         self._coming = coming

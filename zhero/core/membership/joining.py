@@ -2,7 +2,7 @@
 
 A node that knows seeds or neighbours says `Sync` to two of them, then to more, until one takes it in: a member answers
 with all that it believes, and with the newcomer's join number, one more than the highest it knows. Of nodes that start
-together and find no member, the one that was started first begins the cluster as number 1, once every seed has replied or
+together and find no member, the one that was started first founds the cluster, once every seed has replied or
 `YIELD_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it has no seeds.
 
 Views heal by three means. A beat carries a hash of the sender's view: where it differs for `sync_ms` the two compare
