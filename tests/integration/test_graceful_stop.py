@@ -72,3 +72,22 @@ async def test_interrupted_job_resumes_after_any_number_of_restarts(on_cancel, t
             saved.clear()
     async with node() as last:
         assert await last.result(job.id, 20) == 5
+
+
+async def test_old_node_accepts_a_new_clients_argument_while_a_new_node_runs():
+    @zhero.task(name="send")
+    async def old_send(to: str) -> str:
+        return "old"
+
+    @zhero.task(name="send")
+    async def send(to: str, colour: str = "red") -> str:
+        return colour
+
+    async with zhero.Node(tasks=[old_send]) as old, zhero.Client() as client:
+        with pytest.raises(zhero.ParamsInvalid):
+            await client.enqueue(send, {"to": "ann", "colour": "blue"})
+        async with zhero.Node(tasks=[send]) as new:
+            await old.result((await new.enqueue(send, {"to": "ann"})).id, 20)  # the two have met
+            await old.queue_length("global")
+            jobs = [await client.enqueue(send, {"to": "ann", "colour": "blue"}) for _ in range(10)]
+            assert {await job.result(20) for job in jobs} == {"blue"}

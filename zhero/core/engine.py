@@ -55,11 +55,12 @@ from .limits import PROFILES, Limits, Profile
 from .membership.membership import Membership
 from .membership.pauses import Matches
 from .membership.pauses import never as matches_never
-from .membership.roster import Gone, Roster, Row
+from .membership.roster import Gone, Roster, Row, definition_of
 from .recovery import Recovery
 from .replication.backup import Replicas
 from .replication.home import Replication
 from .replication.log import ShardLog, Shards
+from .schema.definitions import parse_definition
 from .schema.effects import Effect, Outbox, Peer
 from .schema.facts import PeerMisbehaved, Reborn, VerdictIgnored
 from .schema.journal import DiskFault, Found
@@ -90,6 +91,7 @@ from .schema.requests import (
     Answered,
     Ask,
     Call,
+    Enqueue,
     GiveUp,
     Hello,
     Leave,
@@ -312,6 +314,13 @@ class Engine:
     def replicas(self) -> Replicas:
         """What it keeps of others; for checks."""
         return self._replicas
+
+    def is_for_other_code(self, call: Enqueue) -> bool:
+        """Whether another member's function accepts the arguments of the caller's jobs, and this node's does not."""
+        job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
+        found = {row.life: definition_of(row.specs[call.task]) for row in self._roster if call.task in row.specs}
+        able = [life for life, it in found.items() if it.has_signature and it.accepts(job)]
+        return job.has_signature and bool(able) and self.me.life not in able
 
     def held_up(self) -> list[tuple[NodeId, NodeId]]:
         """Which members wait for which others before they can go on with a shard of their own, as this node sees it."""

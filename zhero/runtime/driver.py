@@ -576,6 +576,9 @@ class Driver:
             try:
                 kept.append(replace(message, call=self._setup.boundary(message.call)))
             except ParamsInvalid as error:
+                if isinstance(message.call, Enqueue) and self._engine.is_for_other_code(message.call):
+                    kept.append(message)  # in a deploy, the client can be newer than this node
+                    continue
                 response = Response(message.ref, Refused(Refusal.PARAMS_INVALID, str(error)))
                 self._network.carry_out(Send(frame.sender, Frame(self.me, frame.sender, [response])))
         return replace(frame, messages=kept)

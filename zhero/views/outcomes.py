@@ -27,7 +27,7 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
     Status.CRASHED: (JobCrashed, "ended with the child process that ran it"),
     Status.LOST: (
         JobLost,
-        "is lost: its node died while it may have been running, and it may not begin twice "
+        "is lost: its node died or stopped while it may have been running, and it may not begin twice "
         "(delivery='at_most_once'): look what it has done before you enqueue it again",
     ),
     Status.SKIPPED: (JobFailed, "was skipped: no member could run it"),

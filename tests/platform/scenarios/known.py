@@ -2,7 +2,6 @@
 
 from ..findings import Known
 
-
 MERGE_S = 3
 """The first pods are ready, and the load begins, up to this long before their clusters have merged."""
 

@@ -286,6 +286,8 @@ class Roster:
                 able = same
             able = [row for row in able if definition_of(row.specs[task]).accepts(needs)] or able
             able = [row for row in able if row.specs[task].version >= needs.version] or able
+            if work[1]:
+                able = [row for row in able if not row.lacks_workers] or able
             for row in able:
                 row.runs.add(work)
             self.matched.add(work)
@@ -393,10 +395,10 @@ class Roster:
 
 
 def _differ(one: TaskSpec, other: TaskSpec) -> bool:
-    """Whether the two have different options or are different programs. Changed code alone is an ordinary deploy."""
+    """Whether the two have different options or are different programs. New code or a new version is normal."""
     if one == other:
         return False
-    same_options = one == replace(other, function=one.function, definition=one.definition)
+    same_options = one == replace(other, function=one.function, definition=one.definition, version=one.version)
     return not (same_options and definition_of(one).is_same_program(definition_of(other)))
 
 
