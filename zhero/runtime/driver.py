@@ -374,7 +374,7 @@ class Driver:
     def _put(self, ref: int, call: Call) -> None:
         """Who is answered at once may ask for more before anything begins; who has to wait, waits for no turn."""
         engine, now_ms = self._engine, self.clock.now_ms()
-        if type(call) in LOOKUPS:
+        if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._put, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)

@@ -44,17 +44,17 @@ class HeldLookups:
     """The lookups of this process and its clients that began during a recovery. Use it on the node's loop only.
 
     Attributes:
-        is_recovering: returns whether journals are still to be recovered.
+        is_recovering: returns whether journals are still to be recovered; None on a node that recovers none.
         pending: the unanswered lookups, by caller.
     """
 
     def __init__(self) -> None:
-        self.is_recovering: Callable[[], bool] = lambda: False
+        self.is_recovering: Callable[[], bool] | None = None
         self.pending: dict[Hashable, _Lookup] = {}
 
     def on_call(self, caller: Hashable, call: Call, repeat: Callable[[], None]) -> None:
         """Track a lookup that is about to reach the engine. `repeat` gives it to the engine again."""
-        if caller not in self.pending and self.is_recovering():
+        if caller not in self.pending and self._may_be_incomplete():
             self.pending[caller] = _Lookup(call, repeat, time.monotonic() + RECOVERY_WAIT_S)
 
     def holds(self, caller: Hashable, answer: Answer) -> bool:
@@ -72,9 +72,12 @@ class HeldLookups:
         """Stop repeating a lookup whose caller has given up."""
         self.pending.pop(caller, None)
 
+    def _may_be_incomplete(self) -> bool:
+        return self.is_recovering is not None and self.is_recovering()
+
     def _repeat(self, caller: Hashable, lookup: _Lookup) -> None:
         if self.pending.get(caller) is lookup:
-            lookup.is_last_try = not self.is_recovering() or time.monotonic() >= lookup.until_s
+            lookup.is_last_try = not self._may_be_incomplete() or time.monotonic() >= lookup.until_s
             lookup.repeat()
 
 

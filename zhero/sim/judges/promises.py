@@ -142,6 +142,8 @@ class Promises:
         Raises:
             BrokenPromise: no run of that number ended so.
         """
+        if any((fact.job, fact.attempt) in it.executor.never_started for it in self._troubles.processes):
+            return  # the report is about a run that was interrupted before it started, so it has no entry here
         account = self._accounts.jobs.get(fact.job)
         runs = [ran for ran in account.ran if ran.run.attempt == fact.attempt] if account is not None else []
         if runs and runs[0].run.number and self._troubles.two_owners_us >= runs[0].at_us:

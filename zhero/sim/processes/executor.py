@@ -54,6 +54,7 @@ class Executor:
         self._started: list[JobId] = []
         self._finished: list[Finished] = []
         self.unheard: set[JobId] = set()  # the node had left before it heard that they have ended
+        self.never_started: set[tuple[JobId, int]] = set()  # job and attempt of runs interrupted while queued
         self._reported: deque[Finished] = deque(maxlen=20)
 
     @property
@@ -79,6 +80,8 @@ class Executor:
         for run in self._queued:
             if run.job == job:
                 self._queued.remove(run)
+                if requeue:
+                    self.never_started.add((run.job, run.attempt))
                 self._report(interrupted(run, has_started=False) if requeue else _cancelled(run))
                 return True
         current = self._running.get(job)
