@@ -1,14 +1,15 @@
-"""A client: talks to a running node, and is no member. For the command line, scripts, programs that only enqueue.
+"""A client: sends calls to a running node without joining the cluster. For the command line and for scripts.
 
-It finds a node (in the runtime directory of this user, or where `join` says), greets it, and stays with that one.
-It is no member there: no entry, no copy, no share of the work. Its calls are those of a node, sent in `Request`s. When
-that node leaves the cluster it says so, and refuses new jobs: the client goes to another and enqueues there; so it does
-with the next call after one was `NotReached`. It is closed when what it has begun to enqueue is held, or refused.
+The client finds a node in this user's runtime directory or at `join`, and stays with it. It holds no replicas and runs
+no jobs. Closing it waits until the enqueues in flight are accepted or refused.
 
-The network may lose anything, so what is not answered is sent again, under the same reference and with the same job
-ids: the node takes the same id twice for one job and the same reference twice for one question. Only what would answer
-differently the second time (`ONCE`) is not repeated. A result may take any time to come: for as long as somebody waits,
-the node is greeted again and again, and when several greetings in a row stay without an answer it is `NotReached`.
+When the node stops or falls silent, the client moves to another node, and waits for one to appear if necessary. Calls
+that the old node refused or never received are sent to the new node. A call that was in flight is sent again only if
+that is safe (`_is_safe_elsewhere`); otherwise it raises `NotReached`.
+
+The network may lose anything, so an unanswered call is resent to its node with the same reference and job ids, which
+the node deduplicates. Calls whose second answer would differ (`ONCE`) are not resent. A result may take any time, so
+the client sends `Hello` while it waits, and gives the node up when several in a row are unanswered.
 
 While an enqueue waits for its answer, those of other callers that follow one another and are alike become one call
 (`runtime/batching.py`), and small ones share a frame. Calls of `ask_soon` only share frames: a batch that is refused
@@ -27,7 +28,8 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from collections.abc import Callable, Coroutine, Hashable, Iterable
+from collections import deque
+from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable
 from dataclasses import field, replace
 from functools import partial
 from pathlib import Path
@@ -47,14 +49,20 @@ from .core.schema.messages import Frame, Message, Rejected
 from .core.schema.requests import (
     TO_ALL,
     Answer,
+    AskStats,
+    AskStatus,
     AwaitResult,
     Call,
     Cancel,
+    CountJobs,
     Discard,
     Enqueue,
+    FindJob,
     GiveUp,
     Hello,
     Listed,
+    ListJobs,
+    PauseJobs,
     Refusal,
     Refused,
     Request,
@@ -86,7 +94,13 @@ REPEAT_SLOW_S = 20.0
 GREETING_S = 2.0
 GREETINGS_MAX = 3
 """So many greetings without an answer, and the node counts as gone."""
+RECONNECT_SLOW_S = 30.0
+"""How long a `SLOW` call waits while no node answers, unless the client's timeout is longer. Covers a restart."""
 
+_IDEMPOTENT = (*SLOW, AskStats, AskStatus, CountJobs, FindJob, ListJobs, PauseJobs)
+_SEARCH_PAUSE_S = 0.2
+"""Pause before the client searches for a node again."""
+_LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
 """Params of a job whose enqueue may share a frame."""
 _LINGER_MS = 200
@@ -138,6 +152,12 @@ def _is_small(call: Enqueue) -> bool:
     return len(call.jobs) == 1 and len(call.jobs[0][1]) <= _SMALL_BYTES and not (call.steps or call.typed)
 
 
+def _is_safe_elsewhere(call: Call) -> bool:
+    """Return whether a call that one node may have executed can be sent to another node."""
+    # Only ids that the caller chose are deduplicated across nodes.
+    return call.keyed if isinstance(call, Enqueue) else isinstance(call, _IDEMPOTENT)
+
+
 async def _resolved(endpoint: str, within_s: float) -> list[str]:
     """Each address that a name stands for; a name that is not known stands for itself, so that it is in the error."""
     try:
@@ -157,7 +177,8 @@ class Client(Hub):
         cluster: its name; default: that of this project.
         join: endpoints of nodes to try; default: those of this user on this host.
         timeout: seconds, for finding a node and for each answer that does not wait for a job; an enqueue has
-            `accept_timeout` (a setting) more, in which the node waits for the copies.
+            `accept_timeout` (a setting) more, in which the node waits for the copies. When its node stops, a call waits
+            this long for another node, and a wait for a result at least 30 seconds.
         runtime_dir: where nodes of this host are found.
         secret, secret_file, insecure: as those of the nodes; default: the secret of this user on this host.
         key_file, allow: in a cluster where each has a key of its own: this client's, and the public keys of all.
@@ -203,8 +224,11 @@ class Client(Hub):
         self._accepting = 0  # enqueues that wait for their answers
         self._unanswered = 0  # greetings since anything was heard
         self._connection: Connection | None = None
-        self._lost: Connection | None = None  # does not answer
-        self._moves = asyncio.Lock()
+        self._lost: Connection | None = None  # its node is stopping or silent: prefer another
+        self._gone: Connection | None = None  # its node has exited: send nothing
+        self._leaving: deque[Life | None] = deque(maxlen=_LEAVING_MAX_COUNT)  # nodes that refused a call as they stop
+        self._heard_at_s = 0.0  # when any node last answered
+        self._search: asyncio.Task[None] | None = None
         self._looks: set[asyncio.Task[None]] = set()
 
     @property
@@ -256,6 +280,8 @@ class Client(Hub):
             connection.close(_LINGER_MS)
         self._connection = None
         self._mailbox.close()
+        if self._search is not None and self._search.cancel():
+            await asyncio.wait([self._search])  # term() would block on the socket of the search
         self._context.term()
         self._closed.set()
 
@@ -295,28 +321,49 @@ class Client(Hub):
             await asyncio.wait(open_, timeout=_LOOK_S)
             await asyncio.sleep(0)
 
-    async def _move(self, old: Connection) -> bool:
-        """The node there leaves, or is gone: speak to another from now on. Returns: whether there is one."""
-        async with self._moves:
-            if self._connection is not old:
-                return self._connection is not None
-            try:
-                self._connection, self._node = await self._find(old.peer)
-            except NotReached:
-                return False
-            for ref, waiter in self._waiters.items():
-                if waiter.connection is old and isinstance(waiter.call, SLOW):
-                    waiter.connection = self._connection
-                    self._say(self._connection, [Request(ref, waiter.call)])
+    async def _move(self, old: Connection, pause_s: float = 0.0) -> bool:
+        """Search once for a node to replace that of `old`, and return whether the client has moved.
+
+        Concurrent callers share one search, so they resume in the order in which they came.
+        """
+        if self._opened() is old:
+            if self._search is None or self._search.done():
+                self._search = self._loop.create_task(self._replace(old, pause_s))
+            search = self._search
+            await asyncio.wait([search])
+            if not search.cancelled():
+                search.result()
+        return self._opened() is not old
+
+    async def _move_by(self, old: Connection, until_s: float) -> bool:
+        """Search for another node until the deadline, and return whether the client has moved."""
+        while self._loop.time() < until_s:
+            if await self._move(old, _SEARCH_PAUSE_S):
+                return True
+        return False
+
+    async def _replace(self, old: Connection, pause_s: float) -> None:
+        """Connect to another node, if one answers, and move the `SLOW` calls there."""
+        await asyncio.sleep(pause_s)
+        # A stopping node is better than none, because it still has results.
+        excluded = [old.peer] if old is self._gone else [old.peer, *self._leaving]
+        try:
+            self._connection, self._node = await self._find(excluded)
+        except NotReached:
+            return
+        self._unanswered, self._heard_at_s = 0, self._loop.time()
+        for ref, waiter in self._waiters.items():
+            if waiter.connection is old and isinstance(waiter.call, SLOW):
+                waiter.connection = self._connection
+                self._say(self._connection, [Request(ref, waiter.call)])
         self._let_go(old)
-        return True
 
     def _let_go(self, connection: Connection) -> None:
         """Nobody waits for that one any more, if so."""
         if connection is not self._connection and all(it.connection is not connection for it in self._waiters.values()):
             connection.close(0)
 
-    async def _find(self, but: Life | None = None) -> tuple[Connection, Welcome]:
+    async def _find(self, excluded: Collection[Life | None] = ()) -> tuple[Connection, Welcome]:
         """The first node that answers: of those to join, else of those that showed themselves on this host."""
         doors = await self._doors()
         until = self._loop.time() + self._timeout_s
@@ -328,7 +375,7 @@ class Client(Hub):
             except NotReached as error:
                 failures.append(str(error))
                 continue
-            if connection.peer != but:
+            if connection.peer not in excluded:
                 self._cluster = door.cluster
                 return connection, welcome
             connection.close(0)
@@ -415,7 +462,7 @@ class Client(Hub):
         """If nobody listens there any more nobody waits for that node, and what is asked next is asked of another."""
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
-                self._lost = connection
+                self._lost = self._gone = connection
             self._fail(NotReached(f"node {name} is gone"), connection)
 
     async def _watch(self) -> None:
@@ -425,6 +472,7 @@ class Client(Hub):
             if not self._waiters:
                 self._unanswered = 0
             elif self._unanswered >= GREETINGS_MAX:
+                self._lost, self._unanswered = self._connection, 0
                 self._fail(NotReached(f"node {self._node.member.name} does not answer any more"))
             else:
                 self._unanswered += 1
@@ -505,19 +553,40 @@ class Client(Hub):
             waiter.set_result(task.result())
 
     async def _ask_any_node(self, call: Call) -> Answer:
+        """Send a call to the current node, and to its successors while that is safe and there is time."""
+        failed_at_s: float | None = None
         while True:
             connection = self._opened()
-            if connection is self._lost:
-                await self._move(connection)
+            if (connection is self._lost or connection is self._gone) and await self._move(connection):
                 connection = self._opened()
+            if connection is self._gone:
+                failed_at_s = failed_at_s or self._loop.time()
+                if not await self._move_by(connection, self._reconnect_until_s(call, failed_at_s)):
+                    raise NotReached(f"node {self._node.member.name} is gone, and no other node answers")
+                continue
             try:
                 answer = await self._ask(connection, call)
             except NotReached:
-                self._lost = connection  # what is asked next is asked of another
-                raise
-            leaves = isinstance(answer, Refused) and answer.why is Refusal.LEAVING
-            if not leaves or not await self._move(connection):
+                if connection is self._connection:
+                    self._lost = connection
+                failed_at_s = failed_at_s or self._loop.time()
+                if not _is_safe_elsewhere(call) or self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
+                    raise
+                continue
+            if not (isinstance(answer, Refused) and answer.why is Refusal.LEAVING):
                 return answer
+            if connection.peer not in self._leaving:
+                self._leaving.append(connection.peer)
+            failed_at_s = failed_at_s or self._loop.time()
+            until_s = self._reconnect_until_s(call, failed_at_s)
+            if not (await self._move(connection) or await self._move_by(connection, until_s)):
+                return answer
+
+    def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
+        """Return when a call that first failed at `failed_at_s` stops waiting for a node."""
+        if isinstance(call, SLOW):  # it may outlive any number of nodes, so each answer extends its time
+            return max(failed_at_s, self._heard_at_s) + max(self._timeout_s, RECONNECT_SLOW_S)
+        return failed_at_s + self._timeout_s
 
     async def _ask(self, connection: Connection, call: Call) -> Answer:
         self._ref = ref = self._ref + 1
@@ -584,7 +653,7 @@ class Client(Hub):
             raise ParamsInvalid(f"too much for one message, split it: {error}") from error
 
     def _hear(self, frame: Frame) -> None:
-        self._unanswered = 0
+        self._unanswered, self._heard_at_s = 0, self._loop.time()
         for message in frame.messages:
             if isinstance(message, Response) and message.ref == TO_ALL:
                 if self._connection is not None and self._connection.peer == frame.sender:

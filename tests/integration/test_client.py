@@ -487,9 +487,10 @@ def test_who_waits_for_a_result_learns_that_the_node_has_died(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_module, "GREETING_S", 0.05)
+    monkeypatch.setattr(client_module, "RECONNECT_SLOW_S", 0.5)
 
     async def work() -> None:
-        async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
             job = await client.enqueue("add")
             waits = asyncio.ensure_future(job.result())
             await until(lambda: len(node.heard) >= 3)
@@ -543,9 +544,9 @@ def test_a_node_that_starts_anew_at_the_same_endpoint_is_another_one(
             await until(lambda: len(node.heard) >= 3)
             node.close()
             async with hand_node(own_runtime_dir, bind=node.endpoint) as anew:
-                with pytest.raises(NotReached, match="hand"):
+                with pytest.raises(JobNotFound):
                     await waits
-                assert anew.heard == []
+                assert isinstance(anew.heard[0], Hello)  # it ignored everything that was meant for the old node
 
     go(work())
 
@@ -603,12 +604,11 @@ def test_who_waits_for_a_result_waits_at_the_other_node_then(own_runtime_dir: Pa
     go(work())
 
 
-def test_a_client_whose_node_is_gone_says_so_once_and_goes_to_another(own_runtime_dir: Path) -> None:
+def test_query_moves_on_from_a_silent_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=0.4) as (client, node, other):
             node.mute = True
-            with pytest.raises(NotReached):
-                await client.status()
+            assert [member.endpoint for member in (await client.status()).members] == [other.endpoint]
             await client.enqueue("add")
             assert len(other.calls(Enqueue)) == 1
 
@@ -646,17 +646,58 @@ def test_what_is_enqueued_soon_as_the_last_thing_is_held_when_the_client_is_clos
     go(work())
 
 
-def test_a_client_whose_node_has_ended_knows_at_once_and_goes_to_another(own_runtime_dir: Path) -> None:
+def test_only_calls_that_are_safe_to_repeat_move_when_the_node_exits(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
+            node.mute = True
+            unsafe = asyncio.gather(client.enqueue("add"), client.stop_task("tick"), return_exceptions=True)
+            safe = asyncio.gather(client.enqueue("add", id="own"), client.stats())
+            await until(lambda: len(node.calls(object)) == 4)
+            node.close()
+            assert [repr(error) for error in await unsafe] == [repr(NotReached("node hand is gone"))] * 2
+            await safe
+            assert [call.key for call in other.calls(Enqueue)] == ["own"]
+
+    go(work())
+
+
+@pytest.mark.parametrize("is_draining", [False, True])
+def test_enqueues_wait_in_order_for_the_next_node(own_runtime_dir: Path, is_draining: bool) -> None:
+    async def work() -> None:
+        async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=PATIENCE_S) as client:
+            node.work(1)
+            await client.enqueue("add")
+            if is_draining:
+                node.carry_out(node.engine.call(99, Leave(60_000), 1_000))
+            else:
+                node.mute = True
+                in_flight = asyncio.ensure_future(client.stop_task("tick"))
+                await until(lambda: len(node.calls(object)) == 2)
+                node.close()
+                with pytest.raises(NotReached):
+                    await in_flight
+            enqueues = []
+            for number in range(3):
+                enqueues.append(asyncio.ensure_future(client.enqueue("add", priority=number)))
+                assert not (await asyncio.wait(enqueues, timeout=0.15))[0]
+            async with hand_node(own_runtime_dir) as successor:
+                await asyncio.gather(*enqueues)
+                assert [call.priority for call in successor.calls(Enqueue)] == [0, 1, 2]
+
+    go(work())
+
+
+def test_client_closes_while_it_searches_for_a_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
             job = await client.enqueue("add")
             waits = asyncio.ensure_future(job.result())
             await until(lambda: node.calls(AwaitResult))
+            other.mute = True
             node.close()
-            with pytest.raises(NotReached, match="is gone"):
-                await waits
-            await client.enqueue("add")
-            assert len(other.calls(Enqueue)) == 1
+            await until(lambda: other.heard)
+        with pytest.raises(NotRunning):
+            await waits
 
     go(work())
 
