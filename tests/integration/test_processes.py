@@ -257,6 +257,24 @@ def test_a_function_runs_in_another_process_that_is_used_again(module: Path) -> 
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("deleted", ["task", "interpreter"])
+def test_job_is_snoozed_when_its_release_is_deleted(
+    module: Path, deleted: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    interpreter = module.with_name("python")
+    interpreter.symlink_to(sys.executable)
+    monkeypatch.setattr(sys, "executable", str(interpreter))
+    file = module if deleted == "task" else interpreter
+
+    async def scenario() -> None:
+        async with Stage(module) as stage:
+            file.unlink()
+            assert [(await stage.run("pid")).verdict for _ in range(2)] == [Verdict.SNOOZE] * 2
+
+    asyncio.run(scenario())
+    assert caplog.text.count(f"{file} has been deleted") == 1
+
+
 def test_a_job_in_a_child_knows_what_it_is(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module) as stage:

@@ -38,6 +38,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial
+from pathlib import Path
 from queue import SimpleQueue
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
@@ -66,6 +67,10 @@ from .handlers import (
 HEAD_BYTES = 4
 """Length of a frame, big-endian, before it."""
 
+CODE_DELETED = "CodeDeleted"
+"""The kind of failure of a job that could not start because a deploy has deleted this node's code."""
+
+_CODE_DELETED_DELAY_MS = 1_000
 _PR_SET_PDEATHSIG = 1
 Function = Callable[[dict[str, Any]], Any]
 
@@ -311,15 +316,28 @@ def _run(
     try:
         if source not in found:
             found[source] = find(source, main_name)
-    except TaskNotFound as error:
-        return Raised(failure(error), "dead")
     except BaseException as error:  # importing runs code of the application
-        return raised(error)
+        if snooze := snooze_if_deleted(source.path):
+            return snooze
+        return Raised(failure(error), "dead") if isinstance(error, TaskNotFound) else raised(error)
     ending = attempted(partial(_call, found[source]), running.run.params, result_max_bytes)
     assert isinstance(ending, Outcome | Raised)
     if isinstance(ending, Raised):
         ending.reported = running.reported
     return ending
+
+
+def snooze_if_deleted(path: str | None) -> Raised | None:
+    """Return a snooze if the file or zhero itself has been deleted. Only for a job that has not started."""
+    for file in (path, __file__):
+        if file and _is_deleted(Path(file)):
+            return Raised(Failure(CODE_DELETED, f"{file} has been deleted"), "snooze", delay_ms=_CODE_DELETED_DELAY_MS)
+    return None
+
+
+def _is_deleted(file: Path) -> bool:
+    # "<stdin>" and the members of a zip archive have never been files.
+    return file.is_absolute() and not os.path.exists(file) and not any(map(os.path.isfile, file.parents))
 
 
 def _call(function: Function, params: dict[str, Any]) -> Any:

@@ -32,8 +32,18 @@ from functools import partial
 from typing import cast
 
 from ...core.schema.values import Failure, Outcome, Progress, Status
+from ...logger import LOG
 from ..blocking import WorkerThread, in_thread
-from .child import HEAD_BYTES, ToKeep, pack_kept, pack_request, pack_welcome, unpack_told
+from .child import (
+    CODE_DELETED,
+    HEAD_BYTES,
+    ToKeep,
+    pack_kept,
+    pack_request,
+    pack_welcome,
+    snooze_if_deleted,
+    unpack_told,
+)
 from .handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Ending, Keep, Raised, Report, Running, Source
 
 END_MAX_S = 1.0
@@ -53,6 +63,8 @@ class Processes:
         self._loop = loop
         self._result_max_bytes = result_max_bytes
         self._directory = _working_directory(os.sep)
+        self._interpreter = _find_interpreter()
+        self._has_warned_of_deletion = False
         self._keeper: WorkerThread | None = None
         self._processes: set[Process] = set()  # the keeper's
         self._children: set[_Child] = set()
@@ -61,7 +73,9 @@ class Processes:
         self._closed = False
 
     async def run(self, source: Source, running: Running, report: Report, keep: Keep) -> Ending:
-        """Have a child run a job. Cancelled, it kills the child.
+        """Run a job in a child process. Cancellation kills the child.
+
+        If a deploy has deleted the task's code or the interpreter, the job is snoozed so that another node can run it.
 
         Args:
             report, keep: take what the job says of itself meanwhile.
@@ -69,6 +83,20 @@ class Processes:
         Raises:
             OSError: no process can be started.
         """
+        ending = None if self._idle else snooze_if_deleted(self._interpreter)
+        if ending is None:
+            ending = await self._run_in_child(source, running, report, keep)
+        if isinstance(ending, Raised) and ending.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
+            self._has_warned_of_deletion = True
+            LOG.warning(
+                "! cannot start process jobs of %s: %s. They go back to the queue for another node and use no retry. "
+                "Stop or restart this node",
+                source.name,
+                ending.failure.message,
+            )
+        return ending
+
+    async def _run_in_child(self, source: Source, running: Running, report: Report, keep: Keep) -> Ending:
         child = self._idle.pop() if self._idle else await self._start()
         try:
             ending = await child.ask(pack_request(running, source, self._result_max_bytes), running, report, keep)
@@ -151,7 +179,7 @@ class Processes:
         ours, theirs = socket.socketpair()
         try:
             process = subprocess.Popen(
-                [sys.executable, "-P", "-c", _START, str(theirs.fileno()), str(os.getpid())],
+                [self._interpreter, "-P", "-c", _START, str(theirs.fileno()), str(os.getpid())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=(theirs.fileno(),),
                 env={**os.environ, "PYTHONPATH": import_path},
@@ -262,6 +290,15 @@ class _Child(asyncio.Protocol):
         if self._answer is not None and not self._answer.done():
             text = f"the child process that ran the job {_told(code)}"
             self._answer.set_result(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
+
+
+def _find_interpreter() -> str:
+    """Return the path of Python. A server that embeds Python, such as uWSGI, sets `sys.executable` to itself."""
+    if os.path.basename(sys.executable or "").startswith(("python", "pypy")):
+        return sys.executable
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}{sys.abiflags}"
+    candidates = (os.path.join(prefix, "bin", name) for prefix in (sys.exec_prefix, sys.base_exec_prefix))
+    return next((path for path in candidates if os.access(path, os.X_OK)), sys.executable)
 
 
 def _working_directory(last_known: str) -> str:
