@@ -20,6 +20,7 @@ from ..node import COLOURS, Node
 from ..serving import loop_factory, serve
 from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
+from ..settings.process_kind import is_test
 from ..tasks.loader import Reloader
 from .output import say
 
@@ -136,7 +137,8 @@ def _node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     if args.node is None:
         paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
         reloader = Reloader(paths) if args.reload else None
-        if given["data_dir"] is None and settings.resolve(durability="memory").origins["data_dir"] == "default":
+        is_unset = given["data_dir"] is None and settings.resolve(durability="memory").origins["data_dir"] == "default"
+        if is_unset and not is_test():  # a test cluster has a journal only on request
             given["data_dir"] = AUTO
         given["tasks"] = paths if reloader is None else reloader.load()
         return Node(**given, drain_timeout=args.drain_timeout), reloader
