@@ -83,9 +83,8 @@ class Processes:
         Raises:
             OSError: no process can be started.
         """
-        ending = None if self._idle else snooze_if_deleted(self._interpreter)
-        if ending is None:
-            ending = await self._run_in_child(source, running, report, keep)
+        snooze = None if self._idle else snooze_if_deleted(self._interpreter)
+        ending = snooze or await self._run_in_child(source, running, report, keep)
         if isinstance(ending, Raised) and ending.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
             self._has_warned_of_deletion = True
             LOG.warning(
