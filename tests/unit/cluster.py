@@ -111,6 +111,7 @@ class Peer:
         self.inbox: deque[tuple[int, Frame]] = deque()
         self.works_ms: int | None = None  # how long a run takes; None: it has no executor
         self.executing: dict[JobId, Run] = {}
+        self.interrupted: list[JobId] = []
         self._ref = 0
 
     def do(self, act: Callable[[int], list[Effect]]) -> None:
@@ -245,6 +246,7 @@ class Peer:
     def _interrupt(self, run: Run) -> None:
         if self.executing.get(run.job) is run:
             del self.executing[run.job]
+            self.interrupted.append(run.job)
             self.do(lambda now_ms: self.engine.finished([interrupted(run, has_started=True)], now_ms))
 
     def _end(self, run: Run, verdict: Verdict) -> None:

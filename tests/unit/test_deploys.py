@@ -93,7 +93,7 @@ def test_all_nodes_leave_at_once_and_say_what_is_lost(seed: int) -> None:
     it.until_stopped()
     jobs = it.ended + it.jobs + it.later
     assert not it.cluster.repeats(jobs)
-    cut_off = [job for peer in it.old for job in peer.executing if job in jobs]
+    cut_off = [job for peer in it.old for job in peer.interrupted if job in jobs]
     assert it.lost == len(jobs) - len(it.cluster.runs_of(jobs)) + len(cut_off)
 
 

@@ -634,7 +634,7 @@ def test_no_field_is_forgotten_where_options_are_made_of_others(field: str) -> N
     before = replace(NO_OPTIONS, **said)
     assert before.given(priority=1) == replace(before, priority=1)
     assert before.given(announce=True) == replace(before, announce=True)
-    assert before.of_task == (before if field in ("function", "around") else NO_OPTIONS)
+    assert before.of_task == (before if field in ("function", "around", "definition") else NO_OPTIONS)
 
 
 @pytest.mark.parametrize("wrong", [{"x": bytearray(1)}, {"x": [bytearray(1)]}, {memoryview(b"x"): 1}, {"x": object()}])

@@ -27,7 +27,7 @@ PARAMS_MAX_BYTES = 64 * 1024
 
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
-SHARED = ("task", "priority", "announce", "function", "carried")
+SHARED = ("task", "priority", "announce", "function", "definition", "carried")
 """Fields of `Enqueue` that mean the same for each job of a call: calls that agree in them may be one."""
 ALONE = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "steps", "gives")
 """All others but `jobs`: a call that says one of them is made alone."""
