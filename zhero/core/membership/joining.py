@@ -3,7 +3,7 @@
 A node that knows seeds or neighbours says `Sync` to two of them, then to more, until one takes it in: a member answers
 with all that it believes, and with the newcomer's join number, one more than the highest it knows. Of nodes that start
 together and find no member, the one that was started first founds the cluster, once every seed has replied or
-`YIELD_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it has no seeds.
+`SEED_WAIT_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it has no seeds.
 
 Views heal by three means. A beat carries a hash of the sender's view: where it differs for `sync_ms` the two compare
 all that they believe, in one exchange. A life that was given up and still speaks is told so, and comes back under its
@@ -35,6 +35,8 @@ FIRST_ASKED_COUNT = 2
 """So many seeds are asked first, then twice as many: each that lets a node in tells all others."""
 FOUND_AFTER_MS = 400
 """A node that has looked for members in vain for so long may begin the cluster for others who have not joined."""
+SEED_WAIT_MS = 1_200
+"""It waits this long instead while a seed has not replied."""
 YIELD_MS = 2_500
 """It does not within this span after its start if it knows of one that was there before, as answers take long when many
 start at once; nor after such a one has been heard to look for members itself."""
@@ -103,7 +105,7 @@ class Joining:
         if self._seeds:
             self._solo_at_ms = now_ms + self._solo_after_ms
             self._found_at_ms = now_ms + (YIELD_MS if has_elder else FOUND_AFTER_MS)
-            self._seeds_reply_by_ms = now_ms + YIELD_MS
+            self._seeds_reply_by_ms = now_ms + SEED_WAIT_MS
             self._retry_at_ms = now_ms
         else:
             self._become(1, now_ms)
