@@ -13,7 +13,7 @@ from zhero.sim.world import World
 
 SPLIT = (100004, 100498, 100593)
 """Worlds with a quorum and splits."""
-BOTH = 100593
+BOTH = 100004
 """One in which the larger side has work to do."""
 
 
