@@ -64,7 +64,7 @@ class Admission:
         `key_of`: by what jobs count as the same; `may_replace`: whether who keeps a copy knows `Replaced`.
         `signatures`: see `Roster.signatures`.
         """
-        self._signatures = {} if signatures is None else signatures
+        self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
         self._key_of = key_of
         self._may_replace = may_replace
         self._coming = coming
