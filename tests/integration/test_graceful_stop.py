@@ -91,3 +91,31 @@ async def test_old_node_accepts_a_new_clients_argument_while_a_new_node_runs():
             await old.queue_length("global")
             jobs = [await client.enqueue(send, {"to": "ann", "colour": "blue"}) for _ in range(10)]
             assert {await job.result(20) for job in jobs} == {"blue"}
+
+
+@pytest.mark.slow
+async def test_draining_node_starts_no_job_that_the_deadline_would_cut_short(tmp_path):
+    starts, later, started = [], [], asyncio.Event()
+
+    @zhero.task(delivery="at_most_once")
+    async def charge(number: int) -> None:
+        starts.append(number)
+        await asyncio.sleep(2)
+
+    @zhero.task
+    async def parent(api: zhero.Node) -> None:
+        started.set()
+        await until_draining(api)
+        second = await charge.enqueue(2)
+        later.append(second.id)
+        await second.result()
+
+    journal = tmp_path / "journal"
+    async with zhero.Node(tasks=[charge, parent], data_dir=journal, drain_timeout=1.9):
+        await (await charge.enqueue(1)).result(20)
+        await parent.enqueue()
+        await started.wait()
+    assert starts == [1]
+    async with zhero.Node(tasks=[charge], data_dir=journal) as node:
+        await node.result(later[0], 30)
+    assert starts == [1, 2]

@@ -20,6 +20,7 @@ import contextlib
 import logging
 import random
 import threading
+import time
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -306,6 +307,8 @@ class Driver:
             Has a `Left` once this node has no part in the cluster any more. What is open here is the caller's to close.
         """
         self.before_leaving()
+        if self._journal is not None:
+            self._executor.must_finish_by = time.monotonic() + drain_s
         return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
 
     def _rest(self) -> None:

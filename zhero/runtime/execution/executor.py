@@ -94,6 +94,8 @@ AHEAD_S = 0.004
 """The same, of jobs so short that a slot has run them all in this time: each way to a home and back has its price."""
 BURST_S = 0.001
 """How long a worker runs jobs that never suspend before it lets the loop turn."""
+RUN_TIME_MARGIN = 1.5
+"""A draining node starts a job only if this many times the task's mean run time remains."""
 CANCEL_AGAIN_S = 1.0
 """After that a run that was told to stop and goes on is told again."""
 CLOSE_CANCELS_MAX = 3
@@ -163,6 +165,7 @@ class Executor:
         take_turn: Callable[[], None] | None = None,
     ) -> None:
         self.owes_turn = False
+        self.must_finish_by = math.inf  # the deadline of a drain whose jobs can wait for the next start
         self._take_turn = take_turn or wake
         self._is_turning = False  # a worker is in `take_turn`, and has a slot for the first run that this brings
         self.started: list[JobId] = []
@@ -247,6 +250,10 @@ class Executor:
 
     def submit(self, runs: list[Run]) -> bool:
         """Run these, in order, as slots become free. Returns: whether one begins now."""
+        if self.must_finish_by < math.inf:
+            runs = self._postpone_long_runs(runs)
+            if not runs:
+                return False
         self._queue += runs
         slots, without_worker = self._slots, len(runs) - self._is_turning
         begins, self._is_turning = self._is_turning or slots.free > 0, False
@@ -254,6 +261,20 @@ class Executor:
             slots.employ()
             without_worker -= 1
         return begins
+
+    def _postpone_long_runs(self, runs: list[Run]) -> list[Run]:
+        """Report the runs that `must_finish_by` would probably cut short as not started, and return the others."""
+        remaining_s = max(0.0, self.must_finish_by - time.monotonic())
+        fitting: list[Run] = []
+        for run in runs:
+            total_s, *counts = self.spans.get(run.header.task, [0.0])
+            if total_s * RUN_TIME_MARGIN <= remaining_s * sum(counts):
+                fitting.append(run)
+            else:
+                delay_ms = math.ceil(1000 * remaining_s)
+                self.finished.append(replace(interrupted(run, has_started=False), delay_ms=delay_ms))
+                self._tell()
+        return fitting
 
     def offer_turn(self) -> bool:
         """Have a worker take the next turn, which is likely to bring it a job. False: none is idle."""
