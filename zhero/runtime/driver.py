@@ -20,7 +20,6 @@ import contextlib
 import logging
 import random
 import threading
-import time
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -308,7 +307,7 @@ class Driver:
         """
         self.before_leaving()
         if self._journal is not None:
-            self._executor.must_finish_by = time.monotonic() + drain_s
+            self._executor.finish_within(drain_s)
         return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
 
     def _rest(self) -> None:

@@ -165,7 +165,8 @@ class Executor:
         take_turn: Callable[[], None] | None = None,
     ) -> None:
         self.owes_turn = False
-        self.must_finish_by = math.inf  # the deadline of a drain whose jobs can wait for the next start
+        self._deadline = math.inf  # of a drain whose jobs can wait for the next start
+        self._drain_s = 0.0
         self._take_turn = take_turn or wake
         self._is_turning = False  # a worker is in `take_turn`, and has a slot for the first run that this brings
         self.started: list[JobId] = []
@@ -250,7 +251,7 @@ class Executor:
 
     def submit(self, runs: list[Run]) -> bool:
         """Run these, in order, as slots become free. Returns: whether one begins now."""
-        if self.must_finish_by < math.inf:
+        if self._deadline < math.inf:
             runs = self._postpone_long_runs(runs)
             if not runs:
                 return False
@@ -262,13 +263,19 @@ class Executor:
             without_worker -= 1
         return begins
 
+    def finish_within(self, drain_s: float) -> None:
+        """From now on, start only the jobs that are likely to finish within this time."""
+        self._deadline, self._drain_s = time.monotonic() + drain_s, drain_s
+
     def _postpone_long_runs(self, runs: list[Run]) -> list[Run]:
-        """Report the runs that `must_finish_by` would probably cut short as not started, and return the others."""
-        remaining_s = max(0.0, self.must_finish_by - time.monotonic())
+        """Report the runs that the deadline would probably cut short as not started, and return the others."""
+        remaining_s = max(0.0, self._deadline - time.monotonic())
         fitting: list[Run] = []
         for run in runs:
             total_s, *counts = self.spans.get(run.header.task, [0.0])
-            if total_s * RUN_TIME_MARGIN <= remaining_s * sum(counts):
+            # A task that has not run here yet starts only in the first half of the drain.
+            needed_s = RUN_TIME_MARGIN * total_s / sum(counts) if any(counts) else self._drain_s / 2
+            if needed_s <= remaining_s:
                 fitting.append(run)
             else:
                 delay_ms = math.ceil(1000 * remaining_s)
