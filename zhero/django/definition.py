@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from inspect import Parameter
@@ -15,8 +15,11 @@ from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.definitions import parse_definition
 from ..errors import ParamsInvalid, TaskInvalid
 from ..logger import LOG
+from ..runtime.execution.handlers import Handler
 from ..tasks import options as task_options
 from ..tasks.function_task import FunctionTask
+from ..tasks.functions import is_coroutine_function
+from ..tasks.middleware import Around
 from ..tasks.options import Definition
 from ..tasks.signature import Signature
 from ..tasks.unique import Unique
@@ -71,6 +74,10 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         self.function_name = f"{self.function_name}{NAMED_FORM}"[-NAME_MAX_LENGTH:]
         code = parse_definition(self._job_options.definition)._replace(function=self.function_name)
         self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
+
+    def handler(self, api: Any, middleware: Sequence[Around] = ()) -> Handler:
+        """Return the handler. An async task runs in a thread too, but `run_task` cancels it when it must stop."""
+        return replace(super().handler(api, middleware), polls_stop=is_coroutine_function(self.origin.func))
 
     @cached_property
     def _needs_names(self) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 
 from ..core.schema.values import Status as RunStatus
 from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
+from ..runtime.execution.executor import CANCEL_AGAIN_S
 from ..runtime.execution.handlers import RUNNING, Context, current
 from ..tasks.functions import is_coroutine_function
 from ..tasks.options import Definition
@@ -31,14 +32,14 @@ from .contract import (
 from .results import class_path, errors_of, new_result, note_class, to_record, update
 
 STOP_POLL_S = 0.05
-"""How often an async task is checked for a timeout or a cancellation."""
+"""How often an async task is checked for a timeout, a cancellation or the stop of its node."""
 
 
 def run_task(
     task: Any, arguments: Arguments, definition: Definition, params: Mapping[str, Any], sender: type
 ) -> dict[str, Any]:
     """Run the current job in this thread, and return its record."""
-    job, sensitive = current(), definition.spec.sensitive
+    job, running, sensitive = current(), RUNNING.get(), definition.spec.sensitive
     call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
     shown = arguments.redacted(call, sensitive)
     wait_until_announced(job.job_id)
@@ -56,9 +57,12 @@ def run_task(
         task_started.send_robust(sender, task_result=result)
         try:
             value = normalize_json(_call(task, call, result, definition))
-            if RUNNING.get().stop is RunStatus.TIMED_OUT:  # the job has failed already, whatever the function returns
+            # After a timeout or an interruption the return value does not count.
+            if running.stop is RunStatus.TIMED_OUT or (running.interrupted and running.stop is not None):
                 raise _stop_error(definition)
         except BaseException as error:
+            if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
+                raise
             note_class(error)
             if isinstance(error, Snooze) or (isinstance(error, Retry) and job.tries <= definition.retries):
                 raise
@@ -89,9 +93,13 @@ def _call(task: Any, call: Call, result: Any, definition: Definition) -> Any:
         assert this is not None
 
         async def cancel_on_stop() -> None:
-            while running.stop is None:
+            while running.stop is None and not running.interrupted:
                 await asyncio.sleep(STOP_POLL_S)
             this.cancel()
+            while True:
+                await asyncio.sleep(CANCEL_AGAIN_S)
+                if running.interrupted:  # the process cannot exit while the task's loop runs
+                    this.cancel()
 
         watcher = asyncio.create_task(cancel_on_stop())
         try:

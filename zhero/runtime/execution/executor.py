@@ -126,7 +126,7 @@ class _Active(Holder):
         self.node = node
         self.zone = handler.zone
         self.sensitive = handler.sensitive
-        self.reported = False
+        self.reported = self.interrupted = False
         self.stop = None
         self.slot = True
         self.waits = 0
@@ -192,7 +192,6 @@ class Executor:
         self._timer_at = 0.0
         self._coming: set[concurrent.futures.Future[None]] = set()  # threads whose jobs have waited, and come back
         self._returns: set[asyncio.Task[None]] = set()  # and for those, on the loop
-        self._interrupted: set[JobId] = set()  # runs that are being stopped because the node is stopping
         self._force_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._closed = False
@@ -231,6 +230,8 @@ class Executor:
 
     async def _end_handlers(self) -> None:
         self._slots.close()
+        for active in self._active.values():
+            active.interrupted = True
         for cancels in range(CLOSE_CANCELS_MAX + 1):
             if not self._tasks:
                 break
@@ -315,7 +316,7 @@ class Executor:
             active.stop = Status.CANCELLED
             if not in_thread:
                 self._arm(self._interrupt(active))
-        return not in_thread
+        return not in_thread or active.handler.polls_stop
 
     def interrupt(self, job: JobId) -> bool:
         """Stop a run because the node is stopping, and report it so that the job continues elsewhere.
@@ -330,7 +331,10 @@ class Executor:
                 self.finished.append(interrupted(run, has_started=False))
                 self._tell()
             return True
-        if active.handler.mode == "thread":
+        if active.handler.polls_stop:  # if it does not stop, its thread is left behind when coroutines are closed
+            active.deadline = time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_AGAIN_S
+            self._arm(active.deadline)
+        elif active.handler.mode == "thread":
             self._log.warning(
                 "! %s is still running in a thread, which cannot be interrupted. It may start again on another node "
                 "before this process has exited, and exceed its limits. Raise drain_timeout to let it finish",
@@ -338,7 +342,7 @@ class Executor:
             )
             return False
         if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
-            self._interrupted.add(job)
+            active.interrupted = True
             self.cancel(job)
         if self._force_timer is None:
             self._force_timer = self._loop.call_later((CLOSE_CANCELS_MAX - 0.5) * CANCEL_AGAIN_S, self._use_force)
@@ -614,8 +618,7 @@ class Executor:
         run, stop = active.run, active.stop
         if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(ending, Raised):
             self._log.warning("%s timed out: its thread runs on", _name(run))
-        if run.job in self._interrupted:  # whatever it returned or raised, it was not allowed to finish
-            self._interrupted.remove(run.job)
+        if active.interrupted:  # whatever it returned or raised, it was not allowed to finish
             self._log.info("· %s was interrupted because the node is stopping", _name(run))
             finished = interrupted(run, has_started=True)
         else:

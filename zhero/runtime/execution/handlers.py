@@ -148,6 +148,7 @@ class Handler:
         retries: how many runs may follow a failed first one.
         sensitive: names of params whose values are kept out of what others are told.
         zone: in which its calendar is; empty: it runs by none.
+        polls_stop: whether the call watches `Running.stop` and ends itself, so that it can be stopped in a thread.
     """
 
     name: str
@@ -159,6 +160,7 @@ class Handler:
     source: Source | None
     sensitive: tuple[str, ...] = ()
     zone: str = ""
+    polls_stop: bool = False
 
     def verdict(self, run: Run, ending: Ending, stop: Status | None, rng: random.Random) -> Finished:
         """What is to become of a job whose run ended so.
@@ -198,18 +200,19 @@ class Running:
 
     Attributes:
         stop: why it must end early, or None.
+        interrupted: whether it must end because the node is stopping. Its outcome is then ignored.
         zone, sensitive: as in its `Handler`.
         reported: whether middleware has sent its error to an error tracker.
     """
 
-    __slots__ = ("node", "reported", "run", "sensitive", "stop", "zone")
+    __slots__ = ("interrupted", "node", "reported", "run", "sensitive", "stop", "zone")
 
     def __init__(self, run: Run, node: Any, zone: str = "", sensitive: tuple[str, ...] = ()) -> None:
         self.run = run
         self.node = node
         self.zone = zone
         self.sensitive = sensitive
-        self.reported = False
+        self.reported = self.interrupted = False
         self.stop: Status | None = None
 
     def veil(self) -> Veil | None:
