@@ -80,6 +80,22 @@ assert ended(tasks.add.get_result(wrapped.id)).return_value == 5
     run(project, PRELUDE + program)
 
 
+def test_cancel_stops_an_async_task(project):
+    program = """
+started = threading.Event()
+@task()
+async def hangs():
+    started.set()
+    await asyncio.sleep(600)
+result = hangs.enqueue()
+assert started.wait(30) and hub.cancel_sync(result.id)
+import pytest
+with pytest.raises(zhero.JobCancelled):
+    hub.result_sync(result.id, 30)
+"""
+    run(project, PRELUDE + program)
+
+
 def test_refused_enqueue_after_commit_stops_nothing_else(project):
     program = """
 from django.db import transaction

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 from ..core.schema.requests import FindJob, Listed
 from ..core.schema.values import NO_JOB, job_from_text, job_text
-from ..errors import ConfigError, JobFailed, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
+from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
 from ..hub import Hub
 from ..logger import LOG
 from ..settings.process_kind import is_test
@@ -25,6 +25,7 @@ from .contract import (
     ImproperlyConfigured,
     InvalidTask,
     TaskResultDoesNotExist,
+    TaskResultMismatch,
     checks,
     connections,
     normalize_json,
@@ -38,7 +39,7 @@ from .contract import Task as DjangoTask
 from .definition import BackendTask
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .process import Process, is_client, process_of
-from .results import from_job, from_record, mark_refused, new_result, update
+from .results import from_job, from_lost, from_record, mark_refused, new_result, update
 
 T = TypeVar("T")
 
@@ -84,6 +85,27 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
     middleware: Any = field(default=None, hash=False)
     version: Any = None
     unique: Any = field(default=None, hash=False)
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the current result of a call of this task."""
+        return _checked(self, self.get_backend().get_result(result_id))
+
+    async def aget_result(self, result_id: str) -> Any:
+        """Return the current result of a call of this task from async code."""
+        return _checked(self, await self.get_backend().aget_result(result_id))
+
+
+def unknown_task() -> None:
+    """Stands in for the task of a lost job, whose name the cluster does not keep."""
+
+
+def _checked(task: Any, result: Any) -> Any:
+    """Check that a result belongs to the task, as Django does. For a lost job, trust the caller."""
+    if result.task.func is unknown_task:
+        update(result, task=task)
+    elif result.task.func != task.func:
+        raise TaskResultMismatch(f"Task does not match (received {result.task.module_path!r})")
+    return result
 
 
 _OPTIONS = tuple(Task.__annotations__)
@@ -139,9 +161,12 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         Raises:
             InvalidTask: other processes cannot run it, or an option is invalid.
         """
-        self._register(task)
+        if task.func is not unknown_task:
+            self._register(task)
 
     def _register(self, task: Any) -> BackendTask:
+        if task.func is unknown_task:
+            raise InvalidTask("the task of a lost job is unknown: enqueue the task itself, not `result.task`")
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]
         path = task.module_path
         if task.queue_name != "default":
@@ -302,19 +327,25 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         hub, result_id = self._process.hub(), str(result_id)
         try:
             job, returned = await _look_up(hub, result_id)
+            headers = await _headers_of(hub, job) if job is not None else {}
+            if headers is None:  # the job has finished meanwhile, so the view is outdated
+                job, returned = await _look_up(hub, result_id)
             target = job.params[TARGET] if job is not None and job.name == REDIRECT else target_in(returned)
             if target is not None:
                 return await self.aget_result(target)
             if job is None:
                 record = _record_in(returned, result_id)
                 return from_record(self._find(record["task"]).origin, result_id, record)
-            headers = await _headers_of(hub, job)
+        except JobLost as error:
+            # Django 6.0 has no defaults for these fields.
+            fields: Any = {"backend": self.alias, "queue_name": "default", "priority": 0, "run_after": None}
+            return from_lost(cast("Any", Task)(func=unknown_task, **fields), result_id, error)
         except (JobNotFound, JobFailed) as error:
             raise TaskResultDoesNotExist(result_id) from error
         except TimeoutError as error:
             raise NotReached(f"job {result_id} is moving between nodes: try again") from error
         known = self._find(job.name)
-        call = known.arguments.to_call(job.params, headers, job.enqueued_at.timestamp() if job.enqueued_at else 0)
+        call = known.arguments.to_call(job.params, headers or {}, job.enqueued_at.timestamp() if job.enqueued_at else 0)
         return from_job(known.origin, job, known.arguments.redacted(call, known.definition.spec.sensitive))
 
     def _find(self, path: str) -> BackendTask:
@@ -365,11 +396,11 @@ def _is_on_a_loop() -> bool:
     return True
 
 
-async def _headers_of(hub: Hub, job: JobView) -> dict[str, str]:
+async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
     answer = await hub.ask(FindJob(job_from_text(job.id) or NO_JOB))
     if isinstance(answer, Listed) and answer.jobs:
         return dict(answer.jobs[0].carried)
-    return {}  # it has just finished, or the command line gave it an id of its own
+    return None  # it has just finished, or the command line gave it an id of its own
 
 
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:

@@ -27,6 +27,7 @@ TaskContext: Any = _base.TaskContext
 TaskError: Any = _base.TaskError
 TaskResult: Any = _base.TaskResult
 TaskResultDoesNotExist: Any = _errors.TaskResultDoesNotExist
+TaskResultMismatch: Any = _errors.TaskResultMismatch
 normalize_json: Any = _base.normalize_json
 task_backends: Any = _of(PACKAGE).task_backends
 task_enqueued: Any = _signals.task_enqueued

@@ -16,7 +16,7 @@ from typing import Any
 
 from .. import errors as zhero_errors
 from ..codec.values import encode
-from ..errors import JobFailed, ParamsInvalid
+from ..errors import JobFailed, JobLost, ParamsInvalid
 from ..logger import LOG
 from ..runtime.execution.handlers import failure
 from ..views.models import JobView
@@ -53,6 +53,8 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
         kept = {"task", "id", "backend"}
         if not (current.args or current.kwargs):  # they may have been too large for the record
             kept |= {"args", "kwargs"}
+        if current.enqueued_at is None:  # a lost job, of which the cluster keeps no details
+            kept |= {"enqueued_at", "started_at", "last_attempted_at", "worker_ids"}
         update(self, **{it.name: getattr(current, it.name) for it in fields_of(current) if it.name not in kept})
 
 
@@ -144,6 +146,13 @@ def from_job(task: Any, job: JobView, call: Call) -> Any:
         worker_ids=[job.node or "?"] * job.attempt,
         errors=errors_of(job),
     )
+
+
+def from_lost(task: Any, job_id: str, error: JobLost) -> Any:
+    """Return the result of a lost job. The cluster keeps neither its arguments nor its times."""
+    call = Call([], {}, task.backend, task.queue_name, task.priority, enqueued_at_s=0)
+    errors = [TaskError(exception_class_path=class_path(JobLost), traceback=str(error))]
+    return new_result(task, job_id, call, status=Status.FAILED, enqueued_at=None, errors=errors)
 
 
 def mark_refused(result: Any, error: Exception) -> None:
