@@ -5,7 +5,7 @@ import time
 from functools import partial
 
 from ..findings import Known
-from .known import state_is_lost
+from .known import queue_is_split, state_is_lost
 from .scenario import roll, scenario, stateful, web
 
 on_pods = partial(scenario, platforms=("pods",))
@@ -40,7 +40,7 @@ OLD_STATE_RETURNS = tuple(
 )
 
 
-@scenario("frozen", web(3))
+@scenario("frozen", web(3), known=queue_is_split("the owner's only backup can be in the same pod"))
 def frozen(cluster):
     """The owner's instance is suspended for long enough to be declared dead, and then continues."""
     instance, duration_s = cluster.owner(), 12

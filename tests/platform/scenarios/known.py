@@ -42,3 +42,16 @@ def work_is_duplicated(cause):
         return finding.at > history.time_of("fault")
 
     return tuple(Known(kind, cause, when=after_the_fault) for kind in ("repeated", "doubled", "limit", "rate", "order"))
+
+
+def queue_is_split(cause):
+    """Return the consequences of a second, empty delayed queue that starts while the first one is unreachable."""
+
+    def after_the_fault(finding, history):
+        return finding.at > history.time_of("fault")
+
+    return (
+        *[Known(kind, cause, when=after_the_fault) for kind in ("doubled", "limit", "rate", "order")],
+        Known("repeated", cause, r"^(unique|identified) .* was done", after_the_fault),
+        Known("error", cause, r"^(read_result|cancel): JobNotFound", after_the_fault),
+    )
