@@ -8,7 +8,7 @@ import os
 import socket
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -111,8 +111,15 @@ def test_a_node_that_knows_whom_to_join_needs_no_directory_and_any_other_one_say
 
 
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as found:
-        return int(found.getsockname()[1])
+    """Return a free port whose successor is free too. Both are below those that outgoing connections get."""
+    for port in range(21_000, 22_000, 2):
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", port)),
+            socket.create_server(("127.0.0.1", port + 1)),
+        ):
+            return port
+    raise AssertionError("no two adjacent ports are free")
 
 
 def test_of_neighbours_with_one_port_the_first_has_it_and_the_next_one_after_it() -> None:
