@@ -512,3 +512,33 @@ def test_whatever_is_done_in_whatever_order_nothing_hangs_stays_or_is_lost(tmp_p
     assert states >= {"running", "closed"}
     until(lambda: not [it.name for it in threading.enumerate() if it.name.startswith("zhero-")])
     until(lambda: descriptors() <= before + 5)
+
+
+def test_job_that_is_cancelled_with_the_loop_runs_again_after_a_restart(tmp_path) -> None:
+    attempts = []
+
+    @zhero.task
+    async def work() -> None:
+        attempts.append(zhero.current().attempt)
+        if len(attempts) == 1:
+            await asyncio.Event().wait()
+
+    async def first() -> str:
+        await zhero.Node([work], data_dir=tmp_path / "journal").__aenter__()
+        job = await work.enqueue()
+        async with asyncio.timeout(20):
+            while not attempts:
+                await asyncio.sleep(0.01)
+        # The order in which asyncio.run cancels tasks is arbitrary. Here the worker comes first.
+        for task in sorted(
+            asyncio.all_tasks() - {asyncio.current_task()}, key=lambda it: it.get_name() == "zhero-node"
+        ):
+            task.cancel()
+        return job.id
+
+    async def second(job_id: str) -> None:
+        async with zhero.Node([work], data_dir=tmp_path / "journal") as node:
+            await node.result(job_id, 20)
+
+    asyncio.run(second(asyncio.run(first())))
+    assert attempts == [1, 2]

@@ -199,6 +199,7 @@ class Executor:
     def open(self) -> None:
         """Begin to work, on the running loop and with the caller's context variables."""
         self._loop = asyncio.get_running_loop()
+        self._node_task = asyncio.current_task()
         self._thread_id = threading.get_ident()
         self._context = copy_context()
         self._context.run(REPORT.set, self._on_progress)
@@ -618,7 +619,8 @@ class Executor:
         run, stop = active.run, active.stop
         if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(ending, Raised):
             self._log.warning("%s timed out: its thread runs on", _name(run))
-        if active.interrupted:  # whatever it returned or raised, it was not allowed to finish
+        if active.interrupted or (stop is None and self._is_cancelled_with_loop(ending)):
+            # Whatever it returned or raised, it was not allowed to finish.
             self._log.info("· %s was interrupted because the node is stopping", _name(run))
             finished = interrupted(run, has_started=True)
         else:
@@ -633,6 +635,11 @@ class Executor:
             self._show(active)
         self.finished.append(finished)
         self._tell()
+
+    def _is_cancelled_with_loop(self, ending: Ending) -> bool:
+        """Whether `asyncio.run` has cancelled all tasks. A worker can notice that before the node's own task does."""
+        is_cancelled = isinstance(ending, Raised) and ending.failure.kind == "CancelledError"
+        return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
 
     # --- deadlines ------------------------------------------------------------------------------------------------
 
