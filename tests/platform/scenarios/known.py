@@ -54,4 +54,9 @@ def queue_is_split(cause):
         *[Known(kind, cause, when=after_the_fault) for kind in ("doubled", "limit", "rate", "order")],
         Known("repeated", cause, r"^(unique|identified) .* was done", after_the_fault),
         Known("error", cause, r"^(read_result|cancel): JobNotFound", after_the_fault),
+        # Without a backup to take over, the next owner starts three seconds later, which can exceed accept_timeout.
+        *[
+            Known(kind, cause, r"NotAccepted.*the owner of the delayed queue")
+            for kind in ("error", "dead-letter", "alarm")
+        ],
     )
