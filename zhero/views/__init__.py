@@ -1,1 +1,1 @@
-"""What the engine says, for people."""
+"""Public views of the engine's state and events: snapshots, log lines, errors and redaction."""

@@ -1,8 +1,8 @@
-"""What happens, as it happens: the facts of the core, in the words of the public face.
+"""Public events, and the stream that delivers them to an application.
 
-An event is frozen and typed; the class says what it happened to, `kind` what happened. Whoever asks for events has a
-buffer of its own. One that is not read fast enough loses the oldest, and is told how many (`EventsDropped`): a slow
-reader costs nobody but itself.
+An event is an immutable record. Its class names the subject (a member, a job, a task or this node), and its `kind`
+names what happened. Each subscriber has its own bounded buffer, so a slow subscriber does not affect the node or other
+subscribers.
 """
 
 from __future__ import annotations
@@ -70,14 +70,24 @@ NodeEventKind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class MemberEvent:
-    """Something about another member; only the owner may be this node itself.
+    """An event about another member of the cluster.
+
+    Only an "owner_changed" event can be about this node itself.
 
     Attributes:
-        kind: "refuted": it was suspected, and is well; "lagging": its event loop is late; "recovered": no more;
-            "unresponsive": it sends heartbeats but answers no requests; "responsive": it answers again;
-            "owner_changed": it holds the delayed queue now.
-        id: of the node, 32 hexadecimal digits; another one after each start.
-        detail: of a death, how it was found out: "refused", "silent", "told" or "replaced".
+        kind: The type of event.
+
+            - "joined", "left": The member joined the cluster, or left it gracefully.
+            - "suspected", "refuted": The member's heartbeats stopped, or the member proved to be alive after all.
+            - "died": The member was declared dead.
+            - "lagging", "recovered": The member's event loop is delayed, or runs on time again.
+            - "unresponsive", "responsive": The member sends heartbeats but answers no requests, or answers again.
+            - "owner_changed": The member became the owner, the elected leader that holds the delayed queue.
+        name: The member's name.
+        id: The member's node id, as 32 hexadecimal digits. It changes each time the node starts.
+        endpoint: The member's network address.
+        detail: Additional information. For "died", how the death was detected: "refused" (connection refused), "silent"
+            (no heartbeats), "told" (reported by another member) or "replaced" (another node uses its address).
     """
 
     kind: MemberEventKind
@@ -89,16 +99,20 @@ class MemberEvent:
 
 @dataclass(frozen=True, slots=True)
 class JobEvent:
-    """Something about a job of this node.
+    """An event about a job on this node.
 
     Attributes:
-        kind: of an end, how it ended; "retried" and "snoozed": it will run again; "merged": another
-            one was enqueued that counts as the same (`unique`).
-        id: the one that the application gave it, else 32 hexadecimal digits.
-        name: of its task.
-        attempt: number of the run; 0: none yet.
-        ran_ms: of an end: how long the last run took.
-        error: what went wrong.
+        kind: The type of event.
+
+            - "queued", "started": The job was accepted, or a run began.
+            - "merged": A duplicate of this `unique` job was enqueued and merged into it.
+            - "retried", "snoozed": A run ended, and the job will run again.
+            - Any other value is the final status of a finished job, such as "succeeded" or "failed".
+        id: The id that the application gave the job, or else 32 hexadecimal digits.
+        name: The name of the job's task.
+        attempt: The number of the run, or 0 if the job has not started.
+        ran_ms: The duration of the last run, if the job has finished.
+        error: The error type and message, if the run failed.
     """
 
     kind: JobEventKind
@@ -111,14 +125,20 @@ class JobEvent:
 
 @dataclass(frozen=True, slots=True)
 class TaskEvent:
-    """Something about a task.
+    """An event about a task.
 
     Attributes:
-        kind: "scheduled", "unscheduled": it has a schedule, or none any more; "left_out": a run by the calendar
-            was, as the last one took too long, or it would have been too late; "paused", "resumed": its jobs are not
-            started, or are again, `detail` says which; "missing": jobs wait for it, and no
-            member has it; "mixed": members define it differently;
-            "renamed": jobs were enqueued for a function that is gone, and what has the name now runs in its place.
+        kind: The type of event.
+
+            - "scheduled", "unscheduled": The task's schedule started or stopped.
+            - "left_out": A cron run was skipped, because it was too late or the previous run had not finished.
+            - "paused", "resumed": The task was paused or resumed. `detail` has the arguments that select its jobs.
+            - "missing": Jobs are waiting for the task, but no member defines it.
+            - "mixed": Members have different definitions of the task.
+            - "renamed": Jobs were enqueued for a function that no longer exists. They run the function that now has the
+              task's name.
+        name: The name of the task.
+        detail: Additional information, as text.
     """
 
     kind: TaskEventKind
@@ -128,20 +148,30 @@ class TaskEvent:
 
 @dataclass(frozen=True, slots=True)
 class NodeEvent:
-    """Something about this node itself.
+    """An event about this node.
 
     Attributes:
-        kind: "joined": it is a member now; "paused": it did not run for a while; "confirmed": that is over;
-            "majority_lost": it sees too few members, so it starts and accepts nothing; "majority_found": it sees enough
-            again; "reborn": others had given it up; "identity_taken": another process lives under its id, so it stops;
-            "took_over": it answers now for the jobs of a member that is gone; "doubtful": some of these may run at most
-            once, and may have begun there, so they wait for that member, or for a person; "degraded": jobs have fewer
-            copies than was asked for;
-            "recovered": its journal had jobs of before; "disk_full": its journal can't write, so nothing new is taken;
-            "disk_has_room": it can again; "disk_failed": it never will, so this node stops, or works on without one if
-            nobody has asked for a journal; "journal_late": the disk of such a one is full or slow, and nothing waits
-            for it; "journal_caught_up": it has all jobs again.
-        jobs: taken over, doubtful or degraded; 0 degraded: all have their copies again.
+        kind: The type of event.
+
+            - "joined": The node became a member of the cluster.
+            - "paused", "confirmed": The process stalled and starts no jobs, or its membership was confirmed afterwards.
+            - "majority_lost", "majority_found": The node sees too few members to start or accept jobs, or sees enough
+              again.
+            - "reborn": The node rejoins, because other members had declared it dead.
+            - "identity_taken": Another process uses this node's id, so this node stops.
+            - "took_over": The node took over the jobs of a member that died or left.
+            - "doubtful": Some jobs that were taken over are at-most-once jobs and may already have started. They wait
+              until that member returns or an operator decides.
+            - "degraded": The number of under-replicated jobs changed.
+            - "recovered": The node restored jobs from its journal.
+            - "disk_full", "disk_has_room": The journal's disk is full and new jobs are refused, or it has space again.
+            - "disk_failed": The journal failed permanently. The node stops if a journal was configured explicitly, and
+              otherwise continues without one.
+            - "journal_late", "journal_caught_up": The default journal is behind because its disk is full or slow (jobs
+              do not wait for it), or it has caught up.
+        detail: Additional information, as text.
+        jobs: The number of jobs, for "took_over", "doubtful", "recovered" and "degraded". For "degraded", 0 means that
+            all jobs are fully replicated again.
     """
 
     kind: NodeEventKind
@@ -151,7 +181,11 @@ class NodeEvent:
 
 @dataclass(frozen=True, slots=True)
 class EventsDropped:
-    """Here, `count` events are missing: they were not read in time."""
+    """A gap in the event stream, caused by a reader that was too slow.
+
+    Attributes:
+        count: The number of events that were dropped at this point.
+    """
 
     count: int
 
@@ -160,12 +194,17 @@ Event = MemberEvent | JobEvent | TaskEvent | NodeEvent | EventsDropped
 
 
 class Events:
-    """Events as they come, from the moment this was made: `async for event in events`. Ends when the node stops.
+    """An asynchronous iterator over the events of a node: `async for event in node.events()`.
 
-    To be read by one reader, on whatever loop.
+    The stream has the events that occur after its creation, and ends when the node stops. It supports one reader, which
+    may run on any event loop. If the buffer is full, the oldest events are dropped and the reader receives
+    `EventsDropped` in their place.
 
     Args:
-        buffer: so many unread ones are kept.
+        buffer: The maximum number of unread events.
+
+    Raises:
+        ValueError: `buffer` is less than 1.
     """
 
     def __init__(self, buffer: int = BUFFER_MAX_COUNT) -> None:
@@ -173,13 +212,13 @@ class Events:
             raise ValueError("buffer must be 1 or more")
         self._unread: deque[Event] = deque(maxlen=buffer)
         self._dropped = 0
-        self._lock = threading.Lock()  # the reader may be in another thread than the node
+        self._lock = threading.Lock()  # The reader and the node may be in different threads.
         self._ended = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._news: asyncio.Event | None = None
 
     def push(self, event: Event) -> None:
-        """One has happened; on the node's loop."""
+        """Append an event to the stream. The node calls this method on its own event loop."""
         with self._lock:
             if len(self._unread) == self._unread.maxlen:
                 self._dropped += 1
@@ -187,12 +226,16 @@ class Events:
         self._ring()
 
     def end(self) -> None:
-        """There will be no more; what is unread can still be read."""
+        """End the stream. The reader still receives the unread events."""
         self._ended = True
         self._ring()
 
     def take(self) -> list[Event]:
-        """All that have come and are unread, without waiting; `EventsDropped` first, if any were."""
+        """Remove and return all unread events without waiting.
+
+        Returns:
+            The events, oldest first. If events were dropped, the first item is an `EventsDropped`.
+        """
         with self._lock:
             taken: list[Event] = [EventsDropped(self._dropped)] if self._dropped else []
             taken += self._unread
@@ -207,7 +250,7 @@ class Events:
         if self._news is None:
             self._news, self._loop = asyncio.Event(), asyncio.get_running_loop()
         while True:
-            self._news.clear()  # before the look, so that what comes after it is not missed
+            self._news.clear()  # Clear before checking, so that no later event is missed.
             with self._lock:
                 if self._dropped:
                     count, self._dropped = self._dropped, 0
@@ -222,12 +265,12 @@ class Events:
         if self._loop is not None and self._news is not None:
             try:
                 self._loop.call_soon_threadsafe(self._news.set)
-            except RuntimeError:  # the reader's loop is closed
+            except RuntimeError:  # The reader's loop is closed.
                 pass
 
 
 def event_of(fact: facts.Fact) -> Event | None:
-    """The event that a fact is; None: it is of no use to anybody but the log."""
+    """Convert a core event to its public event. Return None for events that are only logged."""
     match fact:
         case facts.JobQueued(job, task, _, _, key):
             return _of_job("queued", job, key, task)

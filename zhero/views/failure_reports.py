@@ -1,10 +1,10 @@
-"""Failures that middleware cannot see, passed to error trackers.
+"""Reporting of failures that middleware cannot see to error trackers, such as Sentry.
 
-Middleware sees only exceptions raised inside it. It misses timeouts, errors in child processes and jobs that end
+Middleware sees only exceptions raised inside it. It misses timeouts, errors in child processes and jobs that finish
 because their node died. Each such failure is reported by one node: the worker reports a failed run, and the primary
 reports a job that finished as crashed or lost, because its worker may no longer exist.
 
-Reporters are registered for the whole process, as the clients of error trackers are.
+Reporters are registered for the whole process, because the clients of error trackers are process-wide too.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def report_run(run: Run, finished: Finished) -> None:
 
 
 def report_finished(event: JobEnded) -> None:
-    """Report a job of this primary if it crashed, was lost, or is a flow step that could not start."""
+    """Report a job of this primary if it crashed, was lost, or is a workflow step that could not start."""
     # No worker ran a step that could not start, so none has reported it.
     default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
     if default is not None:
@@ -68,5 +68,5 @@ def _send(report: FailureReport) -> None:
     for reporter in tuple(REPORTERS):
         try:
             reporter(report)
-        except Exception:  # a broken tracker must not stop the node
-            LOG.exception("! could not report the failure of a job of task %s", report.task)
+        except Exception:  # A broken tracker must not stop the node.
+            LOG.exception("! could not report a job failure task=%s", report.task)

@@ -1,7 +1,8 @@
-"""Facts as lines for people and machines: `mark event key=value ...`, the same from a node and from the simulator.
+"""Formatting of core events as log lines, used by both the node and the simulator.
 
-Marks: `·` it happened here, `!` somebody should look. A job that is not to be announced makes no line at its start,
-wait and end, except where it went wrong.
+A line has the form `MARK fixed phrase key=value ...`, optionally followed by a colon and an explanation. The mark is
+`·` for routine events and `!` for events that need an operator's attention. For a task with `announce=False`, only
+failures and retries are logged.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ from ..core.schema.facts import (
     TookOver,
     VerdictIgnored,
 )
-from ..core.schema.values import Member, Status, job_text, shown_id
+from ..core.schema.values import Failure, Member, Status, job_text, shown_id
 from ..logger import indented, printable
 from ..runtime.cron import parted, shown
 from .pauses import where_text
@@ -83,13 +84,13 @@ MemberFact = (
 )
 
 TOLD_MAX_LENGTH = 200
-"""Characters of what strangers say."""
+"""The maximum number of characters of untrusted text in a log line."""
 
 _FINE = (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED)
 
 
 def told_by_others(text: str) -> str:
-    """The same of what strangers say, cut to `TOLD_MAX_LENGTH`."""
+    """Escape and truncate text from an untrusted source, so that it is safe to log."""
     shown = printable(text[:TOLD_MAX_LENGTH])
     return shown if len(text) <= TOLD_MAX_LENGTH and len(shown) <= TOLD_MAX_LENGTH else shown[:TOLD_MAX_LENGTH] + "..."
 
@@ -111,141 +112,168 @@ def line(fact: Fact) -> tuple[int, str] | None:
 def _unescaped_line(fact: Fact) -> tuple[int, str] | None:
     match fact:
         case JobQueued(job, task, announce, run_in_ms, key):
-            return _said(announce, f"· queued {task} id={shown_id(job, key)} run_in={run_in_ms}ms")
+            return _info_if(announce, f"· job queued task={task} id={shown_id(job, key)} run_in={run_in_ms}ms")
         case JobMerged(job, task, announce, replaced, key):
-            return _said(
-                announce, f"· merged {task} id={shown_id(job, key)} with={'new' if replaced else 'its'} params"
-            )
+            arguments = "replaced" if replaced else "unchanged"
+            return _info_if(announce, f"· job merged task={task} id={shown_id(job, key)} arguments={arguments}")
         case JobStarted(job, task, announce, attempt, key):
-            return _said(announce, f"· started {task} id={shown_id(job, key)} attempt={attempt}")
+            return _info_if(announce, f"· job started task={task} id={shown_id(job, key)} attempt={attempt}")
         case JobEnded(job, task, announce, attempt, status, ran_ms, failure, key):
-            what = f"{status.value} {task} id={shown_id(job, key)} attempt={attempt} ran={ran_ms}ms"
+            text = f"job {status.value} task={task} id={shown_id(job, key)} attempt={attempt} ran={ran_ms}ms"
             if status in _FINE:
-                return _said(announce, f"· {what}")
-            why = f" why={failure.kind}: {failure.message}" if failure is not None else ""
-            return logging.ERROR, f"! {what}{why}"
+                return _info_if(announce, f"· {text}")
+            return logging.ERROR, f"! {text}{_error_field(failure)}"
         case JobRetried(job, task, announce, attempt, run_in_ms, snoozed, failure, key):
-            why = f" why={failure.kind}: {failure.message}" if failure is not None else ""
-            what = f"{task} id={shown_id(job, key)} attempt={attempt} run_in={run_in_ms}ms{why}"
-            return _said(announce, f"· snoozed {what}") if snoozed else (logging.WARNING, f"! retry of {what}")
-        case TaskScheduled(task, run_in_ms, cron, instant):
-            by = f" next={shown(instant, parted(cron)[1])} cron={cron!r}" if cron else ""
-            return logging.INFO, f"· scheduled {task} next_in={run_in_ms}ms{by}"
-        case TaskPaused(task, where, since_ms, ends_in_ms, lifted):
-            which = f" where={where_text(where)!r}" if where_text(where) else ""
-            if lifted:
-                return logging.INFO, f"· resumed {task}{which}"
-            ends = f"ends_in={ends_in_ms}ms" if ends_in_ms else "until somebody resumes it"
-            return logging.WARNING, f"! paused {task}{which} since={since_ms}ms {ends}: its jobs are not started"
-        case RoundLeftOut(task, instant, why):
-            return logging.WARNING, f"! left out {task} of {shown(instant)}: {why}"
-        case TaskUnscheduled(task, why):
-            return logging.INFO, f"· unscheduled {task} why={why}"
+            text = f"task={task} id={shown_id(job, key)} attempt={attempt} run_in={run_in_ms}ms{_error_field(failure)}"
+            if snoozed:
+                return _info_if(announce, f"· job snoozed {text}")
+            return logging.WARNING, f"! job will retry {text}"
+        case TaskScheduled(task, run_in_ms, cron, due_at_ms):
+            cron_fields = f" next={shown(due_at_ms, parted(cron)[1])} cron={cron!r}" if cron else ""
+            return logging.INFO, f"· task scheduled task={task} next_in={run_in_ms}ms{cron_fields}"
+        case TaskPaused(task, where, since_ms, ends_in_ms, is_resumed):
+            where_field = f" where={where_text(where)!r}" if where_text(where) else ""
+            if is_resumed:
+                return logging.INFO, f"· task resumed task={task}{where_field}"
+            end = f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until it is resumed"
+            return logging.WARNING, f"! task paused task={task}{where_field} since={since_ms}ms{end}"
+        case RoundLeftOut(task, due_at_ms, reason):
+            return logging.WARNING, f"! scheduled run skipped task={task} due={shown(due_at_ms)}: {reason}"
+        case TaskUnscheduled(task, reason):
+            return logging.INFO, f"· task unscheduled task={task} reason={reason}"
         case TaskMissing(task, waiting):
-            return logging.WARNING, f"! missing {task} waiting={waiting}: no member has this task, its jobs wait"
+            return (
+                logging.WARNING,
+                f"! task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start",
+            )
         case TaskMixed(task, others, functions):
-            why = f"{others} members have another definition than the one that counts here"
-            cure = "the highest version= does"
+            text = f"! task definitions differ task={task} differing_members={others}: the highest version is used"
             if functions:
-                why += f", as it is {' and '.join(functions)}"
-                cure += "; if these are two programs, give each a cluster of its own (ZHERO_CLUSTER)"
-            return logging.WARNING, f"! mixed {task}: {why}; {cure}"
-        case FunctionMissing(task, function, instead):
-            why = f"no member that works has {function}, for which its jobs were enqueued: they run {instead}"
-            return logging.WARNING, f"! renamed {task}: {why}"
+                text += (
+                    f"; the name refers to {' and '.join(functions)}; if these are separate programs, "
+                    "give each its own cluster (ZHERO_CLUSTER)"
+                )
+            return logging.WARNING, text
+        case FunctionMissing(task, function, replacement):
+            return (
+                logging.WARNING,
+                f"! task function replaced task={task} missing={function} replacement={replacement}: "
+                "no worker has the function that the jobs were enqueued for, so they run the replacement",
+            )
         case DeadLetterDropped(job, task):
-            return logging.WARNING, f"! dropped dead letter {task} id={job_text(job)}: the store is full"
+            return logging.WARNING, f"! dead letter dropped task={task} id={job_text(job)}: the store is full"
         case VerdictIgnored(job, attempt):
-            return logging.DEBUG, f"· ignored verdict id={job_text(job)} attempt={attempt}"
-        case PeerMisbehaved(peer, what):
-            return logging.WARNING, f"! peer {peer.node.hex()[:8]} {what}"
+            return logging.DEBUG, f"· stale result ignored id={job_text(job)} attempt={attempt}"
+        case PeerMisbehaved(peer, reason):
+            return logging.WARNING, f"! peer message rejected node_id={peer.node.hex()[:8]}: {reason}"
         case _:
-            return _of_members(fact)
+            return _format_cluster_event(fact)
 
 
-def _of_members(fact: MemberFact) -> tuple[int, str]:
+def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
     match fact:
-        case Joined(joined, others):
-            return logging.INFO, f"· member joined={joined} others={others}"
-        case PeerJoined(member, joined):
-            return logging.INFO, f"· joined {_who(member)} joined={joined} at={member.endpoint}"
+        case Joined(join_number, peers):
+            return logging.INFO, f"· joined cluster join_number={join_number} peers={peers}"
+        case PeerJoined(member, join_number):
+            return (
+                logging.INFO,
+                f"· member joined {_member_fields(member)} join_number={join_number} endpoint={member.endpoint}",
+            )
         case PeerSuspected(member, dead_in_ms):
-            return logging.INFO, f"· suspected {_who(member)} dead_in={dead_in_ms}ms"
+            return logging.INFO, f"· member suspected {_member_fields(member)} dead_in={dead_in_ms}ms"
         case PeerRefuted(member):
-            return logging.INFO, f"· refuted {_who(member)}"
-        case PeerDied(member, how):
-            return logging.WARNING, f"! died {_who(member)} how={how.value}"
+            return logging.INFO, f"· suspicion cleared {_member_fields(member)}"
+        case PeerDied(member, cause):
+            return logging.WARNING, f"! member declared dead {_member_fields(member)} cause={cause.value}"
         case PeerLeft(member):
-            return logging.INFO, f"· left {_who(member)}"
+            return logging.INFO, f"· member left {_member_fields(member)}"
         case PeerLagging(member, age_ms, lagging=True):
-            # The late member logs the warning itself, and names the job that blocks its loop.
-            return logging.INFO, f"· lagging {_who(member)} age={age_ms}ms: its event loop is late"
+            # The lagging member logs the warning itself, and names the job that blocks its loop.
+            return (
+                logging.INFO,
+                f"· member lagging {_member_fields(member)} delay={age_ms}ms: its event loop is blocked or overloaded",
+            )
         case PeerLagging(member):
-            return logging.INFO, f"· recovered {_who(member)}: its event loop turns again"
+            return logging.INFO, f"· member no longer lagging {_member_fields(member)}"
         case PeerUnresponsive(member, is_over=True):
-            return logging.INFO, f"· member responds again {_who(member)}"
+            return logging.INFO, f"· member responds again {_member_fields(member)}"
         case PeerUnresponsive(member, waited_ms):
             return (
                 logging.WARNING,
-                f"! member unresponsive {_who(member)} at={member.endpoint} waited={waited_ms}ms: it sends heartbeats "
-                "but answers no requests; check that both nodes can reach each other's port, or restart it",
+                f"! member unresponsive {_member_fields(member)} endpoint={member.endpoint} waited={waited_ms}ms: it "
+                "sends heartbeats but answers no requests; check that both nodes can reach each other's port, or "
+                "restart it",
             )
-        case Paused(span_ms):
-            return logging.WARNING, f"! paused span={span_ms}ms: this node starts nothing until a peer confirms it"
-        case Confirmed():
-            return logging.INFO, "· confirmed: the pause is over"
-        case MajorityLost(why):
+        case Paused(duration_ms):
             return (
                 logging.WARNING,
-                f"! no majority: {why}; nothing starts here and nothing is accepted, what runs goes on",
+                f"! node stalled duration={duration_ms}ms: it starts no jobs until a peer confirms its membership",
+            )
+        case Confirmed():
+            return logging.INFO, "· membership confirmed: this node starts jobs again"
+        case MajorityLost(reason):
+            return (
+                logging.WARNING,
+                f"! majority lost: {reason}; this node neither starts nor accepts jobs, but running jobs continue",
             )
         case MajorityFound():
-            return logging.INFO, "· majority: enough members see one another, this node works on"
+            return logging.INFO, "· majority restored: this node starts and accepts jobs again"
         case Reborn(life):
-            return logging.WARNING, f"! reborn life={life.life}: others had given this node up"
+            return logging.WARNING, f"! rejoining cluster incarnation={life.life}: peers had declared this node dead"
         case IdentityTaken(other):
-            return logging.ERROR, f"! identity taken by {_who(other)} at={other.endpoint}: this node has to stop"
-        case OwnerChanged(owner, epoch, mine):
-            return logging.INFO, f"· owner {_who(owner)} epoch={epoch}{': this node' if mine else ''}"
+            return (
+                logging.ERROR,
+                f"! node id in use by another process {_member_fields(other)} endpoint={other.endpoint}: "
+                "this node must stop",
+            )
+        case OwnerChanged(owner, term, is_local):
+            return (
+                logging.INFO,
+                f"· owner elected {_member_fields(owner)} term={term}{': this node' if is_local else ''}",
+            )
         case TookOver(name, jobs):
-            return logging.INFO, f"· took over {name} jobs={jobs}: they are answered for here now"
+            return logging.INFO, f"· failover complete from={name} jobs={jobs}"
         case Doubted(name, jobs):
             return (
                 logging.WARNING,
-                f"! doubtful jobs={jobs}: they may run at most once, and {name} may have begun them: "
-                "they wait for it, or for you (zhero retry ID, zhero cancel ID)",
+                f"! jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on that "
+                "node; they wait until it returns, or until you run `zhero retry ID` or `zhero cancel ID`",
             )
-        case Recovered(jobs, copies):
-            return logging.INFO, f"· recovered jobs={jobs} copies={copies} from the journal"
+        case Recovered(jobs, replicas):
+            return logging.INFO, f"· journal recovered jobs={jobs} replicas={replicas}"
         case DiskFull(is_over=True):
-            return logging.INFO, "· the journal can write again: new jobs are taken"
+            return logging.INFO, "· journal writable again: new jobs are accepted"
         case DiskFull():
             return (
                 logging.ERROR,
-                "! the disk under the journal is full, or a quota there: no new job is taken, what runs goes on",
+                "! journal disk full: new jobs are refused and running jobs continue; free space or raise the quota",
             )
-        case DiskFailed(why):
-            return logging.ERROR, f"! the journal has failed: {why}; nobody knows what it holds, this node has to stop"
+        case DiskFailed(reason):
+            return logging.ERROR, f"! journal failed: {reason}; its contents are unknown, so this node must stop"
         case JournalLate(is_over=True):
-            return logging.INFO, "· the journal has all jobs again"
+            return logging.INFO, "· journal caught up"
         case JournalLate():
             return (
                 logging.WARNING,
                 "! journal writes are delayed (overloaded CPU, or a slow or full disk): jobs are still accepted, but "
                 "the newest are lost if all nodes stop before the journal catches up",
             )
-        case JournalLost(why):
-            return logging.WARNING, f"! the journal has failed: {why}; this node works on without one"
+        case JournalLost(reason):
+            return logging.WARNING, f"! journal failed: {reason}; this node continues without a journal"
         case Degraded(jobs=0):
-            return logging.INFO, "· degraded jobs=0: all have their copies again"
+            return logging.INFO, "· replication restored: no job is under-replicated"
         case Degraded(jobs):
-            return logging.WARNING, f"! degraded jobs={jobs}: they have fewer copies than was asked for"
+            return logging.WARNING, f"! jobs under-replicated jobs={jobs}: they have fewer backups than configured"
 
 
-def _who(member: Member) -> str:
-    """A member as lines name it; names need not differ, ids do."""
-    return f"{member.name} node={member.life.node.hex()[:8]}"
+def _member_fields(member: Member) -> str:
+    """Return the log fields that identify a member. They include its id, because names need not be unique."""
+    return f"node={member.name} node_id={member.life.node.hex()[:8]}"
 
 
-def _said(announce: bool, text: str) -> tuple[int, str] | None:
+def _error_field(failure: Failure | None) -> str:
+    return f" error={failure.kind}: {failure.message}" if failure is not None else ""
+
+
+def _info_if(announce: bool, text: str) -> tuple[int, str] | None:
     return (logging.INFO, text) if announce else None

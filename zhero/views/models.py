@@ -1,8 +1,7 @@
-"""Snapshots for people: what the core tells about jobs, members and the cluster, in the words of the public face.
+"""Public snapshots of jobs, members, schedules and the cluster.
 
-A view is frozen and says how things were at one moment; asking again makes a new one. Ids are texts, instants are
-aware datetimes in UTC, params are decoded, and what is not (yet) so is None. `to_dict` is the same for JSON: instants
-as ISO text, and whatever JSON has no form for (bytes, sets, a Decimal, a key that is no text) as its `repr`.
+A *view* is an immutable snapshot; each query returns a new one. In a view, ids are strings, timestamps are aware
+datetimes in UTC, arguments are decoded, and a value that does not apply is None.
 """
 
 from __future__ import annotations
@@ -38,39 +37,39 @@ QueueName = Literal["global", "local", "delayed", "processing"]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _HERE = (Standing.ALIVE, Standing.SUSPECT)
-_INT_MAX_BITS = 2_000  # Python refuses to write thousands of digits, here and where the JSON is read
+_INT_MAX_BITS = 2_000  # Python refuses to convert very long integers, both here and in the JSON's reader.
 _LEVELS_MAX = 100
-"""Levels of a value that `plain` shows; below stands "..."."""
+"""The nesting depth at which `to_json_value` replaces a container with "..."."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobView:
-    """A job at one moment.
+    """A snapshot of a job.
 
     Attributes:
-        id: the one that the application gave it (`options(id=...)`), else 32 hexadecimal digits.
-        name: of its task.
-        scope: "any": one member runs it; "all": each does.
-        params: as they were enqueued, with "(hidden)" for what its task says is `sensitive`; empty if they are
-            unreadable here.
-        state: where it is in its life ("ready", "running", "dead", ...).
-        queue: the queue it is in; None if it is in none (a dead letter).
-        priority: -100..100; higher runs first.
-        attempt: number of its last start; 0: never started.
-        tries: ended runs that count against `retries`.
-        run_at: not before; None: as soon as possible.
-        started_at: begin of its last run.
-        node: name of the member that runs it or is to run it, else the first digits of its id.
-        parent: id of the "all" job that this is one member's part of, or of the flow that it is a step of.
-        number: the round, of a periodic task; else 0.
-        status: how its last run ended, if one has: "failed", "timed_out", ...
-        error: what went wrong in that run.
-        traceback: where, in the process that ran it.
-        ended_at: of a dead letter, when its last run ended.
-        progress: how far the run is that goes on, as it says itself (`zhero.current().progress(...)`): `done`, `total`,
-            `text`; None: it has said nothing.
-        waits_for: of a step of a flow, tasks of the steps that it waits for, three at most; of a flow itself, of those
-            that run or can.
+        id: The id that the application gave the job with `options(id=...)`, or else 32 hexadecimal digits.
+        name: The name of the job's task.
+        scope: "any" if one member runs the job, or "all" if it is a broadcast that every member runs.
+        params: The arguments as they were enqueued, with "(hidden)" in place of `sensitive` values. Empty if this
+            process cannot decode them.
+        state: The job's state, such as "ready", "running" or "dead".
+        queue: The queue that holds the job, or None if there is none, as for a dead letter.
+        priority: The priority, from -100 to 100. Higher values run first.
+        attempt: The number of the latest run, or 0 if the job has never started.
+        tries: The number of finished runs that count against `retries`.
+        enqueued_at: The time at which the job was enqueued.
+        run_at: The earliest time at which the job may start, or None if it has no start time.
+        started_at: The start time of the latest run.
+        node: The name of the member to which the job is assigned, or the start of its id if the name is unknown.
+        parent: The id of the broadcast or workflow that the job belongs to, if any.
+        number: The number of the scheduled run, for a periodic task. Otherwise 0.
+        status: The outcome of the last finished run, such as "failed" or "timed_out", or None if there is none.
+        error: The error type and message of the last finished run.
+        traceback: The traceback of that error, from the process that ran the job.
+        ended_at: The time at which the last run finished. Set only for a dead letter.
+        progress: The progress that the current run reported with `zhero.current().progress(...)`, or None.
+        waits_for: For a workflow step, the task names of up to three steps that it waits for. For a workflow, the task
+            names of steps that are running or ready to run.
     """
 
     id: str
@@ -97,7 +96,12 @@ class JobView:
 
     @classmethod
     def of(cls, info: JobInfo, names: Mapping[Life, str] | None = None) -> JobView:
-        """The view of what the core tells. `names`: of the members, where they are known."""
+        """Build a view from the core's description of a job.
+
+        Args:
+            info: The job, as the core reports it.
+            names: The names of the known members, by incarnation.
+        """
         queue = QUEUE_OF.get(info.state)
         failure = info.outcome.failure if info.outcome is not None else None
         return cls(
@@ -125,17 +129,21 @@ class JobView:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
+        """Return the job as a JSON-compatible dict.
+
+        Timestamps become ISO 8601 strings. Values that JSON cannot represent, such as bytes or a `Decimal`, become
+        their `repr`.
+        """
         return _fields(self)
 
 
 class JobViews(dict[str, JobView]):
-    """Jobs by id.
+    """One page of jobs, as a dict from job id to `JobView`.
 
     Attributes:
-        silent: names of members that did not answer, so that jobs which they are home of may be missing.
-        total: how many there are, those on other pages included.
-        more: what to give as `after` for the next page; None: this is the last.
+        silent: The names of members that did not reply. Their jobs may be missing.
+        total: The number of matching jobs on all pages.
+        more: The cursor to pass as `after` to get the next page, or None on the last page.
     """
 
     def __init__(
@@ -148,10 +156,10 @@ class JobViews(dict[str, JobView]):
 
 
 class QueueLength(int):
-    """How many jobs are in a queue.
+    """The number of jobs in a queue, as an `int`.
 
     Attributes:
-        silent: names of members that did not answer, so that what they hold is not counted.
+        silent: The names of members that did not reply. Their jobs are not counted.
     """
 
     silent: tuple[str, ...]
@@ -164,22 +172,27 @@ class QueueLength(int):
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """A member at one moment.
+    """A snapshot of a cluster member.
 
     Attributes:
-        id: of the node, 32 hexadecimal digits; another one after each start.
-        owner: whether it holds the delayed queue.
-        slots: jobs that it runs at once.
-        busy: jobs that it holds now.
-        tasks: names of those that it can run.
-        standing: "alive", "suspect", "dead" or "left".
-        joined: its join number; the member with the lowest is the oldest.
-        lagging: alive, but its event loop is late.
-        silent_ms: how long ago it was last heard.
-        is_me: whether it is the node that was asked, where that is one in this process.
-        degraded: jobs it is home of that have fewer copies than was asked for.
-        fenced: with `partition="majority"`: it sees too few members, so it starts and accepts nothing.
-        answered: False: it was asked about itself and gave no answer, so what stands here is what others know.
+        id: The node id, as 32 hexadecimal digits. It changes each time the node starts.
+        name: The node's name.
+        endpoint: The network address at which other members reach the node.
+        pid: The id of the node's process.
+        version: The version of zhero that the node runs.
+        owner: Whether the member is the owner, the elected leader that holds the delayed queue.
+        slots: The number of jobs that the member can run concurrently.
+        busy: The number of jobs that are currently assigned to the member.
+        tasks: The names of the tasks that the member can run.
+        standing: The member's state: "alive", "suspect", "dead" or "left".
+        joined: The member's join number. The oldest member has the lowest.
+        lagging: Whether the member is alive but its event loop is delayed.
+        silent_ms: The time since the member was last seen.
+        is_me: Whether the member is the node in this process that served the query.
+        degraded: The number of the member's jobs that are under-replicated.
+        fenced: Whether the member sees too few others for `partition="majority"`, so it neither starts nor accepts
+            jobs.
+        answered: Whether the member replied to the query. If not, the other fields come from its peers.
     """
 
     id: str
@@ -202,7 +215,13 @@ class MemberView:
 
     @classmethod
     def of(cls, status: MemberStatus, me: Life | None = None, silent: Collection[str] = ()) -> MemberView:
-        """The view of what the core tells. `me`: the node in this process; `silent`: names of who did not answer."""
+        """Build a view from the core's description of a member.
+
+        Args:
+            status: The member, as the core reports it.
+            me: The incarnation of the node in this process, if there is one.
+            silent: The names of members that did not reply.
+        """
         member = status.member
         return cls(
             id=member.life.node.hex(),
@@ -225,20 +244,23 @@ class MemberView:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
+        """Return the member as a JSON-compatible dict."""
         return _fields(self)
 
 
 @dataclass(frozen=True, slots=True)
 class PlanView:
-    """The schedule of a periodic task at one moment.
+    """A snapshot of the schedule of a periodic task.
 
     Attributes:
-        name: of the task.
-        number: of the last round made.
-        due_in_ms: until the next round; None while one runs, or when it is stopped.
-        cron, tz: of a task that runs by the calendar; None: by its frequency.
-        next_at: the time of day that its next round stands for, in that zone; None: by its frequency, or none is due.
+        name: The name of the task.
+        frequency_ms: The interval between runs, or 0 for a cron schedule.
+        number: The number of the latest scheduled run.
+        due_in_ms: The time until the next run, or None while a run is in progress or the schedule is stopped.
+        stopped: Whether the schedule is stopped.
+        cron: The cron expression, or None for an interval schedule.
+        tz: The time zone of the cron expression, or None for an interval schedule.
+        next_at: The time of the next cron run in that time zone. None for an interval schedule, or if no run is due.
     """
 
     name: str
@@ -252,7 +274,7 @@ class PlanView:
 
     @classmethod
     def of(cls, info: PlanInfo) -> PlanView:
-        """The view of what the core tells. A schedule by the calendar has no frequency."""
+        """Build a view from the core's description of a schedule."""
         by_calendar = info.frequency_ms == BY_CALENDAR_MS
         cron, zone = parted(info.cron) if by_calendar else (None, None)
         return cls(
@@ -267,26 +289,28 @@ class PlanView:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
+        """Return the schedule as a JSON-compatible dict."""
         return _fields(self)
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The cluster at one moment.
+    """A snapshot of the cluster.
 
     Attributes:
-        queues: name -> jobs in it.
-        dead: dead letters.
-        plans: schedules of the periodic tasks.
-        missing: tasks that jobs wait for and that no member has.
-        mixed: tasks of which members have different definitions.
-        degraded: jobs, of all members, that have fewer copies than was asked for.
-        pauses: jobs that are accepted and not started.
-        uptime_ms: of the node that was asked.
-        silent: names of members that did not answer, so that what they hold is not counted.
-        waits_ms: how long the job that has waited longest could have run already; 0: none waits.
-        limited: name of a limit -> jobs that wait for it; that of a task alone is called as `sync()`.
+        members: The members of the cluster.
+        queues: The number of jobs in each queue, by queue name.
+        dead: The number of dead letters, which are jobs that failed permanently.
+        plans: The schedules of the periodic tasks.
+        missing: The tasks that have waiting jobs but that no member defines.
+        uptime_ms: The uptime of the node that served the query.
+        degraded: The number of under-replicated jobs on all members.
+        silent: The names of members that did not reply. Their jobs are not counted.
+        mixed: The tasks that members define differently.
+        pauses: The active pauses.
+        waits_ms: The longest time that any ready job has been waiting, or 0 if none is waiting.
+        limited: The number of jobs that wait for each limit, by limit name. A task's own limit is named after the task,
+            as in `sync()`.
     """
 
     members: tuple[MemberView, ...]
@@ -304,6 +328,7 @@ class ClusterView:
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
+        """Build a view from the core's status report."""
         return cls(
             members=tuple(MemberView.of(member, silent=status.silent) for member in status.members),
             queues=cast("dict[QueueName, int]", dict(status.queues)),
@@ -321,23 +346,25 @@ class ClusterView:
 
     @property
     def owner(self) -> MemberView | None:
-        """The member that holds the delayed queue, any of them; None while it is not known who does."""
+        """The elected leader that holds the delayed queue, or None while the leader is unknown."""
         return next((member for member in self.members if member.owner), None)
 
     def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
+        """Return the cluster status as a JSON-compatible dict."""
         return _fields(self)
 
 
 @dataclass(frozen=True, slots=True)
 class StatsView:
-    """What has been done since the start: enqueued, started, succeeded, retried, dead, cancelled.
+    """Job counters since the current members started.
+
+    The counters are "enqueued", "started", "succeeded", "retried", "dead" and "cancelled".
 
     Attributes:
-        totals: name -> count, over all tasks.
-        tasks: task -> name -> count.
-        dropped: why -> how often somebody was turned away at the door ("denied: wrong secret"), or a frame dropped.
-        silent: names of members that did not answer, so that what they have done is not counted.
+        totals: The value of each counter, summed over all tasks.
+        tasks: The counters of each task, by task name.
+        dropped: The number of rejected connections and dropped messages, by reason, such as "denied: wrong secret".
+        silent: The names of members that did not reply. Their counters are not included.
     """
 
     totals: Mapping[str, int]
@@ -347,6 +374,7 @@ class StatsView:
 
     @classmethod
     def of(cls, stats: Stats) -> StatsView:
+        """Build a view from the core's counters."""
         return cls(
             totals=dict(stats.totals),
             tasks={task: dict(counts) for task, counts in stats.tasks.items()},
@@ -355,7 +383,7 @@ class StatsView:
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
+        """Return the counters as a JSON-compatible dict."""
         return _fields(self)
 
 
@@ -363,11 +391,11 @@ View = JobView | Progress | MemberView | PlanView | PauseView | ClusterView | St
 
 
 def plain(value: object, levels: int = _LEVELS_MAX) -> Any:
-    """A value as JSON can hold it; parts that it can't are shown by their `repr`.
+    """Convert a value to JSON-compatible types. Anything that JSON cannot represent becomes its `repr`.
 
     Args:
-        value: params, a result, a view.
-        levels: how deep to go.
+        value: Any value, such as job arguments, a result or a view.
+        depth: The number of nested levels to convert. Deeper containers become "...".
     """
     if value is None or isinstance(value, bool | int | str):
         is_long = isinstance(value, int) and value.bit_length() > _INT_MAX_BITS
@@ -393,7 +421,10 @@ def _fields(view: View) -> dict[str, Any]:
 
 
 def _params(data: bytes) -> dict[str, Any]:
-    """A job must be seen also where its params can't be: one of another version may have made them."""
+    """Decode job arguments, or return an empty dict if that fails.
+
+    Another version may have encoded them, and the job must still be visible.
+    """
     try:
         params = decode(data)
     except ParamsInvalid:
@@ -408,7 +439,7 @@ def _instant(at_ms: int) -> datetime | None:
 def _time_of_day(instant: int, zone: str) -> datetime:
     try:
         return in_zone(instant, zone)
-    except TaskInvalid:  # whoever looks at a cluster may know fewer zones than its members
+    except TaskInvalid:  # This process may know fewer time zones than the members do.
         return in_zone(instant, "UTC")
 
 

@@ -1,7 +1,7 @@
-"""How jobs ended, as callers see it: the exception of one that failed, and what became of an "all" job at each member.
+"""Job outcomes as callers see them: the exception of a failed job, and the per-member results of a broadcast.
 
-An exception leaves its process only as text; here it becomes a `JobFailed`, with the traceback of the process that ran
-the job, both as an attribute and in what Python prints.
+An exception leaves its process only as text. This module turns that text into a `JobFailed`, which has the remote
+traceback both as an attribute and as a note that Python prints.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost,
 R_co = TypeVar("R_co", covariant=True)
 
 _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
-    Status.SUCCEEDED: (JobFailed, "has done its work, and has no result"),
+    Status.SUCCEEDED: (JobFailed, "succeeded, but its result is not available"),
     Status.FAILED: (JobFailed, "failed"),
     Status.TIMED_OUT: (JobTimedOut, "ran longer than its timeout"),
     Status.CANCELLED: (JobCancelled, "was cancelled"),
     Status.DISCARDED: (JobDiscarded, "was discarded by its task"),
-    Status.CRASHED: (JobCrashed, "ended with the child process that ran it"),
+    Status.CRASHED: (JobCrashed, "crashed: the process that ran it died"),
     Status.LOST: (
         JobLost,
-        "is lost: its node died or stopped while it may have been running, and it may not begin twice "
-        "(delivery='at_most_once'): look what it has done before you enqueue it again",
+        "is lost: its node died or stopped while it may have been running, and it must not start twice "
+        "(delivery='at_most_once'); check its effects before you enqueue it again",
     ),
     Status.SKIPPED: (JobFailed, "was skipped: no member could run it"),
 }
 
 
 def failure_of(outcome: Outcome, job_id: str, task: str) -> JobFailed:
-    """The exception for a job that ended without a result."""
+    """Return the exception for a job that finished without a result."""
     kind, what = _FAILURES[outcome.status]
     failure = outcome.failure
     if failure is None:
@@ -43,26 +43,27 @@ def failure_of(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind
     error = kind(f"{task} {what}: {text}", job_id=job_id, kind=failure.kind, remote_traceback=failure.traceback)
     if failure.traceback:
-        error.add_note(f"where it ran:\n{failure.traceback}")
+        error.add_note(f"remote traceback:\n{failure.traceback}")
     return error
 
 
 def _failure_at(member: str, outcome: Outcome, job_id: str, task: str) -> JobFailed:
-    """The same for the part of one member, which no other can run."""
+    """Return the exception for one member's child job of a broadcast. No other member can run that job."""
     if outcome.status is Status.LOST:
-        return JobLost(f"{task} is lost at {member}, which was gone before it had ended (job {job_id})", job_id=job_id)
+        return JobLost(f"{task} is lost: {member} died or left before it finished (job {job_id})", job_id=job_id)
     return failure_of(outcome, job_id, task)
 
 
 @dataclass(frozen=True, slots=True)
 class MemberOutcome(Generic[R_co]):
-    """What became of an "all" job at one member.
+    """The outcome of a broadcast (`scope="all"`) on one member.
 
     Attributes:
-        member: its name.
-        status: "succeeded", "skipped" (it has no worker, or not the task), "failed", "timed_out", ...
-        value: what the task returned there; None unless it succeeded.
-        error: why it did not succeed, where it ran; else None.
+        member: The member's name.
+        status: The final status, such as "succeeded", "failed" or "timed_out". It is "skipped" if the member has no
+            workers or does not define the task.
+        value: The task's return value on this member, or None if it did not succeed.
+        error: The error on this member, or None if the job succeeded or was skipped.
     """
 
     member: str
@@ -72,9 +73,9 @@ class MemberOutcome(Generic[R_co]):
 
 
 class Outcomes(Mapping[str, MemberOutcome[R_co]]):
-    """What became of an "all" job: name of the member -> its outcome.
+    """The result of a broadcast (`scope="all"`): a mapping from member name to `MemberOutcome`.
 
-    Members of one name are told apart by the first digits of their ids: `web-1a2b3c4d`.
+    If several members have the same name, each key ends with the start of the member's id, as in `web-1a2b3c4d`.
     """
 
     __slots__ = ("_members",)
@@ -86,7 +87,14 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
     def of(
         cls, parts: Sequence[PartEnded], job_id: str, task: str, load: Callable[[Any], Any] | None = None
     ) -> Outcomes[Any]:
-        """The outcomes that the core tells of; `load`: as that of a job."""
+        """Build the outcomes of a broadcast from its finished child jobs.
+
+        Args:
+            parts: The finished child jobs, one for each member.
+            job_id: The id of the broadcast job.
+            task: The name of the task.
+            load: A function that converts each decoded result to the task's return type.
+        """
         named = Counter(part.member.name for part in parts)
         members: dict[str, MemberOutcome[Any]] = {}
         for part in parts:
@@ -115,20 +123,20 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
 
     @property
     def ok(self) -> bool:
-        """Whether a member ran it, and none failed."""
+        """Whether the job ran on at least one member and failed on none."""
         return not self.failed and len(self.skipped) < len(self)
 
     @property
     def skipped(self) -> list[str]:
-        """Members that had no worker for it, or not the task."""
+        """The names of members that skipped the job, because they have no workers or do not define the task."""
         return [name for name, member in self._members.items() if member.status == Status.SKIPPED.value]
 
     @property
     def failed(self) -> dict[str, JobFailed]:
-        """Name -> error of each member that ran it without success."""
+        """The error of each member on which the job failed, by member name."""
         return {name: member.error for name, member in self._members.items() if member.error is not None}
 
     def results(self) -> dict[str, R_co]:
-        """Name -> what the task returned, of each member where it succeeded."""
+        """Return the result of each member on which the job succeeded, by member name."""
         done = Status.SUCCEEDED.value
         return {name: cast("R_co", member.value) for name, member in self._members.items() if member.status == done}

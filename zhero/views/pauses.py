@@ -1,4 +1,4 @@
-"""What is paused, as people see it."""
+"""The public view of a paused task, and its text form."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from .redaction import text_of
 
 @dataclass(frozen=True, slots=True)
 class PauseView:
-    """Jobs of a task that are accepted and not started.
+    """A pause of a task. Matching jobs are accepted but do not start.
 
     Attributes:
-        name: of the task.
-        where: only jobs with these params; empty: all.
-        since: when somebody said so.
-        until: when it ends by itself; None: when somebody resumes it.
+        name: The name of the task.
+        where: The arguments that a job must have to be paused. If empty, all jobs of the task are paused.
+        since: The time at which the pause began.
+        until: The time at which the pause ends, or None if it lasts until the task is resumed.
     """
 
     name: str
@@ -31,7 +31,7 @@ class PauseView:
 
     @classmethod
     def of(cls, pause: Pause) -> Self:
-        """The view of what the core tells."""
+        """Build a view from the core's record of a pause."""
         until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
         return cls(pause.task, params_of(pause.where), in_zone(pause.at_ms, "UTC"), until)
 
@@ -40,7 +40,7 @@ class PauseView:
 
 
 def params_of(where: bytes) -> dict[str, Any]:
-    """Params, decoded; none where they can't be: another version may have made them."""
+    """Decode the argument filter of a pause. Return an empty dict if that fails, as it may across versions."""
     try:
         return cast("dict[str, Any]", decode(where))
     except ParamsInvalid:
@@ -48,7 +48,7 @@ def params_of(where: bytes) -> dict[str, Any]:
 
 
 def where_text(where: bytes) -> str:
-    """The params of a pause on one line; empty: all jobs."""
+    """Format the argument filter of a pause on one line. Return "" if the pause covers all jobs."""
     return "" if where == NO_PARAMS else _text(params_of(where))
 
 

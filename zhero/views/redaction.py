@@ -1,22 +1,11 @@
-"""What a task marks as `sensitive`: params that people are not shown.
+"""Redaction of `sensitive` task arguments and of zhero's secret keys in text that people can see.
 
-    where                                   what is done
-    a view of a job, the command line       `veiled`: the value is replaced by `HIDDEN`
-    what a run raised, as text              `Veil.over`: each place where the text has a value of such a param
-    why params can't be sent                `Veil.over`
-    spans, Sentry events                    `Veil.over` and `Veil.over_data`, from `Running.veil`
+`redact_params` hides sensitive arguments in job views and command output. A `Redactor` hides their values wherever they
+occur in errors, tracing spans and Sentry events. `redact_keys` hides secret keys in error messages.
 
-An exception leaves its process only as text, and that text goes everywhere: into the log, events, dead letters, to
-whoever waits. So it is gone over where a run becomes a verdict (`Handler.verdict`), and nothing after that has to think
-of it. The value itself travels with the job, to whoever runs it; so do names of params, which are no secrets.
-
-What is looked for are the leaves of a value, keys of dicts included, as `str` and as `repr` show them; of one with
-several lines also each line. Where the text was cut, so may be the value at that end. One that is short
-(`WHOLE_LENGTH`) counts only as a word of its own: the digits of a PIN must go, but not each `1` of a text. True, False
-and None say nothing. A task that computes something from a secret and raises *that* shows it.
-
-Keys of zhero's own are known by what they begin with, so that one that was put where a path belongs, or typed, is in no
-error (`without_keys`).
+An exception leaves its process only as text, which then reaches logs, events, dead letters and waiting callers. The
+worker therefore redacts that text once, when the run finishes, and later code can treat it as safe. The argument values
+themselves still travel with the job, and argument names are not secret.
 """
 
 from __future__ import annotations
@@ -28,26 +17,28 @@ from typing import Any, Literal, cast
 from urllib.parse import quote, quote_plus
 
 HIDDEN = "(hidden)"
-"""What stands in the place of a value."""
+"""The placeholder for a redacted value."""
 WHOLE_LENGTH = 4
-"""A text that is shorter is looked for as a whole word only."""
+"""The length below which a value matches only as a whole word, so that a secret `1` does not hide every digit 1."""
 LEAVES_MAX_COUNT = 1_000
-"""Leaves of a value that are looked for; of a value with more, all of the text is hidden."""
+"""The maximum number of scalar values to search for. If the arguments have more, the whole text is hidden."""
 DATA_MAX_LEVELS = 10
 """Depth to which nested data is searched; anything deeper is hidden."""
 
 
-_KEYS = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  # a shorter one may be the name of a file
+_KEYS = re.compile(r"(zhero-(?:key|node)-)[A-Za-z0-9_=-]{16,}")  # A shorter match may be a file name.
 
 
 def without_keys(text: str) -> str:
-    """The text with `HIDDEN` for all secret keys of `zhero keygen` in it."""
+    """Replace every secret key from `zhero keygen` in the text with `HIDDEN`.
+
+    Keys are recognized by their prefix, so a key that was passed by mistake, for example as a path, is hidden too.
+    """
     return _KEYS.sub(rf"\g<1>{HIDDEN}", text)
 
 
 def text_of(value: object) -> str:
-    """The `repr` of what came through the codec, also where Python makes none: it writes no number of thousands of
-    digits, and nothing that is nested too deeply."""
+    """Return the `repr` of a decoded value, or a substitute if the value is too large or too deeply nested."""
     try:
         return repr(value)
     except (ValueError, RecursionError):
@@ -55,16 +46,19 @@ def text_of(value: object) -> str:
 
 
 def veiled(params: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    """The params, with `HIDDEN` for those of these names."""
+    """Return a copy of the arguments with `HIDDEN` in place of the named ones."""
     return {key: HIDDEN if key in names else value for key, value in params.items()}
 
 
 class Veil:
-    """Hides the values of some params in texts.
+    """A filter that hides the values of sensitive arguments in text.
+
+    It searches for every scalar in those arguments, including dict keys, in each common text form. It cannot recognize
+    a value that the task derives from a secret.
 
     Args:
-        params: of a run.
-        names: of those to hide.
+        params: The arguments of a job.
+        names: The names of the sensitive arguments.
     """
 
     def __init__(self, params: Mapping[str, Any], names: Collection[str]) -> None:
@@ -80,10 +74,11 @@ class Veil:
         self._pattern = re.compile("|".join(map(_pattern, self._texts))) if texts else None
 
     def over(self, text: str, cut: Literal["", "begin", "end"] = "") -> str:
-        """The text without these values.
+        """Return the text with every sensitive value replaced by `HIDDEN`.
 
         Args:
-            cut: where more of it may have been.
+            text: The text to redact.
+            truncated_at: The end at which the text may have been truncated. A partial value at that end is hidden too.
         """
         if self._all:
             return HIDDEN
@@ -97,7 +92,7 @@ class Veil:
         return _without(text, sorted(found))
 
     def over_data(self, value: object, levels: int = DATA_MAX_LEVELS) -> Any:
-        """Return a redacted copy of nested data. An object whose text shows a value is replaced by redacted text."""
+        """Return a redacted copy of nested data. An object whose `repr` shows a value is replaced by redacted text."""
         if isinstance(value, str):
             return self.over(value)
         if not levels:
@@ -109,7 +104,7 @@ class Veil:
             return [self.over_data(item, levels - 1) for item in cast("list[object]", value)]
         try:
             text = repr(value)
-        except Exception:  # it cannot be checked
+        except Exception:  # An object without a `repr` cannot be checked.
             return HIDDEN
         redacted = self.over(text)
         return value if redacted == text else redacted
@@ -121,7 +116,7 @@ def _pattern(text: str) -> str:
 
 
 def _without(text: str, spans: list[tuple[int, int]]) -> str:
-    """The text with `HIDDEN` for each of these parts, which are in order and may overlap."""
+    """Replace each range of the text with `HIDDEN`. The ranges must be sorted, and may overlap."""
     kept, at = "", 0
     for begin, end in spans:
         if end > max(at, begin):
@@ -131,7 +126,7 @@ def _without(text: str, spans: list[tuple[int, int]]) -> str:
 
 
 def _part_at(text: str, value: str, end: str) -> int:
-    """How many characters at that end of the text are a part of the value, which was cut."""
+    """Return how many characters at the given end of a truncated text are a fragment of the value."""
     for length in range(min(len(value) - 1, len(text)), 0, -1):
         if text.startswith(value[-length:]) if end == "begin" else text.endswith(value[:length]):
             return length
@@ -139,7 +134,7 @@ def _part_at(text: str, value: str, end: str) -> int:
 
 
 def _shown(leaf: object) -> Iterator[str]:
-    """How texts show a leaf."""
+    """Yield the forms in which a scalar may appear in text. Booleans and None reveal nothing, so they have none."""
     if isinstance(leaf, bytes):
         yield leaf.decode(errors="backslashreplace")
         yield repr(leaf)[2:-1]
@@ -162,7 +157,7 @@ def _shown(leaf: object) -> Iterator[str]:
 
 
 def _leaves(value: object) -> Iterator[object]:
-    """All that is in a value and holds nothing itself. A value that came through the codec does not contain itself."""
+    """Yield every scalar in a nested value, including dict keys. Decoded values cannot contain cycles."""
     waiting = [value]
     while waiting:
         one = waiting.pop()
