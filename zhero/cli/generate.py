@@ -1,9 +1,7 @@
-"""`zhero generate`: the file of a new task, and a test that passes.
+"""`zhero generate`: create the file of a new task, and a passing test for it.
 
-    tasks/say_hello.py            defines sayHello
-    tests/test_say_hello.py       runs it inline; beside the tasks folder
-
-Both load and pass as they are. Nothing that exists is overwritten: then neither of the two is written.
+For example, `zhero generate say_hello` writes `tasks/say_hello.py` and `tests/test_say_hello.py`. If either file
+exists, the command writes neither.
 """
 
 from __future__ import annotations
@@ -16,22 +14,18 @@ from ..errors import TaskInvalid
 from ..tasks import options
 
 TASK = '''\
-"""The task {name}."""
+"""The {function} task."""
 
-from __future__ import annotations
-
-import zhero
+{imports}import zhero
 
 
-@zhero.task(name="{name}", description="{name}", scope="{scope}", frequency={frequency})
+@zhero.task{options}
 async def {function}() -> None:
-    """What the task does stands here; its params are the arguments of this function."""
+    """Describe the task here. Add its arguments as annotated parameters."""
 '''
 
 TEST = '''\
-"""Runs the task {name} here and now, with no node."""
-
-from __future__ import annotations
+"""Run the {function} task directly, without a node."""
 
 import asyncio
 import sys
@@ -47,44 +41,48 @@ def test_{function}_runs() -> None:
 '''
 
 RESERVED = {*keyword.kwlist, "asyncio", "zhero"}
-"""No names of functions in these files."""
+"""Names that a generated function cannot have, because they are keywords or the generated files import them."""
+
+_UNITS_MS = {"days": 86_400_000, "hours": 3_600_000, "minutes": 60_000, "seconds": 1_000, "milliseconds": 1}
 
 
 def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Path]:
     """Write the files of a new task.
 
     Args:
-        name: of the task; the files and the function get it in snake case.
+        name: The name of the task. It is converted to snake case, and also names the function and the files.
         scope: "any" or "all".
-        frequency_ms: 0: never by itself.
-        folder: where tasks are; made if there is none.
+        frequency_ms: The interval between runs, or 0 for a task that is not periodic.
+        folder: The tasks folder. It is created if necessary.
 
     Returns:
-        What was written.
+        The paths of the new files.
 
     Raises:
-        TaskInvalid: no file can have such a name, or no task such a frequency.
-        FileExistsError: one of the files is there.
-        OSError: a file can't be written.
+        TaskInvalid: The name, the folder name or the frequency is invalid.
+        FileExistsError: One of the files already exists.
+        OSError: A file cannot be written.
     """
     function = snake(name)
     if not re.fullmatch(r"[A-Za-z0-9_ .:-]+", name) or not function.isidentifier() or function in RESERVED:
-        raise TaskInvalid(f"name {name!r}: a task that gets its own file needs a name such as sayHello")
+        raise TaskInvalid(f"name {name!r}: use a valid Python function name, such as say_hello")
     package = folder.resolve().name
     if not package.isidentifier() or keyword.iskeyword(package):
-        raise TaskInvalid(f"folder {folder}: it needs a name that Python can import, such as tasks")
+        raise TaskInvalid(f"folder {folder}: use a name that Python can import, such as tasks")
     try:
         options.frequency_ms(frequency_ms)
     except ValueError as error:
         raise TaskInvalid(f"frequency {frequency_ms}: {error}") from None
-    words = {"name": name, "scope": scope, "frequency": frequency_ms, "function": function, "package": package}
+    imports = "from datetime import timedelta\n\n" if frequency_ms else ""
     files = {
-        folder / f"{function}.py": TASK.format(**words),
-        folder.parent / "tests" / f"test_{function}.py": TEST.format(**words),
+        folder / f"{function}.py": TASK.format(
+            function=function, imports=imports, options=_format_options(scope, frequency_ms)
+        ),
+        folder.parent / "tests" / f"test_{function}.py": TEST.format(function=function, package=package),
     }
     for file in files:
         if file.exists():
-            raise FileExistsError(f"{file} exists, and is left as it is")
+            raise FileExistsError(f"{file} already exists, so nothing was written")
     for file, text in files.items():
         file.parent.mkdir(parents=True, exist_ok=True)
         with open(file, "x", encoding="utf-8") as stream:
@@ -92,7 +90,16 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
     return list(files)
 
 
+def _format_options(scope: str, frequency_ms: int) -> str:
+    """Return the parenthesized arguments of the decorator, or "" if every option has its default value."""
+    arguments = [] if scope == "any" else [f'scope="{scope}"']
+    if frequency_ms:
+        unit, unit_ms = next((unit, unit_ms) for unit, unit_ms in _UNITS_MS.items() if frequency_ms % unit_ms == 0)
+        arguments.append(f"frequency=timedelta({unit}={frequency_ms // unit_ms})")
+    return f"({', '.join(arguments)})" if arguments else ""
+
+
 def snake(name: str) -> str:
-    """`sayHello`, `SayHello`, `say-hello` -> `say_hello`."""
+    """Convert a name such as `sayHello`, `SayHello` or `say-hello` to `say_hello`."""
     parted = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name)
     return re.sub(r"\W+", "_", parted).strip("_").lower()
