@@ -1,6 +1,7 @@
-"""The commands that talk to a running node, each an async function of a client and the parsed arguments.
+"""The commands that send requests to a running node.
 
-They print answers and return whether the thing asked for was done; errors go up, to be told in `main`.
+Each command is an async function that takes a client and the parsed arguments, prints the reply, and returns whether it
+succeeded. Exceptions propagate to `main`, which prints them.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from .top import top
 from .ui import ui
 
 ENDED_WITHIN_S = 5.0
-"""How long it may take to hear how a job has ended that is in no queue any more."""
+"""The timeout for fetching the outcome of a job that is no longer in any queue."""
 
 _ENDS: dict[type[JobFailed], str] = {
     JobCancelled: "cancelled",
@@ -48,7 +49,7 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     given = NO_OPTIONS.given(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
     job = await enqueue_typed(client, args.name, args.json, dict(args.params), given)
     if job.existed:
-        say("there is a job already that counts as the same (unique): this is its id")
+        say("this is a duplicate of an existing unique job, so that job is used")
     if not args.wait:
         print(job.id)
         return True
@@ -67,7 +68,7 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
             for name, it in outcomes.items()
         }
     )
-    return _did(outcomes.ok, f"{args.name} did not succeed everywhere")
+    return _did(outcomes.ok, f"{args.name} did not succeed on every member")
 
 
 def _return_value(result: object) -> object:
@@ -90,25 +91,25 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         print(f"cluster {client.cluster}: {', '.join(summary(found))}")
         _say_silent(found.silent)
     if found.degraded:
-        say(f"{_count(found.degraded, 'job')} have fewer copies than asked for")
+        say(f"{_count(found.degraded, 'job')} under-replicated (fewer backups than configured)")
     for folder, jobs in _waiting_journals(args, found):
-        say(f"nobody holds {folder}: {jobs} in its journal wait for one more node")
+        say(f"no node uses the journal in {folder}: start one more node to recover {jobs} from it")
     for member in found.members:
         if member.fenced:
-            say(f"{member.name} sees no majority of the cluster: it starts and accepts nothing until it does")
+            say(f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it does")
     for task in found.missing:
-        say(f"jobs wait for {task}, and no member has that task: was it renamed? (`zhero jobs --name {task}`)")
+        say(f"jobs are waiting for {task}, but no member defines it: was it renamed? (`zhero jobs --name {task}`)")
     for task in found.mixed:
-        say(f"members have different definitions of {task}: the one with the highest version counts, else the owner's")
+        say(f"members have different definitions of {task}: the highest version is used; on a tie, the owner's")
     return True
 
 
 def _waiting_journals(args: argparse.Namespace, found: ClusterView) -> Iterator[tuple[Path, str]]:
-    """Folders in which jobs wait for a node, and how many."""
+    """Yield the folder and a job count, as text, for each journal that has jobs but no running node."""
     alive = {NodeId(bytes.fromhex(it.id)) for it in found.members if it.standing in ("alive", "suspect")}
     for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
         for folder in unheld(slots):
-            from ..runtime.journal.leftovers import leftover  # here, as most commands need no database
+            from ..runtime.journal.leftovers import leftover  # Imported late: most commands need no database.
 
             left = leftover(folder)
             if left.is_needed(alive):
@@ -116,7 +117,7 @@ def _waiting_journals(args: argparse.Namespace, found: ClusterView) -> Iterator[
 
 
 def summary(found: ClusterView) -> Iterator[str]:
-    """The cluster in a few words: what there is none of is left out."""
+    """Yield the phrases of a one-line cluster summary. Counts of zero are omitted."""
     if found.pauses:
         yield f"PAUSED {', '.join(map(shown_pause, found.pauses))}"
     here = [member for member in found.members if member.standing in ("alive", "suspect")]
@@ -125,14 +126,14 @@ def summary(found: ClusterView) -> Iterator[str]:
     counts = {
         "running": queues["processing"],
         "waiting": queues["global"] + queues["local"],
-        "due later": queues["delayed"],
+        "scheduled": queues["delayed"],
         "failed": found.dead,
     }
     told = [(what, count) for what, count in counts.items() if count]
     for number, (what, count) in enumerate(told):
         yield f"{_count(count, 'job') if not number else count} {what}"
     for limit, count in found.limited.items():
-        yield f"{count} wait for the limit {limit}"
+        yield f"{count} waiting for the limit {limit}"
     if not told:
         yield "no jobs"
 
@@ -142,8 +143,8 @@ def _count(count: int, what: str) -> str:
 
 
 def _show_details(client: Client, found: ClusterView) -> None:
-    """What `status --long` shows."""
-    owner = found.owner.name if found.owner is not None else "nobody"
+    """Print the output of `zhero status --long`."""
+    owner = found.owner.name if found.owner is not None else "no member"
     for it in found.pauses:
         print("PAUSED", shown_pause(it))
     print(f"cluster {client.cluster}, delayed queue owned by {owner}, up {span(found.uptime_ms)}")
@@ -167,10 +168,10 @@ async def members(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _show_members(found: ClusterView) -> None:
-    """The members, and who of them did not answer."""
+    """Print a table of the members, and a notice about those that did not reply."""
     show_table(
         (
-            *("MEMBER", "STANDING", "LAGGING", "OWNER", "JOINED", "BUSY", "DEGRADED", "ANSWERED", "HEARD"),
+            *("MEMBER", "STATE", "LAGGING", "OWNER", "JOINED", "BUSY", "UNDER-REPLICATED", "REPLIED", "LAST SEEN"),
             *("ENDPOINT", "PID", "VERSION", "TASKS"),
         ),
         (
@@ -196,9 +197,9 @@ def _show_members(found: ClusterView) -> None:
 
 
 def _say_silent(names: Sequence[str]) -> None:
-    """An answer lacks what these members know."""
+    """Warn that the output is incomplete, if any members did not reply."""
     if names:
-        say(f"no answer from {', '.join(names)}: what they hold is not counted")
+        say(f"no reply from {', '.join(names)}: their jobs are not counted")
 
 
 def _yes(so: bool) -> str:
@@ -223,17 +224,17 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _limit(args: argparse.Namespace) -> int | None:
-    """How many jobs are shown: people read the first ones, programs all."""
+    """Return the maximum number of jobs to list. JSON output is for programs, so it has no default limit."""
     return args.limit or (None if args.json else LIMIT_COUNT)
 
 
 def _say_more(found: JobViews) -> None:
     if found.more is not None:
-        say(f"these are the first {len(found)} of {found.total} jobs: --limit {found.total} shows all")
+        say(f"showing the first {len(found)} of {found.total} jobs: --limit {found.total} shows all")
 
 
 def _place(job: JobView) -> str | None:
-    """The queue that it is in; of one that only a person or a lost member can free, that it is so."""
+    """Return the job's queue, or "doubtful" if the job waits for an operator or for a lost member to return."""
     return "doubtful" if job.state == "doubtful" else job.queue
 
 
@@ -262,7 +263,7 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
     if args.stack:
         stack = await client.stack(args.id)
         print(printable_lines(stack))
-        return _did(bool(stack), f"nobody says where job {args.id} is: it does not run, or blocks its node")
+        return _did(bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node")
     try:
         found = await client.job(args.id)
     except JobNotFound:
@@ -278,7 +279,11 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
 
 
 async def _show_ended(client: Client, args: argparse.Namespace) -> None:
-    """How a job has ended, as long as that is remembered; it is raised if nobody knows it."""
+    """Print the outcome of a finished job.
+
+    Raises:
+        JobNotFound: The job never existed, or its result has expired.
+    """
     told: dict[str, object] = {"id": args.id, "state": "succeeded"}
     try:
         told["result"] = _return_value(await client.result(args.id, timeout=ENDED_WITHIN_S))
@@ -291,7 +296,7 @@ async def _show_ended(client: Client, args: argparse.Namespace) -> None:
 
 
 def _told(job: JobView) -> Iterator[tuple[str, object]]:
-    """A job for people: where it is, what it was given, what went wrong."""
+    """Yield the labels and values that `zhero job` prints for a job."""
     yield "id", job.id
     yield "task", job.name
     yield "state", " ".join(_whereabouts(job))
@@ -307,7 +312,7 @@ def _told(job: JobView) -> Iterator[tuple[str, object]]:
 
 
 def _progress(job: JobView) -> str | None:
-    """How far it is, `40/200 page 40`, or what it waits for."""
+    """Format a job's progress, such as `40/200 page 40`, and the steps that it waits for."""
     waits = f"waits for {', '.join(job.waits_for)}" if job.waits_for else None
     if job.progress is None:
         return waits
@@ -319,10 +324,10 @@ def _whereabouts(job: JobView) -> Iterator[str]:
     if job.waits_for:
         yield f"waiting for {', '.join(job.waits_for)}"
         return
-    if job.state == "delayed" and job.status == "cancelled":  # a step of a flow that has failed
+    if job.state == "delayed" and job.status == "cancelled":  # A step of a failed workflow.
         yield "cancelled"
         return
-    words = {"lent": "taken", "ready": "waiting", "delayed": "due later", "dead": job.status or "failed"}
+    words = {"lent": "assigned", "ready": "waiting", "delayed": "scheduled", "dead": job.status or "failed"}
     yield words.get(job.state, job.state)
     if job.state == "dead":
         yield f"at {moment(job.ended_at)}, `zhero retry {job.id}` runs it again" if job.ended_at else ""
@@ -344,35 +349,35 @@ async def stats(client: Client, args: argparse.Namespace) -> bool:
         show_table(("TASK", *(name.upper() for name in names)), [*rows, ("all", *found.totals.values())])
         if found.dropped:
             print()
-            show_table(("TURNED AWAY OR DROPPED", "COUNT"), sorted(found.dropped.items()))
+            show_table(("REJECTED OR DROPPED", "COUNT"), sorted(found.dropped.items()))
     _say_silent(found.silent)
     return True
 
 
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
-    return _did(await client.cancel(args.id), f"job {args.id} was not cancelled: it has ended, or can't be stopped")
+    return _did(await client.cancel(args.id), f"job {args.id} was not cancelled: it has finished, or cannot be stopped")
 
 
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
         print(f"{_count(await each_failed(client, args.all, client.retry), 'job')} of {args.all} will run again")
         return True
-    return _did(await client.retry(args.id), f"job {args.id} is no dead letter")
+    return _did(await client.retry(args.id), f"job {args.id} is not in the list of failed jobs")
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
-        print(f"{_count(await each_failed(client, args.all, client.discard), 'job')} of {args.all} forgotten")
+        print(f"{_count(await each_failed(client, args.all, client.discard), 'job')} of {args.all} discarded")
         return True
-    return _did(await client.discard(args.id), f"job {args.id} is no dead letter")
+    return _did(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
 
 
 async def stop_task(client: Client, args: argparse.Namespace) -> bool:
-    return _did(await client.stop_task(args.name), f"task {args.name} was stopped already")
+    return _did(await client.stop_task(args.name), f"task {args.name} is already stopped")
 
 
 async def start_task(client: Client, args: argparse.Namespace) -> bool:
-    return _did(await client.start_task(args.name), f"task {args.name} was not stopped")
+    return _did(await client.start_task(args.name), f"task {args.name} is not stopped")
 
 
 def _did(done: bool, otherwise: str) -> bool:

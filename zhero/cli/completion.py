@@ -1,7 +1,7 @@
-"""What makes a shell complete `zhero`: a script for each, made from what the parser knows.
+"""Shell completion scripts for `zhero`, generated from the argument parser.
 
-source <(zhero completion bash)      in ~/.bashrc; the same with zsh, after `compinit`
-zhero completion fish > ~/.config/fish/completions/zhero.fish
+For bash, put `source <(zhero completion bash)` in ~/.bashrc. For zsh, put `source <(zhero completion zsh)` after
+`compinit`. For fish, run `zhero completion fish > ~/.config/fish/completions/zhero.fish`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _ZSH = "autoload -U +X bashcompinit && bashcompinit\n"
 
 
 def script(shell: str, parser: argparse.ArgumentParser) -> str:
-    """What that shell has to read: "bash", "zsh" or "fish"."""
+    """Return the completion script for "bash", "zsh" or "fish"."""
     commands = commands_of(parser)
     if shell == "fish":
         return "\n".join(_fish(commands))

@@ -1,8 +1,4 @@
-"""`zhero doctor`: what is wrong, one line per check, and what to do about it.
-
-Settings of the environment and of files are looked at like everything else, and what is wrong with them is a problem;
-what is typed is checked as for every other command, and is wrong usage.
-"""
+"""`zhero doctor`: diagnose this host and the cluster, and print one line for each check."""
 
 from __future__ import annotations
 
@@ -18,13 +14,13 @@ from .probes import look
 
 
 def doctor(args: argparse.Namespace) -> bool:
-    """Look, repair what may be repaired, and tell.
+    """Run the checks, remove stale entries if `--fix` is given, and print the findings.
 
     Returns:
-        Whether there is no problem.
+        True if no check found a problem.
 
     Raises:
-        ConfigError: what was typed can't be.
+        ConfigError: A command-line option is invalid.
     """
     found = look(_settings(args))
     findings = judge(found)
@@ -45,6 +41,11 @@ def doctor(args: argparse.Namespace) -> bool:
 
 
 def _settings(args: argparse.Namespace) -> Settings | str:
+    """Return the settings, or an error message if the environment or a configuration file is invalid.
+
+    Such an error is a finding to report. An invalid command-line option is a usage error, as in every other command, so
+    it raises `ConfigError`.
+    """
     try:
         resolve()
     except ConfigError as error:
@@ -54,7 +55,7 @@ def _settings(args: argparse.Namespace) -> Settings | str:
 
 
 def _fix(found: Found) -> list[str]:
-    """Remove what nodes that are gone have left; the names of those."""
+    """Remove the runtime directory entries of dead nodes, and return the names of those nodes."""
     if not isinstance(found.site, Site):
         return []
     gone, meeting = left_behind(found.site), found.site.cluster.meeting()

@@ -1,14 +1,14 @@
-"""`zhero`: from a command line to an exit code.
+"""The entry point of the `zhero` command.
 
-| code | what |
+| exit code | meaning |
 |---|---|
-| 0 | fine |
-| 1 | the thing asked for failed: a job, a cancel, a port in use, jobs that were lost; `doctor` found a problem |
-| 2 | wrong usage: options, settings, a task that is wrong or that nobody has, params |
-| 3 | no cluster was reached |
-| 130 | Ctrl-C |
+| 0 | Success. |
+| 1 | The operation failed: a job failed, a port is in use, jobs were lost, or `doctor` found a problem. |
+| 2 | Usage error: an invalid option, setting, task or argument, or an unknown task. |
+| 3 | No cluster was reached. |
+| 130 | Interrupted by Ctrl-C. |
 
-What goes wrong is one line on stderr, never a traceback. A reader that closes the pipe has seen enough: that is fine.
+An error is printed as one line on stderr, without a traceback. A closed output pipe is not an error.
 """
 
 from __future__ import annotations
@@ -42,17 +42,14 @@ FINE, FAILED, WRONG_USAGE, NOT_REACHED, INTERRUPTED = 0, 1, 2, 3, 130
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Do what a command line says.
+    """Run a command and return its exit code.
 
     Args:
-        argv: without the name of the program; None: that of this process.
-
-    Returns:
-        The exit code.
+        argv: The arguments, without the program name. The default is `sys.argv[1:]`.
     """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # a terminal that can't show a letter is no reason to fail
+            stream.reconfigure(errors="backslashreplace")  # Do not fail on a character that the terminal cannot show.
     try:
         parser = build(_version())
         args = parser.parse_args(argv)
@@ -61,10 +58,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             return WRONG_USAGE
         done = _do(args, parser)
         sys.stdout.flush()
-    except SystemExit as stop:  # argparse has said what it had to
+    except SystemExit as stop:  # argparse has already printed its message.
         return stop.code if isinstance(stop.code, int) else FAILED
     except BrokenPipeError:
-        # What is still in the buffer must not raise again when the interpreter ends.
+        # Discard buffered output, so that the flush at interpreter exit does not raise again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FINE
     except KeyboardInterrupt:
@@ -132,5 +129,5 @@ def _code(error: Exception) -> int:
 def _version() -> str:
     try:
         return importlib.metadata.version("zhero")
-    except importlib.metadata.PackageNotFoundError:  # run from its sources, never installed
+    except importlib.metadata.PackageNotFoundError:  # Running from a source tree without installation.
         return "unknown"

@@ -1,8 +1,8 @@
-"""What the command line prints: tables, JSON, and one line for what went wrong.
+"""Output of the command line: tables, JSON and notices.
 
-Answers go to stdout, all else to stderr, so that a pipe gets only answers. Tables are plain text; where stdout is a
-terminal and rich is installed, it draws them. Text of others (params, errors, names) is printed without its control
-characters: a job must not be able to write to the terminal of whoever lists it.
+Results go to stdout and everything else to stderr, so that a pipe receives only results. Tables are plain text, unless
+stdout is a terminal and `rich` is installed. Control characters in arguments, errors and names are escaped, so that a
+job cannot control the operator's terminal.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from ..views.models import plain
 from ..views.redaction import without_keys
 
 CELL_MAX_LENGTH = 60
-"""Characters of a cell; the rest is left out."""
+"""The maximum number of characters in a table cell. Longer values are truncated."""
 
 _NOT_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
 def show_json(value: object, indent: int | None = 2) -> None:
-    """One JSON document; parts that JSON can't hold as their `repr`. `indent`: None: all on one line."""
+    """Print a value as one JSON document, on a single line if `indent` is None."""
     text = json.dumps(plain(value), indent=indent, ensure_ascii=False)
     # JSON escapes only C0 controls. Terminals also act on C1 controls and bidirectional overrides.
     print(_NOT_ASCII.sub(_escape_unprintable, text), flush=indent is None)
@@ -36,7 +36,7 @@ def _escape_unprintable(match: re.Match[str]) -> str:
 
 
 def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Rows under headers; None is shown as "-"."""
+    """Print a table. A value of None is shown as "-"."""
     if sys.stdout.isatty() and importlib.util.find_spec("rich") is not None:
         _draw(headers, rows)
         return
@@ -45,7 +45,7 @@ def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """The same as lines of plain text."""
+    """Format a table as lines of plain text."""
     cells = [headers, *([_cell(value) for value in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells]
@@ -63,7 +63,7 @@ def _draw(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 def show_fields(fields: Iterable[tuple[str, object]]) -> None:
-    """One thing, a line for each of its fields; what is not so is left out."""
+    """Print one aligned line for each name and value. Values of None are omitted."""
     told = [(name, value) for name, value in fields if value is not None]
     width = max((len(name) for name, _ in told), default=0)
     for name, value in told:
@@ -72,22 +72,22 @@ def show_fields(fields: Iterable[tuple[str, object]]) -> None:
 
 
 def printable_lines(text: str) -> str:
-    """Several lines of others, each without what a terminal would act on."""
+    """Escape the control characters in multi-line text, but keep its line breaks."""
     return "\n".join(map(printable, text.splitlines()))
 
 
 def moment(at: datetime) -> str:
-    """An instant in the time of whoever reads it."""
+    """Format a timestamp in the local time zone."""
     return at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
 def say(text: str) -> None:
-    """One line for people, on stderr: what a script does not want to parse."""
+    """Print a one-line notice on stderr, with secret keys redacted."""
     print(f"zhero: {printable(without_keys(text))}", file=sys.stderr)
 
 
 def span(ms: int) -> str:
-    """A length of time, as people say it."""
+    """Format a duration in the largest unit that fits, such as "1.5h"."""
     for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
         if ms >= size_ms:
             return f"{ms / size_ms:.3g}{unit}"

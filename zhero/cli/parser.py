@@ -1,7 +1,8 @@
-"""What can be typed: commands, their options, their help with an example each.
+"""The argument parser of the `zhero` command: commands, options and help texts.
 
-What is wrong with a command line is one line on stderr and exit code 2, as every other wrong use is. Settings are
-taken as they are typed and checked where those of the environment and of files are, so that the message is the same.
+A usage error prints one line on stderr and exits with code 2. Options that correspond to settings are not validated
+here. The `settings` package validates them, so that an error has the same message for an option, an environment
+variable and a file.
 """
 
 from __future__ import annotations
@@ -22,23 +23,23 @@ from ..views.log import printable
 from ..views.redaction import without_keys
 
 LIMIT_COUNT = 50
-"""Jobs that a list shows to people who do not say how many."""
+"""The number of jobs that a table lists unless `--limit` is given."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 3600
-"""Between two looks at the cluster: each is a question to all members."""
+"""Bounds of the refresh interval of `zhero top`. Each refresh queries every member."""
 
 
 class Parser(argparse.ArgumentParser):
-    """An `ArgumentParser` whose errors are one line, and name what was probably meant."""
+    """An `ArgumentParser` that prints errors on one line and suggests corrections for typos."""
 
     def error(self, message: str) -> NoReturn:
         self.exit(2, f"zhero: {printable(without_keys(self._said(message)))} (see {self.prog} --help)\n")
 
     def _said(self, message: str) -> str:
-        """With the nearest command, or option of any command, to what is not known."""
+        """Add the closest known command or option to an error message about an unknown one."""
         known = list(commands_of(self))
         typed = re.match(r"argument COMMAND: invalid choice: '([^']*)'", message)
         if typed is not None:
-            message = f"there is no command {typed[1]!r}"
+            message = f"unknown command {typed[1]!r}"
         elif typed := re.match(r"unrecognized arguments:.* (--[a-z-]+)", message):
             known = [option for one in commands_of(self).values() for option in options_of(one)]
         near = difflib.get_close_matches(typed[1], known, 1) if typed else []
@@ -46,24 +47,26 @@ class Parser(argparse.ArgumentParser):
 
 
 def commands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
-    """The commands that a parser knows, by name."""
-    for action in parser._actions:  # pyright: ignore[reportPrivateUsage]  # there is no other way to ask
+    """Return the subcommands of a parser, by name."""
+    for action in parser._actions:  # pyright: ignore[reportPrivateUsage]  # argparse has no public accessor.
         if isinstance(action, argparse._SubParsersAction):  # pyright: ignore[reportPrivateUsage]
             return dict(cast("Mapping[str, argparse.ArgumentParser]", vars(action)["choices"]))
     return {}
 
 
 def options_of(parser: argparse.ArgumentParser) -> list[str]:
-    """The long options of a command."""
+    """Return the long options of a command."""
     actions = parser._actions  # pyright: ignore[reportPrivateUsage]
     return [option for action in actions for option in action.option_strings if option.startswith("--")]
 
 
 _PLAN_EXAMPLE = 'zhero plan sync-acme sync -p customer=7 --cron "0 * * * *"'
+_JOB_ID_HELP = "id of the job, as `zhero jobs` or `zhero failed` lists it"
+_JSON_HELP = "print the output as one JSON document"
 
 
 def build(version: str) -> Parser:
-    """The parser of the whole command line. Parsed, `command` is the name of what to do."""
+    """Build the parser for all commands. The parsed namespace has the command's name in `command`."""
     parser = Parser(
         prog="zhero",
         description="Background tasks with no broker: your processes are the cluster.",
@@ -82,191 +85,205 @@ def build(version: str) -> Parser:
             allow_abbrev=False,
         )
 
-    _add_run(add("run", "run a node until SIGTERM or Ctrl-C, then drain it", "zhero run --tasks tasks --workers 16"))
-    _add_enqueue(add("enqueue", "hand a job to the cluster", "zhero enqueue sendEmail -p to=ann@example.com --wait"))
+    what = "run a node until SIGTERM or Ctrl-C, then shut it down gracefully"
+    _add_run(add("run", what, "zhero run --tasks tasks --workers 16"))
+    _add_enqueue(add("enqueue", "enqueue a job", "zhero enqueue send_email -p to=ann@example.com --wait"))
 
-    status = add("status", "say how the cluster is: members, jobs, what is wrong", "zhero status --long")
+    status = add("status", "summarize the cluster: members, jobs and problems", "zhero status --long")
     status.add_argument("--long", action="store_true", help="show each member, queue and schedule")
-    jobs = add("jobs", "list jobs that are not done yet, what is due next first", "zhero jobs --name sendEmail")
-    failed = add("failed", "list dead letters: jobs that failed for good, the newest first", "zhero failed --json")
-    one = add("job", "show one job: where it is, its params, what went wrong", "zhero job order-17")
-    one.add_argument("id", metavar="ID", help="of the job, as the lists show it")
-    one.add_argument(
-        "--stack", action="store_true", help="where its code is now, if it runs: for one that does not end"
-    )
+    jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
+    failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
+    one = add("job", "show the state, arguments and error of one job", "zhero job order-17")
+    one.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    one.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
     members = add("members", "list the members of the cluster", "zhero members")
-    schedules = add("schedules", "say when each periodic task runs, and when next", "zhero schedules")
-    stats = add("stats", "show what has been done since the start", "zhero stats")
+    schedules = add("schedules", "list the schedules and their next runs", "zhero schedules")
+    stats = add("stats", "show job counters since the members started", "zhero stats")
     for reading in (jobs, failed):
-        reading.add_argument("--name", metavar="TASK", help="only jobs of this task")
-        reading.add_argument("--text", default="", help="only jobs with this text in their params, or their error")
-        what = f"so many at most; default: {LIMIT_COUNT}, with --json all"
+        reading.add_argument("--name", metavar="TASK", help="list only jobs of this task")
+        reading.add_argument("--text", default="", help="list only jobs whose arguments or error contain this text")
+        what = f"maximum number of jobs; default: {LIMIT_COUNT}, or all with --json"
         reading.add_argument("--limit", type=_count, metavar="COUNT", help=what)
     for reading in (status, schedules, jobs, failed, one, members, stats):
-        reading.add_argument("--json", action="store_true", help="as one JSON document")
+        reading.add_argument("--json", action="store_true", help=_JSON_HELP)
         _add_place(reading)
 
-    watching = add("top", "watch the cluster at work, until Ctrl-C", "zhero top --every 5")
-    watching.add_argument("--every", type=_pause, default=1.0, metavar="SECONDS", help="between two looks; default 1")
-    watching.add_argument("--json", action="store_true", help="each look as one JSON document on a line")
+    watching = add("top", "show live cluster activity until Ctrl-C", "zhero top --every 5")
+    watching.add_argument("--every", type=_pause, default=1.0, metavar="SECONDS", help="refresh interval; default: 1")
+    watching.add_argument("--json", action="store_true", help="print one line of JSON for each refresh")
     _add_place(watching)
 
     an_id = "0123456789abcdef0123456789abcdef"
     for name, what in (
-        ("cancel", "cancel a job: it will not run, or not to its end"),
-        ("retry", "run a dead letter again"),
-        ("discard", "forget a dead letter"),
+        ("cancel", "cancel a waiting or running job"),
+        ("retry", "run a failed job again"),
+        ("discard", "delete a failed job"),
     ):
         command = add(name, what, f"zhero {name} {an_id}")
         which = command.add_mutually_exclusive_group(required=True) if name != "cancel" else command
         count = "?" if name != "cancel" else None
-        which.add_argument("id", nargs=count, metavar="ID", help="of the job, as the lists show it")
+        which.add_argument("id", nargs=count, metavar="ID", help=_JOB_ID_HELP)
         if name != "cancel":
-            which.add_argument("--all", metavar="TASK", help="all dead letters of this task")
+            which.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
         _add_place(command)
     for name, what in (
-        ("stop-task", "stop the schedule of a periodic task, also while it runs"),
-        ("start-task", "start the schedule of a periodic task again"),
+        ("stop-task", "stop the schedule of a periodic task, even during a run"),
+        ("start-task", "restart the stopped schedule of a periodic task"),
     ):
-        command = add(name, what, f"zhero {name} sayHello")
-        command.add_argument("name", metavar="NAME", help="of the task")
+        command = add(name, what, f"zhero {name} say_hello")
+        command.add_argument("name", metavar="NAME", help="name of the task")
         _add_place(command)
 
-    _add_plan(add("plan", "enqueue a job again and again, by a schedule with a name", _PLAN_EXAMPLE))
-    what = "start no more jobs of a task: they are accepted, and wait"
-    pause = add("pause", what, "zhero pause sendEmail -p customer=7 --for 1h")
-    pause.add_argument(
-        "--for", dest="for_s", type=_span, metavar="SPAN", help="as 90s, 10m, 1h or 2d; default: until resumed"
-    )
-    resume = add("resume", "start the jobs of a paused task again", "zhero resume sendEmail -p customer=7")
+    _add_plan(add("plan", "create, change or remove a named schedule", _PLAN_EXAMPLE))
+    what = "pause a task: its jobs are still accepted, but do not start"
+    pause = add("pause", what, "zhero pause send_email -p customer=7 --for 1h")
+    what = "length of the pause, such as 90s, 10m, 1h or 2d; default: until resumed"
+    pause.add_argument("--for", dest="for_s", type=_span, metavar="DURATION", help=what)
+    resume = add("resume", "resume a paused task", "zhero resume send_email -p customer=7")
     for command in (pause, resume):
-        command.add_argument("name", metavar="NAME", help="of the task")
-        _add_params(command, "only jobs with this param; as it was enqueued")
+        command.add_argument("name", metavar="NAME", help="name of the task")
+        _add_params(command, "select only jobs that were enqueued with this argument")
         _add_place(command)
 
-    _add_generate(add("generate", "write the file of a new task, and its test", "zhero generate sayHello"))
-    keygen = add("keygen", "make a secret for a cluster, the same for all nodes", "zhero keygen zhero.secret")
+    _add_generate(add("generate", "create the file of a new task, and a test for it", "zhero generate say_hello"))
+    keygen = add("keygen", "generate a secret that all nodes of a cluster share", "zhero keygen zhero.secret")
     place = keygen.add_mutually_exclusive_group()
-    what = "write it there, for you alone to read; default: print it"
+    what = "write the secret to this file, readable only by you; default: print it"
     place.add_argument("file", nargs="?", type=Path, metavar="FILE", help=what)
-    what = "make a key of one node's own instead, in this file, and print its public key"
+    what = "write a private key for one node to this file instead, and print its public key"
     place.add_argument("--node", type=Path, metavar="FILE", help=what)
     config = add("config", "show each setting, its value and where it was set", "zhero config")
     form = config.add_mutually_exclusive_group()
-    form.add_argument("--json", action="store_true", help="as one JSON document")
-    what = "the JSON schema of [tool.zhero] and zhero.toml, for editors"
+    form.add_argument("--json", action="store_true", help=_JSON_HELP)
+    what = "print the JSON schema of [tool.zhero] and zhero.toml, for editors"
     form.add_argument("--schema", action="store_true", help=what)
-    completion = add("completion", "print what makes a shell complete commands and options", "zhero completion bash")
-    completion.add_argument("shell", choices=("bash", "zsh", "fish"), help="which one")
-    ui = add("ui", "show the cluster in a browser, until Ctrl-C", "zhero ui")
-    _add_web(ui, "--port", "serve it there; default: a free port")
-    ui.add_argument("--no-browser", action="store_true", help="only say where it is")
+    completion = add("completion", "print a shell completion script", "zhero completion bash")
+    completion.add_argument("shell", choices=("bash", "zsh", "fish"), help="the shell that will load the script")
+    ui = add("ui", "serve the dashboard and open it in a browser, until Ctrl-C", "zhero ui")
+    _add_web(ui, "--port", "serve the dashboard at this address; default: a free port")
+    ui.add_argument("--no-browser", action="store_true", help="print the URL without opening a browser")
     ui.add_argument("--print-token", action="store_true", help="print the token of a mounted dashboard and exit")
-    ui.add_argument("--read-only", action="store_true", help="nothing can be changed by the page")
+    ui.add_argument("--read-only", action="store_true", help="disable all actions in the dashboard")
     _add_place(ui)
-    doctor = add("doctor", "say what is wrong here and with the cluster, and what to do about it", "zhero doctor")
-    doctor.add_argument(
-        "--fix", action="store_true", help="remove what killed nodes have left in the runtime directory"
-    )
-    doctor.add_argument("--json", action="store_true", help="as one JSON document")
+    doctor = add("doctor", "check this host and the cluster for problems, and suggest fixes", "zhero doctor")
+    doctor.add_argument("--fix", action="store_true", help="remove entries of dead nodes from the runtime directory")
+    doctor.add_argument("--json", action="store_true", help=_JSON_HELP)
     _add_place(doctor)
     return parser
 
 
 def _add_place(command: argparse.ArgumentParser) -> None:
-    """Where the cluster is that a client command talks to."""
+    """Add the options that a client command needs to find the cluster and connect to it."""
     _add_cluster(command)
-    _add_protection(command, "speak without encryption, to nodes that run so")
+    _add_protection(command, "connect without encryption, to nodes that run with --insecure")
     command.add_argument(
         "--join",
         action="append",
         metavar="ENDPOINT",
-        help="a node to talk to, as tcp://127.0.0.1:7040; default: one of yours on this host",
+        help="node to connect to, such as tcp://127.0.0.1:7040; default: one of your nodes on this host",
     )
 
 
 def _add_cluster(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--cluster", metavar="NAME", help="of the cluster; default: that of this project")
+    command.add_argument("--cluster", metavar="NAME", help="name of the cluster; default: derived from this project")
 
 
 def _add_protection(command: argparse.ArgumentParser, insecure: str) -> None:
-    """A secret itself is never typed: others see what is, in the list of processes."""
-    command.add_argument("--secret-file", metavar="FILE", help="holds the cluster's secret; or set ZHERO_SECRET")
-    command.add_argument("--key-file", metavar="FILE", help="holds a key of this node's or client's own; with --allow")
+    """Add the options for secrets and keys. None takes the secret itself, which the process list would reveal."""
+    command.add_argument("--secret-file", metavar="FILE", help="file with the cluster's secret; or set ZHERO_SECRET")
     command.add_argument(
-        "--allow", action="append", metavar="KEY", help="a public key that may take part, or a file with one a line"
+        "--key-file", metavar="FILE", help="file with the private key of this process; use with --allow"
+    )
+    command.add_argument(
+        "--allow", action="append", metavar="KEY", help="public key that may connect, or a file with one key per line"
     )
     command.add_argument("--insecure", action="store_true", default=None, help=insecure)
 
 
 def _add_web(command: argparse.ArgumentParser, option: str, what: str) -> None:
-    command.add_argument(option, type=_address, metavar="[HOST:]PORT", help=f"{what}; default of HOST: 127.0.0.1")
+    command.add_argument(option, type=_address, metavar="[HOST:]PORT", help=f"{what}; HOST defaults to 127.0.0.1")
 
 
 def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
-        "node", nargs="?", metavar="MODULE:NODE", help="a node of your application, or a function that makes it"
+        "node", nargs="?", metavar="MODULE:NODE", help="a Node in your application, or a function that returns one"
     )
-    run.add_argument("--tasks", action="append", metavar="DIR", help="load tasks from here; default: tasks")
-    run.add_argument("--name", help="of the node, for people; default: host and process id")
-    run.add_argument("--bind", metavar="ENDPOINT", help="listen here; default: a free port of 127.0.0.1")
+    run.add_argument(
+        "--tasks", action="append", metavar="DIR", help="folder or file to load tasks from; default: tasks"
+    )
+    run.add_argument("--name", help="display name of the node; default: host name and process id")
+    run.add_argument("--bind", metavar="ENDPOINT", help="address to listen on; default: a free port on 127.0.0.1")
     run.add_argument(
         "--join",
         action="append",
         metavar="ENDPOINT",
-        help="a node of the cluster, as tcp://10.0.0.7:7040; again for more; default: yours on this host",
+        help="node to join, such as tcp://10.0.0.7:7040; can be repeated; default: your nodes on this host",
     )
-    run.add_argument("--advertise", metavar="ENDPOINT", help="where others reach it, if that is not where it listens")
-    run.add_argument("--profile", metavar="NAME", help="how fast members notice things: fast, lan (the default) or wan")
-    run.add_argument("--workers", type=number_of, metavar="COUNT", help="jobs run at once; 0: none, others run them")
+    run.add_argument("--advertise", metavar="ENDPOINT", help="address that peers connect to, if it differs from --bind")
+    run.add_argument("--profile", metavar="NAME", help="timing of failure detection: fast, lan (the default) or wan")
+    run.add_argument(
+        "--workers", type=number_of, metavar="COUNT", help="number of concurrent jobs; 0 leaves them to other nodes"
+    )
     keeping = run.add_mutually_exclusive_group()
     keeping.add_argument(
-        "--data-dir", metavar="DIR", help="keep the journal there; default: the first free of .zhero/CLUSTER/0, 1, ..."
+        "--data-dir", metavar="DIR", help="journal folder; default: the first unused one of .zhero/CLUSTER/0, 1, ..."
     )
-    keeping.add_argument("--no-data", action="store_true", help="keep no journal: jobs live in memory only")
+    keeping.add_argument("--no-data", action="store_true", help="disable the journal and keep jobs only in memory")
     run.add_argument(
-        "--durability", metavar="LEVEL", help="what an accepted job survives: memory, process (the default) or power"
+        "--durability", metavar="LEVEL", help="durability of accepted jobs: memory, process (the default) or power"
     )
     run.add_argument(
-        "--drain-timeout", type=number_of, metavar="SECONDS", help="how long running jobs may go on when it stops"
+        "--drain-timeout", type=number_of, metavar="SECONDS", help="time that running jobs get to finish at shutdown"
     )
-    _add_protection(run, "no secret and no encryption, on any bind: in a network that you trust wholly")
-    _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready there")
-    what = "file with a password for the dashboard; default: it needs a token"
+    _add_protection(run, "disable authentication and encryption; use only in a fully trusted network")
+    _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready at this address")
+    what = "file with a password for the dashboard; default: a token is required"
     run.add_argument("--web-password-file", type=Path, metavar="FILE", help=what)
-    run.add_argument("--reload", action="store_true", help="load task files again when they change")
-    run.add_argument("--verbose", action="store_true", help="log what is only of use when looking for a fault")
+    run.add_argument("--reload", action="store_true", help="reload task files when they change")
+    run.add_argument("--verbose", action="store_true", help="also log debug messages")
     _add_cluster(run)
 
 
 def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
-    enqueue.add_argument("name", metavar="NAME", help="of the task")
-    _add_params(enqueue, "a param; the value becomes what the task is annotated with")
-    enqueue.add_argument("--json", type=_params, default={}, metavar="PARAMS", help="all params, as a JSON object")
-    enqueue.add_argument("--priority", type=int, metavar="N", help="-100 to 100; higher runs first")
+    enqueue.add_argument("name", metavar="NAME", help="name of the task")
+    _add_params(enqueue, "an argument of the task; the value is converted to its annotated type")
+    enqueue.add_argument("--json", type=_params, default={}, metavar="PARAMS", help="all arguments, as a JSON object")
+    enqueue.add_argument("--priority", type=int, metavar="N", help="priority from -100 to 100; higher runs first")
     when = enqueue.add_mutually_exclusive_group()
-    when.add_argument("--in", dest="run_in", type=float, metavar="SECONDS", help="not before so much time has passed")
-    when.add_argument("--at", dest="run_at", type=_instant, metavar="TIME", help="not before, as 2030-01-31T12:00:00")
-    enqueue.add_argument("--wait", action="store_true", help="wait for the end, and print the result")
+    when.add_argument("--in", dest="run_in", type=float, metavar="SECONDS", help="delay the job by this many seconds")
+    when.add_argument(
+        "--at",
+        dest="run_at",
+        type=_instant,
+        metavar="TIME",
+        help="delay the job until this time, such as 2030-01-31T12:00:00",
+    )
+    enqueue.add_argument("--wait", action="store_true", help="wait for the job to finish, and print its result")
     _add_place(enqueue)
 
 
 def _add_plan(plan: argparse.ArgumentParser) -> None:
-    plan.add_argument("name", metavar="NAME", help="of the schedule: what has it is changed")
-    plan.add_argument("task", nargs="?", metavar="TASK", help="whose jobs are enqueued")
-    _add_params(plan, "a param of each job")
+    plan.add_argument("name", metavar="NAME", help="name of the schedule; an existing one is updated")
+    plan.add_argument("task", nargs="?", metavar="TASK", help="task to enqueue on this schedule")
+    _add_params(plan, "an argument for each job")
     when = plan.add_mutually_exclusive_group()
-    when.add_argument("--cron", metavar="FIELDS", help='as "0 9 * * mon-fri"')
-    when.add_argument("--every", dest="every_s", type=_span, metavar="SPAN", help="as 90s, 10m, 1h or 2d")
-    plan.add_argument("--tz", default="UTC", metavar="ZONE", help="of --cron, as Europe/Berlin; default: UTC")
-    plan.add_argument("--until", type=_instant, metavar="TIME", help="it ends then, as 2030-01-31T12:00:00")
-    plan.add_argument("--times", type=_count, metavar="COUNT", help="it ends after so many jobs")
+    when.add_argument("--cron", metavar="FIELDS", help='cron expression, such as "0 9 * * mon-fri"')
+    when.add_argument(
+        "--every", dest="every_s", type=_span, metavar="DURATION", help="interval, such as 90s, 10m, 1h or 2d"
+    )
+    plan.add_argument(
+        "--tz", default="UTC", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin; default: UTC"
+    )
+    plan.add_argument(
+        "--until", type=_instant, metavar="TIME", help="end the schedule at this time, such as 2030-01-31T12:00:00"
+    )
+    plan.add_argument("--times", type=_count, metavar="COUNT", help="end the schedule after this many jobs")
     acts = plan.add_mutually_exclusive_group()
     for act, what in (
-        ("pause", "enqueue nothing until it is resumed"),
-        ("resume", "go on with what comes next"),
-        ("run-now", "enqueue a job now, besides"),
-        ("remove", "end it"),
+        ("pause", "pause the schedule"),
+        ("resume", "resume the schedule from its next run"),
+        ("run-now", "enqueue one extra job now"),
+        ("remove", "remove the schedule"),
     ):
         acts.add_argument(f"--{act}", dest="act", action="store_const", const=act.replace("-", "_"), help=what)
     _add_place(plan)
@@ -279,29 +296,31 @@ def _add_params(command: argparse.ArgumentParser, what: str) -> None:
 
 
 def _add_generate(generate: argparse.ArgumentParser) -> None:
-    generate.add_argument("name", metavar="NAME", help="of the task, such as sayHello")
-    generate.add_argument("--scope", choices=("any", "all"), default="any", help="one member runs it, or all do")
+    generate.add_argument("name", metavar="NAME", help="name of the task, such as say_hello; converted to snake case")
     generate.add_argument(
-        "--frequency", type=_frequency, default=0, metavar="MS", help="run it again and again; 0: never by itself"
+        "--scope", choices=("any", "all"), default="any", help="run each job on one member (any) or on all members"
     )
-    generate.add_argument("--dir", type=Path, default=Path("tasks"), metavar="DIR", help="default: tasks")
+    generate.add_argument(
+        "--frequency", type=_frequency, default=0, metavar="MS", help="run the task periodically at this interval"
+    )
+    generate.add_argument("--dir", type=Path, default=Path("tasks"), metavar="DIR", help="tasks folder; default: tasks")
 
 
-# --- values -------------------------------------------------------------------------------------------------------
+# --- option values ----------------------------------------------------------------------------------------------------
 
 
 def _count(text: str) -> int:
     if not text.isdecimal() or not int(text):
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number of 1 or more")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)
 
 
 def _address(text: str) -> tuple[str, int]:
-    """Host and port; an address of IPv6 stands in brackets."""
+    """Parse `[HOST:]PORT`. An IPv6 host must be in brackets."""
     host, _, port = text.rpartition(":")
     is_bare = ":" in host and not (host.startswith("[") and host.endswith("]"))
     if is_bare or not port.isdecimal() or len(port) > 5 or int(port) > PORT_MAX:
-        raise argparse.ArgumentTypeError(f"{text!r} is no port, as 8080, or 0.0.0.0:8080")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a port or address such as 8080 or 0.0.0.0:8080")
     return host.strip("[]") or "127.0.0.1", int(port)
 
 
@@ -311,16 +330,16 @@ def _pause(text: str) -> float:
     except ValueError:
         pause_s = 0
     if not PAUSE_MIN_S <= pause_s <= PAUSE_MAX_S:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds from {PAUSE_MIN_S} to {PAUSE_MAX_S}")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds from {PAUSE_MIN_S} to {PAUSE_MAX_S}")
     return pause_s
 
 
 def _span(text: str) -> float:
-    """Seconds."""
+    """Parse a duration such as "90s" or "2d", and return it in seconds."""
     found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
     span_s = float(found[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[found[2]] if found else 0.0
     if not 0 < span_s * 1000 <= SPAN_MAX_MS:
-        raise argparse.ArgumentTypeError(f"{text!r} is no span of time such as 90s, 10m, 1h or 2d")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 10m, 1h or 2d")
     return span_s
 
 
@@ -335,9 +354,9 @@ def _params(text: str) -> dict[str, Any]:
     try:
         params = _json(text)
     except (ValueError, RecursionError) as error:
-        raise argparse.ArgumentTypeError(f"params are no JSON: {error}") from None
+        raise argparse.ArgumentTypeError(f"the arguments are not valid JSON: {error}") from None
     if not isinstance(params, dict):
-        raise argparse.ArgumentTypeError('params are not a JSON object such as {"to": "ann@example.com"}')
+        raise argparse.ArgumentTypeError('the arguments must be a JSON object such as {"to": "ann@example.com"}')
     return cast("dict[str, Any]", params)
 
 
@@ -346,24 +365,24 @@ def _json(text: str) -> object:
 
 
 def _no_constant(text: str) -> NoReturn:
-    raise ValueError(f"{text} is no JSON")
+    raise ValueError(f"{text} is not allowed in JSON")
 
 
 def _instant(text: str) -> datetime:
-    """An ISO time; without an offset it is local."""
+    """Parse an ISO 8601 timestamp. A timestamp without an offset is in local time."""
     try:
         return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):
-        raise argparse.ArgumentTypeError(f"{text!r} is no ISO time such as 2030-01-31T12:00:00") from None
+        raise argparse.ArgumentTypeError(f"{text!r} is not an ISO time such as 2030-01-31T12:00:00") from None
 
 
 def _frequency(text: str) -> int:
     try:
         frequency_ms = int(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number of milliseconds") from None
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of milliseconds") from None
     if frequency_ms and frequency_ms < FREQUENCY_MIN_MS:
         raise argparse.ArgumentTypeError(
-            f"{frequency_ms} is too little: frequency is in milliseconds, 0 or at least {FREQUENCY_MIN_MS}"
+            f"{frequency_ms} is too small: the frequency is in milliseconds, either 0 or at least {FREQUENCY_MIN_MS}"
         )
     return frequency_ms

@@ -1,4 +1,4 @@
-"""`zhero pause` and `zhero resume`, and how a pause is shown."""
+"""The `zhero pause` and `zhero resume` commands."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def pause(client: Client, args: argparse.Namespace) -> bool:
     for_ms = args.for_s and max(1, round(args.for_s * 1000))
     silent = await client.pause_typed(args.name, where, texts, for_ms=for_ms or 0)
     if silent:
-        say(f"no answer from {', '.join(silent)}: they may still start such jobs")
+        say(f"no reply from {', '.join(silent)}: they may still start such jobs")
     return True
 
 
@@ -25,10 +25,10 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
     where = {name: guessed(text) for name, text in texts.items()}
     if await client.pause_typed(args.name, where, texts, lifted=True) is not None:
         return True
-    say(f"no such pause of {args.name}: `zhero status` names those that there are")
+    say(f"{args.name} has no such pause: `zhero status` lists the active pauses")
     return False
 
 
 def shown(pause: PauseView) -> str:
-    """Which jobs, and until when."""
+    """Describe which jobs a pause covers and when it ends."""
     return f"{pause} until {'resumed' if pause.until is None else moment(pause.until)}"

@@ -1,4 +1,4 @@
-"""`zhero plan`: schedules that are made, changed and ended from a shell."""
+"""`zhero plan`: create, change and remove schedules at runtime."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
         until=args.until,
         times=args.times,
     )
-    say(f"{made.name} runs next {_next(made)}")
+    say(f"next run of {made.name}: {_next(made)}")
     return True
 
 
 def show_made(plans: Sequence[Plan]) -> None:
-    """A line for each."""
-    show_table(("PLAN", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT"), [_row(it) for it in plans])
+    """Print a table of the schedules that were created at runtime."""
+    show_table(("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT"), [_row(it) for it in plans])
 
 
 def _row(it: Plan) -> Sequence[object]:

@@ -1,10 +1,9 @@
-"""What `zhero doctor` looks at: this process, its settings and directory, and each node that can be heard of.
+"""The probes of `zhero doctor`: they inspect this process, its settings and directories, and every known node.
 
-Nothing is changed, and no node remembers it: a node is greeted as any client greets it. Everything that may hang has a
-bound, and what goes wrong is what was looked for, so it is told in the answer and never raised.
+The probes change nothing, and connect to nodes as an ordinary client. Every operation that could hang has a timeout.
+Failures are part of the result and are not raised, because finding them is the purpose of the command.
 
-Nodes are heard of from three sides: entries in the runtime directory, `join`, and the nodes that answer. Views are
-looked at twice where they differ, since for a moment after each join they do.
+Nodes are discovered from the runtime directory, from the `join` setting, and from the member lists of responding nodes.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ from ..settings.resolve import resolve as resolve_settings
 from .checks import Answer, Found, Journals, Place, Seed, Shown, Site, are_split
 
 ANSWER_S = 5.0
-"""How long a node may take for each answer."""
+"""The timeout for each reply from a node."""
 AGAIN_S = 2.0
-"""After so long, views that differ are looked at again."""
+"""The delay before nodes that disagree on the member list are probed a second time."""
 AT_ONCE = 16
 NODES_MAX_COUNT = 500
-"""So many endpoints are tried; the rest is not."""
+"""The maximum number of endpoints to probe in one pass."""
 
 
 def look(settings: Settings | str) -> Found:
-    """Look at everything.
+    """Run all probes.
 
     Args:
-        settings: or what is wrong with them.
+        settings: The resolved settings, or an error message if they are invalid.
     """
     versions = {
         "python": platform.python_version(),
@@ -61,7 +60,7 @@ def look(settings: Settings | str) -> Found:
 
 
 def _descriptors() -> int | None:
-    """How many files this process may have open; None: without limit, or the system has no such thing."""
+    """Return this process's limit on open files, or None if there is no limit."""
     if sys.platform == "win32":
         return None
     import resource
@@ -88,6 +87,7 @@ async def _look(settings: Settings) -> Site:
     )
     site = await _meet(site)
     if are_split(site.answers.values()):
+        # Member lists differ briefly after each join, so only a lasting difference is a problem.
         await asyncio.sleep(AGAIN_S)
         site = await _meet(site)
     return site
@@ -104,16 +104,16 @@ def _place(path: Path, cluster: str) -> Place:
     except FileNotFoundError:
         above = next(parent for parent in path.parents if parent.exists())
         able = os.access(above, os.W_OK | os.X_OK)
-        return Place(str(path), False, "" if able else f"{path} can't be made: {above} can't be written")
+        return Place(str(path), False, "" if able else f"{path} cannot be created: {above} is not writable")
     except RuntimeDirInvalid as error:
         return Place(str(path), True, str(error))
     except OSError as error:
-        return Place(str(path), False, f"{path} can't be looked at: {error.strerror}")
+        return Place(str(path), False, f"{path} cannot be inspected: {error.strerror}")
     return Place(str(path), True)
 
 
 def journals_of(settings: Settings) -> Journals | None:
-    """Where `data_dir` says, else where `zhero run` keeps them."""
+    """Return the free space in `data_dir`, or in the default journal folder of `zhero run` if that is not set."""
     folder = settings.data_dir or resolve_settings(cluster=settings.cluster, data_dir=AUTO).data_dir
     try:
         return None if folder is None else Journals(str(folder), shutil.disk_usage(folder).free)
@@ -122,8 +122,8 @@ def journals_of(settings: Settings) -> Journals | None:
 
 
 def _runs(pid: int) -> bool:
-    """Whether there is such a process. One that is another user's is there too; where nobody can tell, it is."""
-    if sys.platform == "win32":  # there, signal 0 is Ctrl-C
+    """Return whether a process exists, even if another user owns it. Return True if that cannot be determined."""
+    if sys.platform == "win32":  # On Windows, signal 0 is Ctrl-C.
         return True
     try:
         os.kill(pid, 0)
@@ -135,20 +135,20 @@ def _runs(pid: int) -> bool:
 
 
 def _bind_wrong(endpoint: str) -> str:
-    """Why a node could not listen there, and publish one port above; "": it could."""
+    """Return the reason why a node could not bind the endpoint and its heartbeat port, or "" if it could."""
     host, port = address_of(endpoint) or ("", 0)
     if port == PORT_MAX:
-        return f"{endpoint}: beats need the port above it"
+        return f"{endpoint}: heartbeats need the next port, which does not exist"
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for number in (port, port + 1) if port else (0,):
         with socket.socket(family, socket.SOCK_STREAM) as trying:
-            if sys.platform != "win32":  # as libzmq does, or what has just been closed would count
+            if sys.platform != "win32":  # Like libzmq, treat a recently closed port as free.
                 trying.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 trying.bind(("" if host == "*" else host, number))
                 trying.listen(1)
             except OSError as error:
-                what = f" (port {number}, for beats)" if number != port else ""
+                what = f" (port {number}, for heartbeats)" if number != port else ""
                 return f"{endpoint}{what}: {error.strerror}"
     return ""
 
@@ -161,14 +161,14 @@ async def _seed(name: str) -> Seed:
         async with asyncio.timeout(ANSWER_S):
             endpoints = tuple(await resolve(name))
     except TimeoutError:
-        return Seed(name, wrong="no answer")
+        return Seed(name, wrong="timed out")
     except OSError as error:
         return Seed(name, wrong=error.strerror or str(error))
     return Seed(name, endpoints, not all(map(_is_here, endpoints)))
 
 
 def _is_here(endpoint: str) -> bool:
-    """Whether it is an address of this host: only then can one listen there."""
+    """Return whether the endpoint is an address of this host. Only such an address can be bound."""
     host, _ = address_of(endpoint) or ("", 0)
     if is_loopback(host) or host in ANY_HOST:
         return True
@@ -181,7 +181,7 @@ def _is_here(endpoint: str) -> bool:
 
 
 async def _meet(site: Site) -> Site:
-    """Talk to all that are known, then to those that they know."""
+    """Probe the local entries and the seeds, and then the members that those nodes report."""
     first = [*(it.endpoint for it in site.shown), *(one for seed in site.seeds for one in seed.endpoints)]
     answers, known = await _ask_all(first, site)
     met = {answer.node for answer in answers.values() if not answer.wrong}
@@ -191,11 +191,11 @@ async def _meet(site: Site) -> Site:
 
 
 _Known = dict[str, tuple[str, str]]
-"""Endpoint -> id and name of a member."""
+"""The id and name of each member, by endpoint."""
 
 
 async def _ask_all(endpoints: Iterable[str], site: Site) -> tuple[dict[str, Answer], _Known]:
-    """Ask each, and hear of others."""
+    """Probe the endpoints concurrently. Return their results and the members that they report."""
     tried = list(dict.fromkeys(endpoints))[:NODES_MAX_COUNT]
     limit = asyncio.Semaphore(AT_ONCE)
     known: _Known = {}
@@ -211,7 +211,7 @@ async def _ask_all(endpoints: Iterable[str], site: Site) -> tuple[dict[str, Answ
 async def _ask(endpoint: str, site: Site, known: _Known) -> Answer:
     settings = site.settings
     if await is_refused(endpoint):
-        return Answer("refuses connections: nobody listens there", refused=True)
+        return Answer("refuses connections: nothing is listening there", refused=True)
     secret = list(settings.secret.texts) if settings.secret is not None else None
     client = Client(
         site.cluster.name,
@@ -244,7 +244,7 @@ async def _ask(endpoint: str, site: Site, known: _Known) -> Answer:
 
 
 def _met(client: Client, began_ms: float, ended_ms: float) -> Answer:
-    """Who it is. Its clock was read at some moment between the two of ours."""
+    """Build a probe result from a node's handshake. The node read its clock between the two given times."""
     welcome = client.welcome
     ahead_ms = round(welcome.now_ms - (began_ms + ended_ms) / 2) if welcome.now_ms else None
     return Answer(

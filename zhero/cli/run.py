@@ -1,7 +1,7 @@
-"""`zhero run`: a node that works until it is told to stop.
+"""`zhero run`: run a node until it receives a stop signal.
 
-How it ends stands in `zhero/serving.py`, which programs of one's own use as well. Jobs that were accepted and will not
-run are named in the end, and in the exit code.
+`zhero.serve` handles the signals and the shutdown. If accepted jobs are lost at shutdown, the command prints their
+number and exits with code 1.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ..tasks.loader import Reloader
 from .output import say
 
 LOOK_EVERY_S = 0.5
-"""Between two looks for task files that have changed."""
+"""The interval between checks for changed task files."""
 
 PASSWORD_MIN_LENGTH = 12
 
@@ -35,11 +35,11 @@ _BY_NAME = {
     **dict.fromkeys(("grey", "gray"), "90"),
     "bold": "1",
 }
-"""What a task may ask for with `api.log(message, colour)`, in the order of the terminal's codes."""
+"""The ANSI code of each colour that a task can pass to `api.log(message, colour)`."""
 
 
 class Lines(logging.Formatter):
-    """`HH:MM:SS.mmm message`, on a terminal in the colour that was asked for, or else that of its level."""
+    """A log formatter for `HH:MM:SS.mmm message`. It uses the record's colour, or else the colour of its level."""
 
     def __init__(self, *, colours: bool) -> None:
         super().__init__("%(asctime)s.%(msecs)03d %(message)s", "%H:%M:%S")
@@ -52,13 +52,14 @@ class Lines(logging.Formatter):
 
 
 def run(args: argparse.Namespace) -> bool:
-    """Run a node until it has been stopped.
+    """Run a node until it stops.
 
     Returns:
-        Whether every accepted job has run.
+        True if no accepted job was lost.
 
     Raises:
-        ConfigError, TaskInvalid, BindFailed: and others, from making and starting the node.
+        ZheroError: The node could not be created or started, for example with `ConfigError`, `TaskInvalid` or
+            `BindFailed`.
     """
     handler = logging.StreamHandler()
     handler.setFormatter(Lines(colours=sys.stderr.isatty()))
@@ -71,18 +72,18 @@ def run(args: argparse.Namespace) -> bool:
     finally:
         logger.removeHandler(handler)
     if lost:
-        say(f"accepted jobs that will not run any more: {lost}")
+        say(f"accepted jobs that were lost at shutdown: {lost}")
     return not lost
 
 
 async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
     password = None if args.web_password_file is None else _password(args.web_password_file)
     if password is not None and args.web is None:
-        raise ConfigError("--web-password-file is for the dashboard: say where with --web")
+        raise ConfigError("--web-password-file requires --web, which serves the dashboard")
     node, reloader = _node(args)
     async with AsyncExitStack() as stack:
         if args.web is not None:
-            from ..web.server import Server  # here, as most nodes serve none
+            from ..web.server import Server  # Imported late: most nodes serve no dashboard.
             from ..web.site import Site
 
             site = Site(node, password=password)
@@ -95,36 +96,36 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
 
 
 def _password(file: Path) -> str:
-    """The first line of a file.
+    """Read a password from the first line of a file.
 
     Raises:
-        ConfigError: it can't be read, or is too short.
+        ConfigError: The file cannot be read, or the password is too short.
     """
     try:
         password = file.read_text(encoding="utf-8").partition("\n")[0].strip()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"--web-password-file {file}: {error}") from None
     if len(password) < PASSWORD_MIN_LENGTH:
-        raise ConfigError(f"--web-password-file {file}: give a password of {PASSWORD_MIN_LENGTH} characters or more")
+        raise ConfigError(f"--web-password-file {file}: use a password of {PASSWORD_MIN_LENGTH} characters or more")
     return password
 
 
 async def _reload(node: Node, reloader: Reloader, logger: logging.Logger) -> None:
-    """Give the node what has changed in its task files; a broken edit leaves the old tasks in place."""
+    """Reload the node's tasks whenever their files change. If a reload fails, the old tasks stay in use."""
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
         if reloader.changed():
             try:
                 node.set_tasks(reloader.reload())
             except TaskError as error:
-                logger.error("! not loaded again, the tasks stay as they were: %s", error)
+                logger.error("! task reload failed, keeping the old tasks: %s", error)
             else:
-                logger.info("· tasks loaded again")
+                logger.info("· tasks reloaded")
 
 
 def _node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
-    """The node to run; with --reload, what looks for changes of its task files."""
-    sys.path.insert(0, str(Path.cwd()))  # so that task files and applications import one another by their own names
+    """Create or import the node. With `--reload`, also return a reloader for its task files."""
+    sys.path.insert(0, str(Path.cwd()))  # Let task files and the application import each other by module name.
     given: dict[str, Any] = {
         name: getattr(args, name)
         for name in (
@@ -138,23 +139,23 @@ def _node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
         paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
         reloader = Reloader(paths) if args.reload else None
         is_unset = given["data_dir"] is None and settings.resolve(durability="memory").origins["data_dir"] == "default"
-        if is_unset and not is_test():  # a test cluster has a journal only on request
+        if is_unset and not is_test():  # A test cluster has a journal only on request.
             given["data_dir"] = AUTO
         given["tasks"] = paths if reloader is None else reloader.load()
         return Node(**given, drain_timeout=args.drain_timeout), reloader
     said = [name for name, value in given.items() if value is not None]
     if said:
-        raise ConfigError(f"{args.node} brings its own settings: --{said[0]} can't be given with it")
+        raise ConfigError(f"{args.node} has its own settings, so --{said[0]} cannot be used with it")
     if args.reload:
-        raise ConfigError(f"--reload is for task folders (--tasks), {args.node} brings its own tasks")
+        raise ConfigError(f"--reload works only with task folders (--tasks), but {args.node} has its own tasks")
     return imported(args.node), None
 
 
 def imported(place: str) -> Node:
-    """The node that `module:name` names, or that the function of that name makes.
+    """Import the node that `module:name` refers to. If the name is a function, call it to get the node.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: The import fails, or does not produce a node.
     """
     module_name, colon, name = place.partition(":")
     if not module_name or not colon or not name:
@@ -167,8 +168,8 @@ def imported(place: str) -> Node:
             found = found()
     except ZheroError:
         raise
-    except Exception as error:  # whatever the code of an application raises
-        raise ConfigError(f"can't get a node from {place}: {type(error).__name__}: {error}") from error
+    except Exception as error:  # Application code can raise anything.
+        raise ConfigError(f"cannot load a node from {place}: {type(error).__name__}: {error}") from error
     if not isinstance(found, Node):
-        raise ConfigError(f"{place} is no zhero.Node, and no function that makes one")
+        raise ConfigError(f"{place} is neither a zhero.Node nor a function that returns one")
     return found

@@ -1,4 +1,4 @@
-"""When periodic tasks run, in words: `zhero schedules`, and a part of `zhero status --long`."""
+"""`zhero schedules`: list the schedules. `zhero status --long` prints the same table of periodic tasks."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ async def schedules(client: Client, args: argparse.Namespace) -> bool:
     if made:
         show_made(made)
     if not (found.plans or made):
-        say("no task runs by itself")
+        say("there are no schedules")
     return True
 
 
 def show_plans(plans: Sequence[PlanView]) -> None:
-    """A line for each."""
+    """Print a table of the schedules that task definitions declare."""
     show_table(("PERIODIC", "RUNS", "ZONE", "NEXT"), [(it.name, _when(it), it.tz or None, _next(it)) for it in plans])
 
 
@@ -41,6 +41,6 @@ def _next(plan: PlanView) -> str:
     if plan.stopped:
         return "stopped"
     if plan.due_in_ms is None:
-        return "waits: the owner is of a version that knows no cron" if plan.cron == "" else "runs"
+        return "waiting: the owner's version does not support cron" if plan.cron == "" else "running"
     at = "" if plan.next_at is None else f": {plan.next_at:%a %Y-%m-%d %H:%M %Z}"
     return f"in {span(plan.due_in_ms)}{at}"

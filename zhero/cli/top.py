@@ -1,9 +1,7 @@
-"""`zhero top`: the cluster as it is, looked at again and again, until Ctrl-C.
+"""`zhero top`: show the state of the cluster at regular intervals, until Ctrl-C.
 
-On a terminal each picture takes the place of the one before and is cut to its size; elsewhere they follow one another.
-A rate is the difference of two counts, so it is that of the time between two pictures. Members that are gone take their
-counts with them: what has fallen has no rate. A cluster that gives no answer is asked again, as whoever watches a
-restart wants to see its end.
+On a terminal, each screen replaces the previous one and is cropped to fit. Otherwise the screens are printed in
+sequence.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ _FROM_THE_TOP, _REST_OF_LINE, _REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What the cluster said at one moment, of a steady clock."""
+    """The status and counters of the cluster at one time. `at_s` comes from the monotonic clock."""
 
     at_s: float
     status: ClusterView
@@ -35,14 +33,15 @@ class Look:
 
 
 async def top(client: Client, args: argparse.Namespace) -> bool:
-    """Show it every `args.every` seconds."""
+    """Print the state of the cluster every `args.every` seconds."""
     before: Look | None = None
     try:
         while True:
             try:
                 status, stats = await asyncio.gather(client.status(), client.stats())
             except NotReached as error:
-                say(f"{error}; asking again")
+                # Keep trying, so that an operator can watch a restart from beginning to end.
+                say(f"{error}; retrying")
             else:
                 look = Look(time.monotonic(), status, stats)
                 if args.json:
@@ -51,7 +50,7 @@ async def top(client: Client, args: argparse.Namespace) -> bool:
                     _show(list(picture(client.cluster, look, before)))
                 before = look
             await asyncio.sleep(args.every)
-    except asyncio.CancelledError:  # Ctrl-C: that is how it ends
+    except asyncio.CancelledError:  # Ctrl-C is the normal way to end this command.
         task = asyncio.current_task()
         assert task is not None
         task.uncancel()
@@ -59,17 +58,17 @@ async def top(client: Client, args: argparse.Namespace) -> bool:
 
 
 def picture(cluster: str, look: Look, before: Look | None) -> Iterator[str]:
-    """The lines of a picture; `before`: the look that rates are counted from."""
+    """Yield the lines of one screen. Rates cover the time since the previous sample."""
     status = look.status
-    owner = status.owner.name if status.owner is not None else "nobody"
+    owner = status.owner.name if status.owner is not None else "no member"
     yield printable(f"cluster {cluster}, delayed queue owned by {owner}, at {time.strftime('%H:%M:%S')}")
     queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
-    yield f"queues   {queues}  dead {status.dead}  degraded {status.degraded}"
+    yield f"queues   {queues}  dead {status.dead}  under-replicated {status.degraded}"
     if status.silent:
-        yield printable(f"no answer from {', '.join(status.silent)}: what they hold is not counted")
+        yield printable(f"no reply from {', '.join(status.silent)}: their jobs are not counted")
     yield ""
     yield from table(
-        ("MEMBER", "STANDING", "OWNER", "BUSY", "DEGRADED", "HEARD"),
+        ("MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST SEEN"),
         (
             (
                 member.name,
@@ -93,10 +92,11 @@ def picture(cluster: str, look: Look, before: Look | None) -> Iterator[str]:
 
 
 def _per_second(task: str, look: Look, before: Look | None) -> float | None:
-    """How many of its jobs have succeeded in a second; None: not known."""
+    """Return the task's successful jobs per second between two samples, or None if the rate is unknown."""
     if before is None:
         return None
     more = look.stats.tasks[task].get("succeeded", 0) - before.stats.tasks.get(task, {}).get("succeeded", 0)
+    # A total decreases when a member leaves, because its counters leave with it.
     return round(more / (look.at_s - before.at_s), 1) if more >= 0 else None
 
 

@@ -1,4 +1,4 @@
-"""`zhero ui`: the dashboard beside a running cluster, until Ctrl-C."""
+"""`zhero ui`: serve the dashboard of a running cluster until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from .output import say
 
 
 async def ui(client: Client, args: argparse.Namespace) -> bool:
-    """Serve it, and open a browser where there is one."""
-    from ..web.server import Server  # here, as no other command needs it
+    """Serve the dashboard, and open it in a browser if one is available."""
+    from ..web.server import Server  # Imported late: other commands do not need it.
     from ..web.site import Site
 
     site = Site(client, read_only=args.read_only)
@@ -28,10 +28,10 @@ async def ui(client: Client, args: argparse.Namespace) -> bool:
         link = site.link(web.url)
         print(link, flush=True)
         if not args.no_browser and not webbrowser.open(link):
-            say("no browser was found here: open that address in one")
+            say("could not start a browser: open the URL above manually")
         try:
             await asyncio.Event().wait()
-        except asyncio.CancelledError:  # Ctrl-C: that is how it ends
+        except asyncio.CancelledError:  # Ctrl-C is the normal way to end this command.
             task = asyncio.current_task()
             assert task is not None
             task.uncancel()
