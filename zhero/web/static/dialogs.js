@@ -1,41 +1,43 @@
-// What asks back: the browser's own dialogs, so that focus and the escape key are right.
+// Modal dialogs. They use the native <dialog> element, so the browser handles focus and the Escape key.
 
 import { h } from "./dom.js";
 
-// Show it until it is closed. `take` gets the form, and may be async; what it throws is shown, and the dialog stays.
-export function ask(head, content, does, kind, take) {
-  const wrong = h("p", { class: "note bad", role: "alert", hidden: true });
-  const submit = h("button", { class: kind ?? "main" }, does);
-  const dialog = h("dialog", { "aria-label": head }, h("form", {
+function openModal(dialog) {
+  dialog.addEventListener("close", () => dialog.remove());
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+// Show a form. `onSubmit` receives the form and may be async. If it throws, the dialog shows the error and stays open.
+export function formDialog(heading, content, submitLabel, submitClass, onSubmit) {
+  const errorNote = h("p", { class: "note bad", role: "alert", hidden: true });
+  const submit = h("button", { class: submitClass ?? "main" }, submitLabel);
+  const dialog = h("dialog", { "aria-label": heading }, h("form", {
     onsubmit: async (event) => {
       event.preventDefault();
       submit.disabled = true;
       try {
-        await take(event.target);
+        await onSubmit(event.target);
         dialog.close();
       } catch (error) {
-        wrong.textContent = error.message;
-        wrong.hidden = false;
+        errorNote.textContent = error.message;
+        errorNote.hidden = false;
       }
       submit.disabled = false;
     },
-  }, h("h2", {}, head), content, wrong, h("div", { class: "buttons" },
+  }, h("h2", {}, heading), content, errorNote, h("div", { class: "buttons" },
     h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), submit)));
-  dialog.addEventListener("close", () => dialog.remove());
-  document.body.append(dialog);
-  dialog.showModal();
+  openModal(dialog);
 }
 
-// Something to read.
-export function show(head, content) {
-  const dialog = h("dialog", { class: "large", "aria-label": head }, h("form", { method: "dialog" },
-    h("h2", {}, head), content, h("div", { class: "buttons" }, h("button", {}, "Close"))));
-  dialog.addEventListener("close", () => dialog.remove());
-  document.body.append(dialog);
-  dialog.showModal();
+// Show read-only content.
+export function infoDialog(heading, content) {
+  openModal(h("dialog", { class: "large", "aria-label": heading }, h("form", { method: "dialog" },
+    h("h2", {}, heading), content, h("div", { class: "buttons" }, h("button", {}, "Close")))));
 }
 
-export const confirm = (head, text, does, take) => ask(head, h("p", {}, text), does, "danger", take);
+export const confirmDialog = (heading, text, submitLabel, onConfirm) =>
+  formDialog(heading, h("p", {}, text), submitLabel, "danger", onConfirm);
 
 export function field(name, label, hint, props) {
   return h("label", { class: "field" }, h("span", {}, label, hint ? h("small", {}, hint) : null), h("input", {

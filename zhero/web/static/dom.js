@@ -1,46 +1,51 @@
-// Elements, made and kept up to date. Text becomes text nodes and nothing else: no string is ever read as markup.
+// Create and update DOM elements. Strings always become text nodes and are never parsed as markup.
 
 const HANDLERS = ["onclick", "onchange", "oninput", "onsubmit"];
-// Characters that turn text round or can't be seen: a name must not look like another one.
-const UNSEEN = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u202a-\u202e\u2066-\u2069]/g;
+// Invisible characters and bidirectional overrides, which could make one name look like another.
+const CONTROL_CHARACTERS = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u202a-\u202e\u2066-\u2069]/g;
 
-export const visible = (text) =>
-  String(text).replace(UNSEEN, (it) => `\\u${it.charCodeAt(0).toString(16).padStart(4, "0")}`);
+const escapeControls = (text) =>
+  String(text).replace(CONTROL_CHARACTERS, (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
-// An element. `props`: handlers as functions, `key` to find it again among its neighbours, `share` from 0 to 1 for
-// the style sheet, `checked` and `value`; all else are attributes, left out where they are null or false.
+export const byId = (id) => document.getElementById(id);
+
+// Create an element. Props become attributes, and are omitted if null or false. These props are special:
+// - Event handlers, `checked` and `value` are set as properties.
+// - `key` identifies the element among its siblings for `patch`.
+// - `share` is a fraction from 0 to 1, which the style sheet reads as `--share`.
 export function h(tag, props, ...children) {
-  const it = document.createElement(tag);
+  const element = document.createElement(tag);
   for (const [name, value] of Object.entries(props ?? {})) {
     if (value === null || value === undefined || value === false) continue;
-    if (HANDLERS.includes(name) || name === "key" || name === "checked" || name === "value") it[name] = value;
-    else if (name === "share") it.style.setProperty("--share", value);
-    else it.setAttribute(name, value === true ? "" : value);
+    if (HANDLERS.includes(name) || name === "key" || name === "checked" || name === "value") element[name] = value;
+    else if (name === "share") element.style.setProperty("--share", value);
+    else element.setAttribute(name, value === true ? "" : value);
   }
-  it.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false)
-    .map((child) => (child instanceof Node ? child : visible(child))));
-  return it;
+  element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false)
+    .map((child) => (child instanceof Node ? child : escapeControls(child))));
+  return element;
 }
 
-// Make the children of an element those, and touch only what differs: focus, marked text and scrolling stay.
-export function patch(parent, fresh) {
-  const keyed = new Map();
-  for (const it of parent.childNodes) if (it.key) keyed.set(it.key, it);
-  let here = parent.firstChild;
-  for (const it of fresh) {
-    const old = it.key ? keyed.get(it.key) : here;
-    if (old && old.nodeName === it.nodeName && old.key === it.key) {
-      if (old === here) here = here.nextSibling;
-      else parent.insertBefore(old, here);
-      update(old, it);
+// Update the children of `parent` to match `children`. Only differences are applied, which preserves the focus, the
+// selected text and the scroll position.
+export function patch(parent, children) {
+  const byKey = new Map();
+  for (const child of parent.childNodes) if (child.key) byKey.set(child.key, child);
+  let cursor = parent.firstChild;
+  for (const child of children) {
+    const old = child.key ? byKey.get(child.key) : cursor;
+    if (old && old.nodeName === child.nodeName && old.key === child.key) {
+      if (old === cursor) cursor = cursor.nextSibling;
+      else parent.insertBefore(old, cursor);
+      update(old, child);
     } else {
-      parent.insertBefore(it, here);
+      parent.insertBefore(child, cursor);
     }
   }
-  while (here) {
-    const next = here.nextSibling;
-    here.remove();
-    here = next;
+  while (cursor) {
+    const next = cursor.nextSibling;
+    cursor.remove();
+    cursor = next;
   }
 }
 

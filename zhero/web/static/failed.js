@@ -1,61 +1,69 @@
-// Dead letters: tried again or discarded, one, those that are marked, or all.
+// The Failed screen: retry or discard dead letters, singly or in bulk.
 
-import { act, doing, load, refresh } from "./app.js";
-import { confirm } from "./dialogs.js";
+import { actionHandler, runAction } from "./actions.js";
+import { get } from "./api.js";
+import { argumentsCell, button, emptyState, filterForm, jobLink, pagination, table, timeAgo, title, unreachableNote } from "./components.js";
+import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { count, many } from "./format.js";
-import { ago, button, empty, jobLink, pages, paramsOf, silent, table, filter, title } from "./parts.js";
+import { formatCount, pluralize } from "./format.js";
+import { refresh } from "./polling.js";
 
-const marked = new Set();
+const selectedIds = new Set();
 
-const again = (done) => `${many(done, "job")} will run again.`;
-const gone = (done) => `${many(done, "job")} discarded.`;
+const retriedMessage = (count) => `${pluralize(count, "job")} will run again.`;
+const discardedMessage = (count) => `${pluralize(count, "job")} discarded.`;
 
-function mark(ids, on) {
-  for (const id of ids) on ? marked.add(id) : marked.delete(id);
+function setSelected(ids, isSelected) {
+  for (const id of ids) isSelected ? selectedIds.add(id) : selectedIds.delete(id);
   refresh();
 }
 
-// What is done with the marked ones, else with all that the filter has left, on whatever page.
-function acts(data, { task, text }) {
-  const ids = [...marked];
-  const which = ids.length ? `${count(ids.length)} marked` : task || text ? `all ${count(data.total)} found` : "all";
-  const asked = ids.length ? { ids } : { all: true, task: task || null, text: text || null };
-  const number = ids.length || data.total;
-  const done = (told) => (result) => { marked.clear(); return told(result); };
+// Return buttons that act on the selected jobs. Without a selection, they act on all matching jobs on all pages.
+function bulkButtons(data, { task, text }) {
+  const ids = [...selectedIds];
+  const scope = ids.length ? `${formatCount(ids.length)} selected` : task || text ? `all ${formatCount(data.total)} matching` : "all";
+  const payload = ids.length ? { ids } : { all: true, task: task || null, text: text || null };
+  const jobCount = pluralize(ids.length || data.total, "job");
+  const clearingSelection = (describe) => (result) => { selectedIds.clear(); return describe(result); };
+  const confirmRetry = () => confirmDialog(`Retry ${jobCount}?`, "The jobs run again as soon as a worker is free.", "Retry",
+    () => runAction("retry", payload, clearingSelection(retriedMessage)));
+  const confirmDiscard = () => confirmDialog(`Discard ${jobCount}?`, "The jobs are deleted permanently.", "Discard",
+    () => runAction("discard", payload, clearingSelection(discardedMessage)));
   return h("span", { class: "buttons" },
-    button(`Retry ${which}`, ids.length ? doing("retry", asked, done(again)) : () => confirm(
-      `Retry ${many(number, "job")}?`, "They run again as soon as there is room.", "Retry", () => act("retry", asked, done(again)))),
-    button(`Discard ${which}`, () => confirm(
-      `Discard ${many(number, "job")}?`, "They are forgotten, and can't be brought back.", "Discard", () => act("discard", asked, done(gone))), "danger"));
+    button(`Retry ${scope}`, ids.length ? actionHandler("retry", payload, clearingSelection(retriedMessage)) : confirmRetry),
+    button(`Discard ${scope}`, confirmDiscard, "danger"));
+}
+
+function checkbox(label, ids, checked) {
+  return h("input", { type: "checkbox", "aria-label": label, checked, onchange: (event) => setSelected(ids, event.target.checked) });
 }
 
 export const failed = {
-  load: (route) => load("failed", route.query),
+  load: (route) => get("failed", route.query),
   draw(data, route) {
-    const ids = data.jobs.map((it) => it.id);
-    for (const id of marked) if (!ids.includes(id)) marked.delete(id);
-    const { may_act } = data.visitor;
-    const all = ids.length > 0 && ids.every((id) => marked.has(id));
-    const box = (label, checked, change) => h("input", { type: "checkbox", "aria-label": label, checked, onchange: (event) => change(event.target.checked) });
+    const ids = data.jobs.map((job) => job.id);
+    for (const id of selectedIds) if (!ids.includes(id)) selectedIds.delete(id);
+    const mayAct = data.visitor.may_act;
+    const allSelected = ids.length > 0 && ids.every((id) => selectedIds.has(id));
     const columns = [
-      [box("Mark all of this page", all, (on) => mark(ids, on)), (it) => box(`Mark ${it.name} ${it.id}`, marked.has(it.id), (on) => mark([it.id], on)), "mark"],
-      ["Task", (it) => jobLink(it.id, it.name), "main"],
-      ["Error", (it) => h("span", { class: "error", title: it.error }, it.error ?? it.status), "wide"],
-      ["When", (it) => (it.ended_at ? ago(it.ended_at, data.now) : "–"), "number"],
-      ["Attempts", (it) => it.attempt, "number"],
-      ["Params", paramsOf, "wide"],
-      ["", (it) => [
-        button("Retry", doing("retry", { ids: [it.id] }, again)),
-        button("Discard", doing("discard", { ids: [it.id] }, gone), "danger"),
-      ], "acts"],
+      [checkbox("Select all on this page", ids, allSelected), (job) => checkbox(`Select ${job.name} ${job.id}`, [job.id], selectedIds.has(job.id)), "select"],
+      ["Task", (job) => jobLink(job.id, job.name), "main"],
+      ["Error", (job) => h("span", { class: "error", title: job.error }, job.error ?? job.status), "wide"],
+      ["Failed", (job) => (job.ended_at ? timeAgo(job.ended_at, data.now) : "–"), "number"],
+      ["Attempts", (job) => job.attempt, "number"],
+      ["Arguments", argumentsCell, "wide"],
+      ["", (job) => [
+        button("Retry", actionHandler("retry", { ids: [job.id] }, retriedMessage)),
+        button("Discard", actionHandler("discard", { ids: [job.id] }, discardedMessage), "danger"),
+      ], "actions"],
     ];
+    const isFiltered = route.query.task || route.query.text;
     return [
-      title("Failed", h("span", { class: "muted" }, count(data.total)), filter(route), may_act && ids.length ? acts(data, route.query) : null),
-      silent(data),
-      ids.length ? table(may_act ? columns : columns.slice(1, -1), data.jobs, (it) => it.id)
-        : empty("Nothing has failed", route.query.task || route.query.text ? "At least nothing that fits this task and text." : "Jobs that have used up their retries wait here, until somebody decides."),
-      pages(data, route, ids.length),
+      title("Failed", h("span", { class: "muted" }, formatCount(data.total)), filterForm(route), mayAct && ids.length ? bulkButtons(data, route.query) : null),
+      unreachableNote(data),
+      ids.length ? table(mayAct ? columns : columns.slice(1, -1), data.jobs, (job) => job.id)
+        : emptyState("No failed jobs", isFiltered ? "No failed job matches this filter." : "Jobs that run out of retries stay here until you retry or discard them."),
+      pagination(data, route, ids.length),
     ];
   },
 };

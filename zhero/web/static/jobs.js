@@ -1,117 +1,127 @@
-// What runs, what waits, and one job.
+// The Running and Jobs screens, and the detail screen of one job.
 
-import { doing, load, say } from "./app.js";
-import { show } from "./dialogs.js";
+import { actionHandler, notify } from "./actions.js";
+import { get } from "./api.js";
+import {
+  argumentsCell, badge, button, emptyState, filterForm, jobLink, pagination, progressBar, shortId, table, timeAgo,
+  timeUntil, title, unreachableNote,
+} from "./components.js";
+import { infoDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { count, many, moment, since, span, value } from "./format.js";
-import { ago, button, empty, jobLink, pages, paramsOf, pill, progress, short, silent, table, filter, title, until } from "./parts.js";
+import { elapsedMs, formatCount, formatDuration, formatTime, formatValue, pluralize } from "./format.js";
 
-/** What a step of a flow waits for. */
-const awaited = (it) => (it.waits_for?.length ? `waits for ${it.waits_for.join(", ")}` : null);
-const QUEUES = { global: "Waiting", delayed: "Due later", local: "Taken", "": "All" };
+const QUEUE_LABELS = { global: "Waiting", delayed: "Scheduled", local: "Assigned", "": "All" };
+const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
+const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
 
-const cancel = (ids) => doing("cancel", { ids }, (done) => (done ? "The job will not run to its end." : "It has ended, or runs on."));
+// Describe the steps that a workflow step waits for.
+const waitingFor = (job) => (job.waits_for?.length ? `waiting for ${job.waits_for.join(", ")}` : null);
+const taskCell = (job) => [jobLink(job.id, job.name), h("code", { class: "muted" }, shortId(job.id))];
+
+const cancelHandler = (ids) => actionHandler("cancel", { ids }, (cancelled) =>
+  (cancelled ? "Cancellation requested." : "The job has finished, or cannot be stopped."));
 
 export const running = {
-  load: (route) => load("jobs", { ...route.query, queue: "processing" }),
+  load: (route) => get("jobs", { ...route.query, queue: "processing" }),
   draw(data, route) {
     return [
-      title("Running", h("span", { class: "muted" }, many(data.total, "job")), filter(route)),
-      silent(data),
+      title("Running", h("span", { class: "muted" }, pluralize(data.total, "job")), filterForm(route)),
+      unreachableNote(data),
       data.jobs.length ? table([
-        ["Task", (it) => [jobLink(it.id, it.name), h("code", { class: "muted" }, short(it.id))], "main"],
-        ["For", (it) => span(since(it.started_at, data.now)), "number"],
-        ["On", (it) => it.node ?? "–"],
-        ...(data.jobs.some((it) => it.progress) ? [["Progress", (it) => progress(it.progress), "wide"]] : []),
-        ["Attempt", (it) => it.attempt, "number"],
-        ["Params", paramsOf, "wide"],
-        ["", (it) => (data.visitor.may_act ? button("Cancel", cancel([it.id])) : null), "acts"],
-      ], data.jobs, (it) => it.id) : empty("Nothing runs right now", "Jobs that take longer than a moment show up here."),
-      pages(data, route, data.jobs.length),
+        ["Task", taskCell, "main"],
+        ["Duration", (job) => formatDuration(elapsedMs(job.started_at, data.now)), "number"],
+        ["Node", (job) => job.node ?? "–"],
+        ...(data.jobs.some((job) => job.progress) ? [["Progress", (job) => progressBar(job.progress), "wide"]] : []),
+        ["Attempt", (job) => job.attempt, "number"],
+        ["Arguments", argumentsCell, "wide"],
+        ["", (job) => (data.visitor.may_act ? button("Cancel", cancelHandler([job.id])) : null), "actions"],
+      ], data.jobs, (job) => job.id) : emptyState("No running jobs", "Very short jobs may finish before they appear here."),
+      pagination(data, route, data.jobs.length),
     ];
   },
 };
 
 export const jobs = {
-  load: (route) => load("jobs", { queue: "global", ...route.query }),
+  load: (route) => get("jobs", { queue: "global", ...route.query }),
   draw(data, route) {
     const queue = route.query.queue ?? "global";
-    const to = (name) => `#/jobs?${new URLSearchParams({ ...route.query, queue: name, after: "" })}`;
+    const queueUrl = (name) => `#/jobs?${new URLSearchParams({ ...route.query, queue: name, after: "" })}`;
     return [
-      title("Jobs", h("span", { class: "muted" }, count(data.total)), filter(route)),
-      h("nav", { class: "tabs", "aria-label": "Queues" }, Object.entries(QUEUES).map(([name, label]) =>
-        h("a", { href: to(name), "aria-current": name === queue ? "true" : null }, label))),
-      silent(data),
+      title("Jobs", h("span", { class: "muted" }, formatCount(data.total)), filterForm(route)),
+      h("nav", { class: "tabs", "aria-label": "Queues" }, Object.entries(QUEUE_LABELS).map(([name, label]) =>
+        h("a", { href: queueUrl(name), "aria-current": name === queue ? "true" : null }, label))),
+      unreachableNote(data),
       data.jobs.length ? table([
-        ["Task", (it) => [jobLink(it.id, it.name), h("code", { class: "muted" }, short(it.id))], "main"],
-        ["State", (it) => pill(it.state)],
-        ["Due", (it) => (it.run_at ? until(it.run_at, data.now) : awaited(it) || "at once"), "number"],
-        ["Enqueued", (it) => (it.enqueued_at ? ago(it.enqueued_at, data.now) : "–"), "number"],
-        ["Params", paramsOf, "wide"],
-        ["", (it) => (data.visitor.may_act && !it.number ? button("Cancel", cancel([it.id])) : null), "acts"],
-      ], data.jobs, (it) => it.id) : empty(
-        queue === "global" ? "No job waits" : "No such jobs",
-        queue === "global" ? "Whatever is enqueued is taken at once." : "Choose another queue above, or another task."),
-      pages(data, route, data.jobs.length),
+        ["Task", taskCell, "main"],
+        ["State", (job) => badge(job.state)],
+        ["Due", (job) => (job.run_at ? timeUntil(job.run_at, data.now) : waitingFor(job) || "now"), "number"],
+        ["Enqueued", (job) => (job.enqueued_at ? timeAgo(job.enqueued_at, data.now) : "–"), "number"],
+        ["Arguments", argumentsCell, "wide"],
+        ["", (job) => (data.visitor.may_act && !job.number ? button("Cancel", cancelHandler([job.id])) : null), "actions"],
+      ], data.jobs, (job) => job.id) : emptyState(
+        queue === "global" ? "No waiting jobs" : "No matching jobs",
+        queue === "global" ? "Jobs that are ready but have not started appear here." : "Choose another queue or another task."),
+      pagination(data, route, data.jobs.length),
     ];
   },
 };
 
-const step = (name, iso, now, more) => (iso ? h("li", {}, h("b", {}, name), h("time", { datetime: iso }, moment(iso, now)), h("span", { class: "muted" }, more)) : null);
+function timelineEntry(label, iso, now, detail) {
+  if (!iso) return null;
+  return h("li", {}, h("b", {}, label), h("time", { datetime: iso }, formatTime(iso, now)), h("span", { class: "muted" }, detail));
+}
 
-function copy(it) {
-  if (!navigator.clipboard) return null; // only pages that came by https, or from this machine, have one
+function copyButton(job) {
+  if (!navigator.clipboard) return null; // Browsers provide the clipboard only over HTTPS and on localhost.
   return button("Copy as JSON", async (event) => {
-    const button = event.currentTarget;
-    await navigator.clipboard.writeText(JSON.stringify(it, null, 2));
-    button.textContent = "Copied";
+    const clicked = event.currentTarget;
+    await navigator.clipboard.writeText(JSON.stringify(job, null, 2));
+    clicked.textContent = "Copied";
   });
 }
 
-const NO_STACK = "No answer. A job that blocks the event loop keeps its node from answering: the log of that node names it.";
+async function showStack(job) {
+  const { stack } = await get("stack", { id: job.id });
+  infoDialog(`Stack trace of ${job.name}`, h("pre", { tabindex: "0" }, stack || NO_STACK));
+}
 
-// Where the code of a run is now: for one that does not end.
-const look = async (it) => {
-  const { stack } = await load("stack", { id: it.id });
-  show(`Where ${it.name} is now`, h("pre", { tabindex: "0" }, stack || NO_STACK));
-};
-
-function* acts(it) {
-  if (it.state === "running") yield button("Where is it?", () => look(it).catch((error) => say(error.message, "bad")));
-  if (it.state === "dead") {
-    yield button("Retry", doing("retry", { ids: [it.id] }, (done) => (done ? "It runs again." : "Somebody else was quicker.")), "main");
-    yield button("Discard", doing("discard", { ids: [it.id] }, (done) => (done ? "It is forgotten." : "Somebody else was quicker.")), "danger");
-  } else if (!["succeeded", "failed"].includes(it.state) && !it.number) {
-    yield button("Cancel", cancel([it.id]), "danger");
+function* actionButtons(job) {
+  const ids = [job.id];
+  if (job.state === "running") yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
+  if (job.state === "dead") {
+    yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NO_LONGER_FAILED)), "main");
+    yield button("Discard", actionHandler("discard", { ids }, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");
+  } else if (!["succeeded", "failed"].includes(job.state) && !job.number) {
+    yield button("Cancel", cancelHandler(ids), "danger");
   }
 }
 
 export const job = {
-  load: (route) => load("job", { id: route.query.id ?? "" }),
+  load: (route) => get("job", { id: route.query.id ?? "" }),
   draw(data) {
-    const { job: it, now } = data;
-    const given = Object.entries(it.params ?? {});
+    const { job, now } = data;
+    const params = Object.entries(job.params ?? {});
     return [
-      h("div", { class: "title" }, h("h1", {}, it.name ?? "Job"), pill(it.state),
-        h("span", { class: "buttons" }, data.visitor.may_act ? [...acts(it)] : null, copy(it))),
-      h("p", { class: "muted" }, h("code", { class: "whole" }, it.id)),
-      it.error ? h("section", { class: "panel pad bad" }, h("h2", {}, "Error"), h("p", { class: "error" }, it.error),
-        it.traceback ? h("pre", { tabindex: "0" }, it.traceback) : null) : null,
-      "result" in it ? h("section", { class: "panel pad" }, h("h2", {}, "Result"), h("pre", { tabindex: "0" }, value(it.result))) : null,
-      it.progress ? h("section", { class: "panel pad" }, h("h2", {}, "Progress"), progress(it.progress)) : null,
-      it.enqueued_at ? h("section", { class: "panel pad" }, h("h2", {}, "Time line"), h("ol", { class: "line" },
-        step("Enqueued", it.enqueued_at, now, ""),
-        step("Due", it.run_at, now, ""),
-        step("Started", it.started_at, now, `attempt ${it.attempt}${it.node ? ` on ${it.node}` : ""}`),
-        step("Ended", it.ended_at, now, it.started_at ? `after ${span(since(it.started_at, it.ended_at))}` : ""))) : null,
-      it.params ? h("section", { class: "panel pad" }, h("h2", {}, "Params"), given.length
-        ? h("dl", {}, given.map(([name, its]) => [h("dt", {}, name), h("dd", {}, value(its))]))
+      h("div", { class: "title" }, h("h1", {}, job.name ?? "Job"), badge(job.state),
+        h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(job)] : null, copyButton(job))),
+      h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
+      job.error ? h("section", { class: "panel pad bad" }, h("h2", {}, "Error"), h("p", { class: "error" }, job.error),
+        job.traceback ? h("pre", { tabindex: "0" }, job.traceback) : null) : null,
+      "result" in job ? h("section", { class: "panel pad" }, h("h2", {}, "Result"), h("pre", { tabindex: "0" }, formatValue(job.result))) : null,
+      job.progress ? h("section", { class: "panel pad" }, h("h2", {}, "Progress"), progressBar(job.progress)) : null,
+      job.enqueued_at ? h("section", { class: "panel pad" }, h("h2", {}, "Timeline"), h("ol", { class: "timeline" },
+        timelineEntry("Enqueued", job.enqueued_at, now, ""),
+        timelineEntry("Due", job.run_at, now, ""),
+        timelineEntry("Started", job.started_at, now, `attempt ${job.attempt}${job.node ? ` on ${job.node}` : ""}`),
+        timelineEntry("Finished", job.ended_at, now, job.started_at ? `after ${formatDuration(elapsedMs(job.started_at, job.ended_at))}` : ""))) : null,
+      job.params ? h("section", { class: "panel pad" }, h("h2", {}, "Arguments"), params.length
+        ? h("dl", {}, params.map(([name, value]) => [h("dt", {}, name), h("dd", {}, formatValue(value))]))
         : h("p", { class: "muted" }, "None")) : null,
-      it.name ? h("p", { class: "muted" }, [
-        `Priority ${it.priority}`, it.scope === "all" ? "runs on all members" : null,
-        it.tries ? `${many(it.tries, "try").replace("trys", "tries")} counted` : null,
-        it.parent ? (it.scope === "all" ? "part of a job of all members" : "step of a flow") : null,
-        awaited(it),
+      job.name ? h("p", { class: "muted" }, [
+        `Priority ${job.priority}`, job.scope === "all" ? "runs on all members" : null,
+        job.tries ? `${pluralize(job.tries, "attempt")} counted against the retry limit` : null,
+        job.parent ? (job.scope === "all" ? "part of a broadcast" : "workflow step") : null,
+        waitingFor(job),
       ].filter(Boolean).join(" · ")) : null,
     ];
   },

@@ -1,84 +1,96 @@
-// How the cluster is, and who its members are.
+// The Overview and Members screens.
 
-import { load } from "./app.js";
+import { get } from "./api.js";
+import { badge, emptyState, hourChart, table, tile, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
-import { count, many, rate, span } from "./format.js";
-import { empty, hour, pill, silent, table, tile, title } from "./parts.js";
+import { formatCount, formatDuration, formatRate, pluralize } from "./format.js";
 
-const SMOOTH_MS = 5000;
-let seen = []; // {at, succeeded}: what was counted lately
+const RATE_WINDOW_MS = 5000;
+let samples = []; // Recent values of the success counter, as {atMs, succeeded}.
 
-function perSecond(data) {
-  const at = Date.parse(data.now);
+// Record a sample, and return the successful jobs per second, or null if there are too few samples.
+function updateThroughput(data) {
+  const atMs = Date.parse(data.now);
   const { succeeded } = data.totals;
-  // Members that are gone take their counts with them: what has fallen has no rate, and begins anew.
-  seen = seen.filter((it) => at - it.at <= SMOOTH_MS && it.succeeded <= succeeded);
-  seen.push({ at, succeeded });
-  return seen.length > 1 ? (succeeded - seen[0].succeeded) / ((at - seen[0].at) / 1000) : null;
+  // The total decreases when a member leaves, because its counters leave with it. Drop the samples from before that.
+  samples = samples.filter((sample) => atMs - sample.atMs <= RATE_WINDOW_MS && sample.succeeded <= succeeded);
+  samples.push({ atMs, succeeded });
+  return samples.length > 1 ? (succeeded - samples[0].succeeded) / ((atMs - samples[0].atMs) / 1000) : null;
 }
 
-function* notes(data) {
-  for (const it of data.pauses) yield ["wait", `${it} is paused: its jobs wait.`, "#/tasks"];
-  for (const it of data.missing) yield ["bad", `Jobs wait for ${it}, and no member has that task. Was it renamed?`, `#/jobs?task=${encodeURIComponent(it)}`];
-  for (const it of data.mixed) yield ["wait", `Members have different definitions of ${it}.`, "#/tasks"];
-  if (data.degraded) yield ["wait", `${many(data.degraded, "job")} ${data.degraded === 1 ? "has" : "have"} fewer copies than asked for.`, "#/members"];
-  for (const it of data.members) {
-    if (it.lagging) yield ["wait", `The event loop of ${it.name} is late: a job blocks it.`, "#/running"];
-    if (it.fenced) yield ["bad", `${it.name} sees too few members, and starts nothing.`, "#/members"];
+// Yield [class name, text, link] for each condition that needs attention.
+function* warnings(data) {
+  for (const pause of data.pauses) yield ["wait", `${pause} is paused: its jobs wait.`, "#/tasks"];
+  for (const task of data.missing) {
+    yield ["bad", `Jobs are waiting for ${task}, but no member defines that task. Was it renamed?`, `#/jobs?task=${encodeURIComponent(task)}`];
+  }
+  for (const task of data.mixed) yield ["wait", `Members have different definitions of ${task}.`, "#/tasks"];
+  if (data.degraded) yield ["wait", `${pluralize(data.degraded, "job is", "jobs are")} under-replicated.`, "#/members"];
+  for (const member of data.members) {
+    if (member.lagging) yield ["wait", `The event loop of ${member.name} is lagging: a job blocks it.`, "#/running"];
+    if (member.fenced) yield ["bad", `${member.name} sees no majority of the cluster, so it starts no jobs.`, "#/members"];
   }
 }
 
+const nameCell = (member) => [
+  h("b", {}, member.name),
+  member.owner ? h("span", { class: "pill", title: "The elected leader, which holds the delayed queue" }, "owner") : null,
+];
+
+const loadCell = (member) => h("span", {
+  class: "load", share: member.slots ? Math.min(1, member.busy / member.slots) : 0, title: "Assigned jobs / worker slots",
+}, h("i", {}), `${member.busy}/${member.slots}`);
+
+// Return a badge if the member is lagging or has no majority, and otherwise null.
+const problemBadge = (member) => (member.lagging ? badge("suspect", "lagging") : member.fenced ? badge("dead", "no majority") : null);
+
 export const overview = {
-  load: () => load("overview"),
+  load: () => get("overview"),
   draw(data) {
-    const speed = perSecond(data);
-    const here = data.members.filter((it) => it.standing === "alive" || it.standing === "suspect");
-    const slots = here.reduce((sum, it) => sum + it.slots, 0);
+    const throughput = updateThroughput(data);
+    const active = data.members.filter((member) => member.standing === "alive" || member.standing === "suspect");
+    const slots = active.reduce((sum, member) => sum + member.slots, 0);
     const waiting = data.queues.global + data.queues.local;
     return [
       title("Overview", h("span", { class: "muted" }, data.cluster)),
-      silent(data),
-      [...notes(data)].map(([kind, text, href]) => h("a", { class: `note ${kind}`, href }, text)),
+      unreachableNote(data),
+      [...warnings(data)].map(([className, text, href]) => h("a", { class: `note ${className}`, href }, text)),
       h("div", { class: "tiles" },
-        tile("Done per second", rate(speed), `${count(data.totals.succeeded)} in all`),
-        tile("Running", count(data.queues.processing), `${count(slots)} at once at most`, "#/running"),
-        tile("Waiting", count(waiting), data.waits_ms > 1000 ? `the first one for ${span(data.waits_ms)}` : "", "#/jobs?queue=global"),
-        tile("Due later", count(data.queues.delayed), "", "#/jobs?queue=delayed"),
-        tile("Failed", count(data.dead), data.dead ? "to be looked at" : "none", "#/failed", data.dead ? "bad" : "")),
-      hour(data.minutes),
+        tile("Jobs per second", formatRate(throughput), `${formatCount(data.totals.succeeded)} succeeded`),
+        tile("Running", formatCount(data.queues.processing), pluralize(slots, "worker slot"), "#/running"),
+        tile("Waiting", formatCount(waiting), data.waits_ms > 1000 ? `oldest ${formatDuration(data.waits_ms)}` : "", "#/jobs?queue=global"),
+        tile("Scheduled", formatCount(data.queues.delayed), "", "#/jobs?queue=delayed"),
+        tile("Failed", formatCount(data.dead), data.dead ? "needs attention" : "none", "#/failed", data.dead ? "bad" : "")),
+      hourChart(data.minutes),
       h("h2", {}, "Members"),
-      listed(here),
+      table([
+        ["Name", nameCell, "main"],
+        ["State", (member) => problemBadge(member) ?? (member.answered ? badge(member.standing) : badge("suspect", "no reply"))],
+        ["Load", loadCell],
+      ], active, (member) => member.id),
     ];
   },
 };
 
-const load_of = (it) => h("span", { class: "load", share: it.slots ? Math.min(1, it.busy / it.slots) : 0, title: "jobs held, and run at once" },
-  h("i", {}), `${it.busy}/${it.slots}`);
-
-const listed = (them) => table([
-  ["Name", (it) => [h("b", {}, it.name), it.owner ? h("span", { class: "pill", title: "holds the delayed queue" }, "owner") : null], "main"],
-  ["State", (it) => (it.lagging ? pill("suspect", "lagging") : it.fenced ? pill("dead", "alone") : !it.answered ? pill("suspect", "no answer") : pill(it.standing))],
-  ["Load", load_of],
-], them, (it) => it.id);
-
 export const members = {
-  load: () => load("members"),
+  load: () => get("members"),
   draw(data) {
-    if (!data.members.length) return [title("Members"), empty("Nobody is here", "Start a node with zhero run.")];
+    if (!data.members.length) return [title("Members"), emptyState("No members", "Start a node with zhero run.")];
+    const aliveCount = data.members.filter((member) => member.standing === "alive").length;
     return [
-      title("Members", h("span", { class: "muted" }, many(data.members.filter((it) => it.standing === "alive").length, "member") + " alive")),
-      silent(data),
+      title("Members", h("span", { class: "muted" }, `${pluralize(aliveCount, "member")} alive`)),
+      unreachableNote(data),
       table([
-        ["Name", (it) => [h("b", {}, it.name), it.owner ? h("span", { class: "pill", title: "holds the delayed queue" }, "owner") : null], "main"],
-        ["State", (it) => (it.lagging ? pill("suspect", "lagging") : it.fenced ? pill("dead", "alone") : pill(it.standing))],
-        ["Load", load_of],
-        ["Tasks", (it) => count(it.tasks), "number"],
-        ["Too few copies", (it) => count(it.degraded), "number"],
-        ["Heard", (it) => (it.silent_ms ? `${span(it.silent_ms)} ago` : "now"), "number"],
-        ["Address", (it) => h("code", {}, it.endpoint.replace("tcp://", ""))],
-        ["Process", (it) => it.pid, "number"],
-        ["Version", (it) => it.version],
-      ], data.members, (it) => it.id),
+        ["Name", nameCell, "main"],
+        ["State", (member) => problemBadge(member) ?? badge(member.standing)],
+        ["Load", loadCell],
+        ["Tasks", (member) => formatCount(member.tasks), "number"],
+        ["Under-replicated", (member) => formatCount(member.degraded), "number"],
+        ["Last seen", (member) => (member.silent_ms ? `${formatDuration(member.silent_ms)} ago` : "now"), "number"],
+        ["Address", (member) => h("code", {}, member.endpoint.replace("tcp://", ""))],
+        ["PID", (member) => member.pid, "number"],
+        ["Version", (member) => member.version],
+      ], data.members, (member) => member.id),
     ];
   },
 };

@@ -1,55 +1,65 @@
-// What runs by itself: periodic tasks, and schedules that were made at runtime.
+// The Schedules screen: periodic tasks, and schedules that were created at runtime.
 
-import { act, doing, load } from "./app.js";
-import { confirm } from "./dialogs.js";
+import { actionHandler, runAction } from "./actions.js";
+import { get } from "./api.js";
+import { argumentsCell, badge, button, emptyState, table, timeUntil, title, unreachableNote } from "./components.js";
+import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { moment, span } from "./format.js";
-import { button, empty, paramsOf, pill, silent, table, title, until } from "./parts.js";
+import { formatDuration, formatTime } from "./format.js";
 
-const when = (it) => [it.when ?? `every ${span(it.frequency_ms ?? it.frequency)}`, it.cron ? h("small", { class: "muted" }, it.tz) : null];
-const at = (iso, now) => [until(iso, now), h("small", { class: "muted" }, moment(iso, now))];
-const ran = () => "A run was enqueued.";
+const ruleCell = (schedule) => [
+  schedule.when ?? `every ${formatDuration(schedule.frequency_ms ?? schedule.frequency)}`,
+  schedule.cron ? h("small", { class: "muted" }, schedule.tz) : null,
+];
+const dueCell = (iso, now) => [timeUntil(iso, now), h("small", { class: "muted" }, formatTime(iso, now))];
+const enqueuedMessage = () => "A run was enqueued.";
 
-function next(it, now) {
-  if (it.stopped) return pill("suspect", "stopped");
-  if (it.due_in_ms === null) return pill("running");
-  return at(new Date(Date.parse(now) + it.due_in_ms).toISOString(), now);
+function nextRunCell(task, now) {
+  if (task.stopped) return badge("suspect", "stopped");
+  if (task.due_in_ms === null) return badge("running");
+  return dueCell(new Date(Date.parse(now) + task.due_in_ms).toISOString(), now);
 }
 
+const periodicTaskButtons = ({ name, stopped }) => [
+  button("Run now", actionHandler("enqueue", { task: name }, enqueuedMessage)),
+  stopped ? button("Start", actionHandler("start-task", { task: name }, () => `The schedule of ${name} was started.`))
+    : button("Stop", actionHandler("stop-task", { task: name }, () => `The schedule of ${name} was stopped.`)),
+];
+
+const runtimeScheduleButtons = ({ name, paused }) => [
+  button("Run now", actionHandler("run-plan", { name }, enqueuedMessage)),
+  paused ? button("Resume", actionHandler("resume-plan", { name }, () => `${name} was resumed.`))
+    : button("Pause", actionHandler("pause-plan", { name }, () => `${name} is paused.`)),
+  button("Remove", () => confirmDialog(`Remove ${name}?`, "The schedule will enqueue no more jobs.", "Remove",
+    () => runAction("remove-plan", { name }, () => `${name} was removed.`)), "danger"),
+];
+
 export const schedules = {
-  load: () => load("schedules"),
+  load: () => get("schedules"),
   draw(data) {
-    const acts = (them) => (data.visitor.may_act ? [["", them, "acts"]] : []);
+    const actionColumn = (buttons) => (data.visitor.may_act ? [["", buttons, "actions"]] : []);
     if (!data.tasks.length && !data.plans.length) {
-      return [title("Schedules"), silent(data), empty("Nothing runs by itself", "A task with ", h("code", {}, 'cron="0 9 * * mon-fri"'), " or a ", h("code", {}, "frequency"), " does.")];
+      return [title("Schedules"), unreachableNote(data), emptyState(
+        "No schedules", "To schedule a task, give it ", h("code", {}, 'cron="0 9 * * mon-fri"'), " or a ", h("code", {}, "frequency"), ".")];
     }
     return [
       title("Schedules"),
-      silent(data),
+      unreachableNote(data),
       data.tasks.length ? table([
-        ["Task", (it) => h("b", {}, it.name), "main"],
-        ["Runs", when, "wide"],
-        ["Next", (it) => next(it, data.now), "wide"],
-        ...acts((it) => [
-          button("Run now", doing("enqueue", { task: it.name }, ran)),
-          it.stopped ? button("Start", doing("start-task", { task: it.name }, () => `${it.name} runs by itself again.`))
-            : button("Stop", doing("stop-task", { task: it.name }, () => `${it.name} does not run by itself any more.`)),
-        ]),
-      ], data.tasks, (it) => it.name) : null,
-      data.plans.length ? h("h2", {}, "Made at runtime") : null,
+        ["Task", (task) => h("b", {}, task.name), "main"],
+        ["Schedule", ruleCell, "wide"],
+        ["Next run", (task) => nextRunCell(task, data.now), "wide"],
+        ...actionColumn(periodicTaskButtons),
+      ], data.tasks, (task) => task.name) : null,
+      data.plans.length ? h("h2", {}, "Created at runtime") : null,
       data.plans.length ? table([
-        ["Name", (it) => h("b", {}, it.name), "main"],
-        ["Task", (it) => it.task],
-        ["Params", paramsOf, "wide"],
-        ["Runs", when, "wide"],
-        ["Next", (it) => (it.paused ? pill("suspect", "paused") : at(it.next_at, data.now)), "wide"],
-        ...acts((it) => [
-          button("Run now", doing("run-plan", { name: it.name }, ran)),
-          it.paused ? button("Resume", doing("resume-plan", { name: it.name }, () => `${it.name} goes on.`))
-            : button("Pause", doing("pause-plan", { name: it.name }, () => `${it.name} is paused.`)),
-          button("Remove", () => confirm(`Remove ${it.name}?`, "It enqueues nothing any more.", "Remove", () => act("remove-plan", { name: it.name }, () => `${it.name} is removed.`)), "danger"),
-        ]),
-      ], data.plans, (it) => it.name) : null,
+        ["Name", (schedule) => h("b", {}, schedule.name), "main"],
+        ["Task", (schedule) => schedule.task],
+        ["Arguments", argumentsCell, "wide"],
+        ["Schedule", ruleCell, "wide"],
+        ["Next run", (schedule) => (schedule.paused ? badge("suspect", "paused") : dueCell(schedule.next_at, data.now)), "wide"],
+        ...actionColumn(runtimeScheduleButtons),
+      ], data.plans, (schedule) => schedule.name) : null,
     ];
   },
 };

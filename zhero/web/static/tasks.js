@@ -1,131 +1,147 @@
-// What can be run: how often, how long, how well; paused, resumed, and enqueued by a form.
+// The Tasks screen and the detail screen of one task, with the dialogs to enqueue a job and to pause a task.
 
-import { act, doing, load, refresh } from "./app.js";
-import { ask, field } from "./dialogs.js";
+import { actionHandler, runAction } from "./actions.js";
+import { get } from "./api.js";
+import { badge, button, emptyState, hourChart, table, tile, title, unreachableNote } from "./components.js";
+import { field, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { count, many, params, rate, span } from "./format.js";
-import { button, empty, hour, pill, silent, table, tile, title } from "./parts.js";
+import { formatArguments, formatCount, formatDuration, formatRate, pluralize } from "./format.js";
+import { refresh } from "./polling.js";
 
-let wanted = "";
-let before = null; // the look before, for rates
-let speeds = new Map();
+let nameFilter = "";
+let previousSample = null; // {atMs, succeeded}, where `succeeded` maps a task name to its counter.
+let rates = new Map(); // Successful jobs per second, by task name.
 
-function follow(data) {
-  const at = Date.parse(data.now);
-  if (before && at - before.at < 1500) return;
-  const seconds = before ? (at - before.at) / 1000 : 0;
-  speeds = new Map(data.tasks.map((it) => {
-    const more = (it.counts.succeeded ?? 0) - (before?.done.get(it.name) ?? Infinity);
-    return [it.name, seconds && seconds < 10 && more >= 0 ? more / seconds : null];
+function updateRates(data) {
+  const atMs = Date.parse(data.now);
+  if (previousSample && atMs - previousSample.atMs < 1500) return;
+  const seconds = previousSample ? (atMs - previousSample.atMs) / 1000 : 0;
+  rates = new Map(data.tasks.map((task) => {
+    const increase = (task.counts.succeeded ?? 0) - (previousSample?.succeeded.get(task.name) ?? Infinity);
+    return [task.name, seconds && seconds < 10 && increase >= 0 ? increase / seconds : null];
   }));
-  before = { at, done: new Map(data.tasks.map((it) => [it.name, it.counts.succeeded ?? 0])) };
+  previousSample = { atMs, succeeded: new Map(data.tasks.map((task) => [task.name, task.counts.succeeded ?? 0])) };
 }
 
-async function enqueue(name) {
-  const { params: known, description } = await load("task", { name });
-  const rows = known?.map((it) => field(`param:${it.name}`, it.name, it.hint, { placeholder: it.default ?? "", required: it.default === null }));
-  const free = h("label", { class: "field" }, h("span", {}, "Params", h("small", {}, "one a line, as to=ann@example.com")),
-    h("textarea", { name: "lines", rows: 4, spellcheck: "false" }));
-  const content = h("div", {}, description ? h("p", { class: "muted" }, description) : null,
-    known && !rows.length ? h("p", { class: "muted" }, "It takes no params.") : null, rows ?? free);
-  ask(`Enqueue ${name}`, content, "Enqueue", "main", async (form) => {
-    const given = {};
-    for (const [key, text] of new FormData(form)) {
-      if (key.startsWith("param:") && text) given[key.slice(6)] = text;
-      else if (key === "lines") {
-        for (const line of text.split("\n").filter((it) => it.trim())) {
-          const [param, ...rest] = line.split("=");
-          if (!rest.length) throw new Error(`"${line}" is not name=value`);
-          given[param.trim()] = rest.join("=").trim();
-        }
+function readArguments(form) {
+  const params = {};
+  for (const [key, text] of new FormData(form)) {
+    if (key.startsWith("param:") && text) params[key.slice("param:".length)] = text;
+    else if (key === "lines") {
+      for (const line of text.split("\n").filter((line) => line.trim())) {
+        const [name, ...rest] = line.split("=");
+        if (!rest.length) throw new Error(`"${line}" is not name=value`);
+        params[name.trim()] = rest.join("=").trim();
       }
     }
-    await act("enqueue", { task: name, params: given }, (id) => `Enqueued as ${id}`);
-  });
+  }
+  return params;
 }
 
-const pause = (name) => ask(`Pause ${name}?`, h("div", {},
-  h("p", {}, "Its jobs are accepted and wait. What runs already goes on."),
-  field("minutes", "For how many minutes", "empty: until somebody resumes it", { type: "number", min: 1, inputmode: "numeric" })),
-"Pause", "main", (form) => act("pause", { task: name, minutes: Number(form.elements.minutes.value) || null }, (silent) =>
-  (silent.length ? `Paused; no answer from ${silent.join(", ")}` : `${name} is paused.`)));
+// Show one field per parameter, or a text area if the dashboard's process does not have the task's definition.
+async function openEnqueueDialog(name) {
+  const { params, description } = await get("task", { name });
+  const fields = params?.map((param) =>
+    field(`param:${param.name}`, param.name, param.hint, { placeholder: param.default ?? "", required: param.default === null }));
+  const textArea = h("label", { class: "field" }, h("span", {}, "Arguments", h("small", {}, "one per line, such as to=ann@example.com")),
+    h("textarea", { name: "lines", rows: 4, spellcheck: "false" }));
+  const content = h("div", {}, description ? h("p", { class: "muted" }, description) : null,
+    params && !fields.length ? h("p", { class: "muted" }, "This task takes no arguments.") : null, fields ?? textArea);
+  formDialog(`Enqueue ${name}`, content, "Enqueue", "main", (form) =>
+    runAction("enqueue", { task: name, params: readArguments(form) }, (id) => `Enqueued as ${id}`));
+}
 
-const state = (it) => (it.pauses.length ? it.pauses.map((one) => pill("suspect", `paused ${params(one.where)}`))
-  : it.members ? h("span", { class: "muted" }, many(it.members, "member")) : pill("dead", "nobody has it"));
+function openPauseDialog(name) {
+  const content = h("div", {},
+    h("p", {}, "New jobs are accepted but do not start. Running jobs continue."),
+    field("minutes", "Minutes", "leave empty to pause until resumed", { type: "number", min: 1, inputmode: "numeric" }));
+  const describe = (unreachable) => (unreachable.length ? `Paused, but no reply from ${unreachable.join(", ")}` : `${name} is paused.`);
+  formDialog(`Pause ${name}?`, content, "Pause", "main", (form) =>
+    runAction("pause", { task: name, minutes: Number(form.elements.minutes.value) || null }, describe));
+}
 
-const acts = (it) => [
-  button("Enqueue", () => enqueue(it.name)),
-  it.pauses.length ? button("Resume", doing("resume", { task: it.name }, () => `${it.name} goes on.`)) : button("Pause", () => pause(it.name)),
+const pauseBadges = (task) => task.pauses.map((pause) => badge("suspect", `paused ${formatArguments(pause.where)}`));
+
+const availabilityCell = (task) => (task.pauses.length ? pauseBadges(task)
+  : task.members ? h("span", { class: "muted" }, pluralize(task.members, "member")) : badge("dead", "no member"));
+
+const formatP95 = (task) => (task.most_ms ? `p95 ${formatDuration(task.most_ms)}` : null);
+
+const actionButtons = ({ name, pauses }) => [
+  button("Enqueue", () => openEnqueueDialog(name)),
+  pauses.length ? button("Resume", actionHandler("resume", { task: name }, () => `${name} was resumed.`))
+    : button("Pause", () => openPauseDialog(name)),
 ];
 
 export const tasks = {
-  load: () => load("tasks"),
+  load: () => get("tasks"),
   draw(data) {
-    follow(data);
-    const found = data.tasks.filter((it) => it.name.toLowerCase().includes(wanted.toLowerCase()));
+    updateRates(data);
+    const matching = data.tasks.filter((task) => task.name.toLowerCase().includes(nameFilter.toLowerCase()));
     return [
-      title("Tasks", h("span", { class: "muted" }, count(data.tasks.length)), h("span", { class: "filter" }, h("input", {
-        type: "search", placeholder: "Task", "aria-label": "Only tasks whose names have this", autocomplete: "off", value: wanted,
-        oninput: (event) => { wanted = event.target.value; refresh(); },
+      title("Tasks", h("span", { class: "muted" }, formatCount(data.tasks.length)), h("span", { class: "filter" }, h("input", {
+        type: "search", placeholder: "Task", "aria-label": "Filter by task name", autocomplete: "off", value: nameFilter,
+        oninput: (event) => { nameFilter = event.target.value; refresh(); },
       }))),
-      silent(data),
-      found.length ? table([
-        ["Task", (it) => h("a", { href: `#/task?name=${encodeURIComponent(it.name)}` }, it.name), "main"],
-        ["On", state],
-        ["Per second", (it) => rate(speeds.get(it.name)), "number"],
-        ["Done", (it) => count(it.counts.succeeded ?? 0), "number"],
-        ["Failed", (it) => (it.counts.dead ? h("a", { class: "bad", href: `#/failed?task=${encodeURIComponent(it.name)}` }, count(it.counts.dead)) : "0"), "number"],
-        ["Retried", (it) => count(it.counts.retried ?? 0), "number"],
-        ["Takes", (it) => h("span", { title: it.most_ms ? `95 of 100 take ${span(it.most_ms)} at most` : null }, span(it.mean_ms)), "number"],
-        ["", (it) => (data.visitor.may_act ? [
-          ...acts(it),
-        ] : null), "acts"],
-      ], found, (it) => it.name) : empty("No such task", wanted ? `No name has "${wanted}" in it.` : "No member of this cluster has a task."),
+      unreachableNote(data),
+      matching.length ? table([
+        ["Task", (task) => h("a", { href: `#/task?name=${encodeURIComponent(task.name)}` }, task.name), "main"],
+        ["Runs on", availabilityCell],
+        ["Per second", (task) => formatRate(rates.get(task.name)), "number"],
+        ["Succeeded", (task) => formatCount(task.counts.succeeded ?? 0), "number"],
+        ["Failed", (task) => (task.counts.dead
+          ? h("a", { class: "bad", href: `#/failed?task=${encodeURIComponent(task.name)}` }, formatCount(task.counts.dead)) : "0"), "number"],
+        ["Retried", (task) => formatCount(task.counts.retried ?? 0), "number"],
+        ["Mean duration", (task) => h("span", { title: formatP95(task) }, formatDuration(task.mean_ms)), "number"],
+        ["", (task) => (data.visitor.may_act ? actionButtons(task) : null), "actions"],
+      ], matching, (task) => task.name)
+        : emptyState("No tasks", nameFilter ? `No task name contains "${nameFilter}".` : "No member of this cluster defines a task."),
     ];
   },
 };
 
-const OPTIONS = {
-  retries: (it) => many(it, "retry").replace("retrys", "retries"),
-  timeout: (it) => (it === null ? "no timeout" : `timeout ${span(it * 1000)}`),
-  priority: (it) => (it ? `priority ${it}` : null),
-  scope: (it) => (it === "all" ? "runs on all members" : null),
+const OPTION_FORMATTERS = {
+  retries: (count) => pluralize(count, "retry", "retries"),
+  timeout: (seconds) => (seconds === null ? "no timeout" : `timeout ${formatDuration(seconds * 1000)}`),
+  priority: (priority) => (priority ? `priority ${priority}` : null),
+  scope: (scope) => (scope === "all" ? "runs on all members" : null),
 };
 
-function durations(spans) {
-  const most = Math.max(1, ...spans.map(([, number]) => number));
-  const first = spans.findIndex(([, number]) => number);
-  const last = spans.findLastIndex(([, number]) => number);
-  if (first < 0) return h("p", { class: "muted" }, "No run has ended yet.");
-  return h("dl", { class: "bars" }, spans.slice(first, last + 1).map(([limit, number]) => [
-    h("dt", {}, limit ? `up to ${span(limit)}` : "longer"),
-    h("dd", {}, h("i", { share: number / most }), count(number)),
+// Each bucket is [upper bound in ms, count]. The last bucket has no bound. Empty buckets at both ends are omitted.
+function durationHistogram(buckets) {
+  const max = Math.max(1, ...buckets.map(([, count]) => count));
+  const first = buckets.findIndex(([, count]) => count);
+  const last = buckets.findLastIndex(([, count]) => count);
+  if (first < 0) return h("p", { class: "muted" }, "No run has finished yet.");
+  return h("dl", { class: "bars" }, buckets.slice(first, last + 1).map(([boundMs, count]) => [
+    h("dt", {}, boundMs ? `up to ${formatDuration(boundMs)}` : "longer"),
+    h("dd", {}, h("i", { share: count / max }), formatCount(count)),
   ]));
 }
 
 export const task = {
-  load: (route) => load("task", { name: route.query.name ?? "" }),
+  load: (route) => get("task", { name: route.query.name ?? "" }),
   draw(data) {
     const { name, counts } = data;
-    const to = (screen, query) => `#/${screen}?${new URLSearchParams({ task: name, ...query })}`;
-    const told = Object.entries(data.options).map(([option, it]) => OPTIONS[option](it)).filter(Boolean);
+    const screenUrl = (screen, query) => `#/${screen}?${new URLSearchParams({ task: name, ...query })}`;
+    const options = Object.entries(data.options).map(([option, value]) => OPTION_FORMATTERS[option](value)).filter(Boolean);
     return [
-      h("div", { class: "title" }, h("h1", {}, name), data.pauses.map((one) => pill("suspect", `paused ${params(one.where)}`)),
-        h("span", { class: "buttons" }, data.visitor.may_act ? acts(data) : null)),
+      h("div", { class: "title" }, h("h1", {}, name), pauseBadges(data),
+        h("span", { class: "buttons" }, data.visitor.may_act ? actionButtons(data) : null)),
       data.description ? h("p", {}, data.description) : null,
-      told.length ? h("p", { class: "muted" }, told.join(" · ")) : null,
-      silent(data),
+      options.length ? h("p", { class: "muted" }, options.join(" · ")) : null,
+      unreachableNote(data),
       h("div", { class: "tiles four" },
-        tile("Done", count(counts.succeeded ?? 0), "since the members began"),
-        tile("Failed", count(counts.dead ?? 0), `${count(counts.retried ?? 0)} tried again`, to("failed"), counts.dead ? "bad" : ""),
-        tile("Takes", span(data.mean_ms), data.most_ms ? `95 of 100 up to ${span(data.most_ms)}` : ""),
-        tile("In the last minute", count(data.minutes[2] ?? 0), "see its jobs", to("jobs", { queue: "" }))),
-      hour(data.minutes),
+        tile("Succeeded", formatCount(counts.succeeded ?? 0), "since the members started"),
+        tile("Failed", formatCount(counts.dead ?? 0), `${formatCount(counts.retried ?? 0)} retried`, screenUrl("failed"), counts.dead ? "bad" : ""),
+        tile("Mean duration", formatDuration(data.mean_ms), formatP95(data)),
+        tile("Succeeded last minute", formatCount(data.minutes[2] ?? 0), "view jobs", screenUrl("jobs", { queue: "" }))),
+      hourChart(data.minutes),
       h("div", { class: "halves" },
-        h("section", { class: "panel pad" }, h("h2", {}, "How long runs take"), durations(data.spans)),
-        h("section", { class: "panel pad" }, h("h2", {}, "Where they run"), data.members.length
-          ? h("dl", {}, data.members.map((it) => [h("dt", {}, it.name), h("dd", {}, many(it.runs, "run"))]))
-          : h("p", { class: "muted" }, "No member has this task: its jobs wait."))),
+        h("section", { class: "panel pad" }, h("h2", {}, "Run duration"), durationHistogram(data.spans)),
+        h("section", { class: "panel pad" }, h("h2", {}, "Runs by member"), data.members.length
+          ? h("dl", {}, data.members.map((member) => [h("dt", {}, member.name), h("dd", {}, pluralize(member.runs, "run"))]))
+          : h("p", { class: "muted" }, "No member defines this task, so its jobs wait."))),
     ];
   },
 };
