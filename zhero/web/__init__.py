@@ -1,4 +1,4 @@
-"""The dashboard, metrics and probes, as an application to mount in another one.
+"""The dashboard, metrics and health probes, as an ASGI or WSGI application that you can mount in your own.
 
     app.mount("/jobs", zhero.web.app(allow=lambda request: request.scope["session"].get("admin")))
 
@@ -28,15 +28,18 @@ def app(
     """Return the dashboard as an ASGI application.
 
     Args:
-        node: the node or client to query, or a function that returns it. Default: the node in this process.
-        allow: receives the `Request` and returns whether it may view the dashboard. A string also names the user in
-            the log. It may be a coroutine function. Default: requests need the token.
-        read_only: forbid changes, for everyone or as decided by a function like `allow`.
-        token: the dashboard token. Default: `ZHERO_DASHBOARD_TOKEN`, else derived from the cluster's secret.
-        metrics_token: the bearer token for `/metrics`. Default: `ZHERO_METRICS_TOKEN`, else `/metrics` is open.
+        node: The node or client to query, or a function that returns it. The default is the node in this process.
+        allow: A function that receives the `Request` and returns whether it may view the dashboard. A returned string
+            grants access and names the user in the log. It may be a coroutine function. By default, requests need the
+            token.
+        read_only: Whether to forbid changes. It may be a function of the request, like `allow`.
+        token: The dashboard token. The default is `ZHERO_DASHBOARD_TOKEN`, or else a token derived from the cluster's
+            secret.
+        metrics_token: The bearer token for `/metrics`. The default is `ZHERO_METRICS_TOKEN`. Without either, `/metrics`
+            is open.
 
     Raises:
-        ConfigError: a token is malformed, or both `allow` and `token` are given.
+        ConfigError: A token is malformed, or both `allow` and `token` are given.
     """
     return asgi(_mount(Site(node, allow, read_only=read_only, token=token, metrics_token=metrics_token)))
 
@@ -49,7 +52,7 @@ def wsgi(
     token: str | None = None,
     metrics_token: str | None = None,
 ) -> WSGI:
-    """Return the dashboard as a WSGI application. The arguments are those of `app`."""
+    """Return the dashboard as a WSGI application. See `app` for the arguments and errors."""
     return _wsgi(_mount(Site(node, allow, read_only=read_only, token=token, metrics_token=metrics_token)))
 
 

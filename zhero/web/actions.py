@@ -1,4 +1,4 @@
-"""What can be done by the page. Each is written to the log, with who did it."""
+"""The dashboard's actions, such as retry, cancel and pause. Each action is logged with the name of its user."""
 
 from __future__ import annotations
 
@@ -17,35 +17,38 @@ from ..tasks.task import internals
 from ..views.log import told_by_others
 
 IDS_MAX = 1_000
-"""Jobs that are named in one request."""
+"""The maximum number of job ids in one request."""
 CANCEL_S = 5.0
-"""A job may take long to stop; after this the page is told that it was asked to."""
+"""The time to wait for a cancelled job to stop. After that, the cancellation is reported as requested."""
 
 Asked = dict[str, Any]
 Action = Callable[[Hub, Asked], Awaitable[Any]]
 
 
 async def act(hub: Hub, name: str, body: bytes, who: str) -> dict[str, Any]:
-    """Do it.
+    """Run an action, log it, and return the JSON response.
 
     Args:
-        name: a key of `ACTIONS`.
-        body: what it is to be done with, as JSON.
-        who: did it.
+        hub: The node or client that performs the action.
+        name: A key of `ACTIONS`.
+        body: The action's arguments, as a JSON object.
+        user: The user's name, for the log.
 
     Raises:
-        ParamsInvalid: that is not what the action takes.
+        ParamsInvalid: The body is not valid for this action.
     """
     try:
         asked = json.loads(body)
     except (ValueError, RecursionError) as error:
-        raise ParamsInvalid(f"that is no JSON: {error}") from None
+        raise ParamsInvalid(f"the body is not valid JSON: {error}") from None
     if not isinstance(asked, dict):
         raise ParamsInvalid("send a JSON object")
     asked = cast("Asked", asked)
     done = await ACTIONS[name](hub, asked)
-    shown = {key: value for key, value in asked.items() if key != "params"}  # some may be sensitive
-    LOG.info("· dashboard: %s did %s %s", told_by_others(who), name, told_by_others(json.dumps(shown)))
+    shown = {key: value for key, value in asked.items() if key != "params"}  # Task arguments may be sensitive.
+    LOG.info(
+        "· dashboard action user=%s action=%s request=%s", told_by_others(who), name, told_by_others(json.dumps(shown))
+    )
     return {"done": done}
 
 
@@ -61,7 +64,7 @@ async def _discard(hub: Hub, asked: Asked) -> int:
 
 
 async def _of_letters(hub: Hub, asked: Asked, act: Callable[[str], Awaitable[bool]]) -> int:
-    """Returns: with how many it was done."""
+    """Apply an operation to the dead letters that the request selects, and return how many it affected."""
     if asked.get("all") is True:
         task, text = _text(asked, "task", optional=True), _text(asked, "text", optional=True)
         return await each_failed(hub, task or None, act, text)
@@ -73,7 +76,7 @@ async def _cancel(hub: Hub, asked: Asked) -> int:
         try:
             async with asyncio.timeout(CANCEL_S):
                 return await hub.cancel(job_id)
-        except TimeoutError:  # it has been told to stop, and has not stopped yet
+        except TimeoutError:  # The job was asked to stop and is still stopping.
             return True
 
     return await _each(asked, cancel)
@@ -82,24 +85,24 @@ async def _cancel(hub: Hub, asked: Asked) -> int:
 async def _each(asked: Asked, act: Callable[[str], Awaitable[bool]]) -> int:
     ids = asked.get("ids")
     if not isinstance(ids, list) or not all(isinstance(it, str) for it in cast("list[object]", ids)):
-        raise ParamsInvalid("ids: give a list of ids of jobs")
+        raise ParamsInvalid("ids: expected a list of job ids")
     if len(cast("list[object]", ids)) > IDS_MAX:
-        raise ParamsInvalid(f"ids: {IDS_MAX} at most")
+        raise ParamsInvalid(f"ids: at most {IDS_MAX} are allowed")
 
     async def one(job_id: str) -> bool:
         try:
             return await act(job_id)
-        except JobNotFound:  # it has ended, or somebody else was quicker
+        except JobNotFound:  # The job has finished, or another user acted first.
             return False
 
     return sum(await asyncio.gather(*map(one, cast("list[str]", ids))))
 
 
 async def _enqueue(hub: Hub, asked: Asked) -> str:
-    """Returns: the id of the job. `params`: name -> text, read as the task has it."""
+    """Enqueue a job and return its id. The arguments arrive as strings and are converted to the annotated types."""
     name, texts = _text(asked, "task"), asked.get("params", {})
     if not isinstance(texts, dict) or not all(isinstance(it, str) for it in cast("Asked", texts).values()):
-        raise ParamsInvalid("params: give an object of texts")
+        raise ParamsInvalid("params: expected an object with string values")
     texts = cast("dict[str, str]", texts)
     found = hub.find_task(name)
     if found is None:
@@ -111,19 +114,19 @@ async def _enqueue(hub: Hub, asked: Asked) -> str:
 
 
 async def _pause(hub: Hub, asked: Asked) -> list[str]:
-    """Returns: members that did not answer."""
+    """Pause a task, and return the names of members that did not reply."""
     minutes = asked.get("minutes")
     if minutes is not None and (not isinstance(minutes, int | float) or isinstance(minutes, bool) or minutes <= 0):
-        raise ParamsInvalid("minutes: give a number above 0, or none")
+        raise ParamsInvalid("minutes: expected a positive number or null")
     try:
         until = None if minutes is None else timedelta(minutes=minutes)
     except (OverflowError, ValueError):
-        raise ParamsInvalid("minutes: that is too long") from None
+        raise ParamsInvalid("minutes: the number is too large") from None
     return await hub.pause(_text(asked, "task"), until=until)
 
 
 async def _resume(hub: Hub, asked: Asked) -> bool:
-    """All pauses of the task end."""
+    """End all pauses of a task, and return whether there were any."""
     name = _text(asked, "task")
     lifted = [await hub.resume(name, it.where) for it in (await hub.status()).pauses if it.name == name]
     return any(lifted)
@@ -158,7 +161,7 @@ def _text(asked: Asked, name: str, *, optional: bool = False) -> str:
     if value is None and optional:
         return ""
     if not isinstance(value, str) or not value:
-        raise ParamsInvalid(f"{name}: give a text")
+        raise ParamsInvalid(f"{name}: expected a non-empty string")
     return value
 
 

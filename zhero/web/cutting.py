@@ -1,4 +1,4 @@
-"""Values of jobs, made small enough to be looked at: a param may be a megabyte on one line."""
+"""Truncation of job data for display. A single argument can be a megabyte of text."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any, cast
 from ..views.models import plain
 
 ROW_LENGTH = 120
-"""Characters of each text in a list."""
+"""The maximum length of each string in a list of jobs."""
 WHOLE_LENGTH = 20_000
-"""The same where one job is shown."""
+"""The maximum length of each string on the page of one job."""
 ITEMS_MAX = 200
-"""Of a list or a dict."""
+"""The maximum number of items to show from a list or dict."""
 
 
 def cut(value: object, length: int) -> Any:
-    """As JSON can hold it; what was left out is counted in its place."""
+    """Convert a value to JSON types, and truncate long strings and containers with a note about their size."""
     return _cut(plain(value), length)
 
 

@@ -1,4 +1,4 @@
-"""The dashboard as an application of ASGI and of WSGI, to be mounted in another one."""
+"""ASGI and WSGI adapters, which let another application mount the dashboard."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 ASGI = Callable[[Scope, Receive, Send], Awaitable[None]]
 WSGI = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 
-_TOO_LARGE = text(413, "that is too much for one request")
+_TOO_LARGE = text(413, "the request is too large")
 
 
 def asgi(site: Site) -> ASGI:
-    """For Starlette, FastAPI, Litestar, Django's ASGI, or a server alone."""
+    """Wrap the dashboard as an ASGI application, for Starlette, FastAPI, Litestar, Django or a bare server."""
 
     async def app(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -46,7 +46,7 @@ async def _live(receive: Receive, send: Send) -> None:
 
 
 async def _body(receive: Receive) -> bytes | None:
-    """None: it is too large."""
+    """Read the request body. Return None if it exceeds `BODY_MAX_BYTES`."""
     parts: list[bytes] = []
     size = 0
     while True:
@@ -81,7 +81,7 @@ async def _answer(site: Site, scope: Scope, body: bytes) -> Response:
 
 
 def wsgi(site: Site) -> WSGI:
-    """For Flask, and Django's WSGI."""
+    """Wrap the dashboard as a WSGI application, for Flask or Django."""
 
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
         response = _answer_sync(site, environ)
@@ -113,7 +113,7 @@ def _answer_sync(site: Site, environ: dict[str, Any]) -> Response:
         environ.get("SERVER_PROTOCOL", "HTTP/1.1").rpartition("/")[2],
         environ,
     )
-    loop = asyncio.new_event_loop()  # not `asyncio.run`, which takes away the loop that the thread may have set
+    loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
     try:
         return loop.run_until_complete(site.answer(request))
     finally:
@@ -121,5 +121,5 @@ def _answer_sync(site: Site, environ: dict[str, Any]) -> Response:
 
 
 def _with_slash(path: str) -> Response:
-    """The page's own links are relative, so that it works wherever it is mounted."""
+    """Redirect to the path with a trailing slash, which the page's relative links require."""
     return text(307, "", Location=f"{path.rpartition('/')[2]}/")

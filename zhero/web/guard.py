@@ -20,11 +20,11 @@ from .messages import Request, Response, text
 from .tokens import bearer_token, matches
 
 Allow = Callable[[Request], bool | str | Awaitable[bool | str | None] | None]
-"""Decide whether a request may view the dashboard. A string allows it and names the user in the log."""
+"""A function that decides whether a request may view the dashboard. A string grants access and names the user."""
 ReadOnly = bool | Callable[[Request], bool | Awaitable[bool]]
 
 WRONG_S = 0.5
-"""Delay of the reply to a wrong password."""
+"""The delay of the reply to a wrong password."""
 HOW_TO_GET_TOKEN = "run `zhero ui --print-token` with the application's directory, user and environment"
 
 _COOKIE_PREFIX = "zhero-token-"
@@ -55,7 +55,7 @@ def local(request: Request) -> bool:
 
 
 def by_password(password: str) -> Allow:
-    """Allow HTTP basic authentication with this password and any user name."""
+    """Return an `Allow` function for HTTP basic authentication with this password and any user name."""
 
     async def allow(request: Request) -> str | None:
         scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
@@ -74,10 +74,13 @@ def by_password(password: str) -> Allow:
 
 
 class Guard:
-    """Admit the requests that `allow` accepts or, without `allow`, those that carry one of the `tokens`.
+    """The access check for dashboard requests.
 
     Args:
-        asks: reply to a refused request with a basic authentication challenge.
+        allow: The application's own check. If it is None, a request must carry one of the tokens.
+        tokens: A function that returns the valid tokens.
+        read_only: Whether admitted users are forbidden to change anything.
+        uses_basic_auth: Whether to reply to a refused request with a basic authentication challenge.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A request and a response, whatever server has brought them: all that the rest of this package knows of HTTP."""
+"""HTTP requests and responses in a form that is independent of the server."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 BODY_MAX_BYTES = 1024 * 1024
-"""Of a request; a larger one is refused."""
+"""The maximum size of a request body."""
 
 _FOR_ALL = {
     "X-Content-Type-Options": "nosniff",
@@ -19,16 +19,17 @@ _FOR_ALL = {
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What a browser, or anything else, asks for.
+    """An HTTP request to the dashboard, as passed to `allow` and `read_only` functions.
 
     Attributes:
-        path: below the place where the dashboard is mounted: "/", "/metrics", "/api/jobs".
-        query: name -> value; of a name that is given twice the last one.
-        headers: name in lower case -> value.
-        client: address of whoever asks; empty: not known.
-        version: of HTTP: "1.1".
-        scope: what the server says of the request: the scope of ASGI or the environ of WSGI, with what middleware has
-            put there, as a session or a user.
+        method: The HTTP method, such as "GET".
+        path: The path relative to the dashboard's mount point, such as "/", "/metrics" or "/api/jobs".
+        query: The query parameters. If a name is repeated, the last value is used.
+        headers: The request headers, with names in lower case.
+        body: The request body.
+        client: The client's IP address, or "" if it is unknown.
+        version: The HTTP version, such as "1.1".
+        scope: The ASGI scope or WSGI environ, including what middleware has added, such as a session or a user.
     """
 
     method: str
@@ -43,7 +44,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """What is answered."""
+    """An HTTP response from the dashboard."""
 
     status: int
     body: bytes
@@ -51,17 +52,17 @@ class Response:
     headers: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def all_headers(self) -> list[tuple[str, str]]:
-        """Names and values, all that a browser needs to know."""
+        """Return the response's headers, together with the content, cache and security headers."""
         own = {"Content-Type": self.kind, "Content-Length": str(len(self.body)), "Cache-Control": "no-store"}
         return [*{**own, **_FOR_ALL, **self.headers}.items()]
 
 
 def text(status: int, message: str, **headers: str) -> Response:
-    """A line for people and scripts."""
+    """Return a plain-text response with one line."""
     return Response(status, f"{message}\n".encode(errors="backslashreplace"), headers=headers)
 
 
 def as_json(value: object, status: int = 200) -> Response:
-    """A value that JSON can hold."""
-    # With all but ASCII escaped, lone surrogates can't break it, and it is harmless wherever it is put.
+    """Return a JSON response."""
+    # Escape everything except ASCII, so that lone surrogates cannot break the encoding and the output is safe to embed.
     return Response(status, json.dumps(value, separators=(",", ":")).encode(), "application/json")

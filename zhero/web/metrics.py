@@ -25,21 +25,22 @@ _STATES = {QUEUE_OF[state].value: state.value for state in (State.READY, State.L
 
 _Labels = Mapping[str, str]
 _Samples = Iterable[tuple[str, _Labels, float]]
-"""What follows the name of the metric, labels, value."""
+"""The samples of one metric. Each has a suffix for the metric name, labels and a value."""
 
 
 async def metrics(hub: Hub) -> str:
-    """All of them, as text.
+    """Query the cluster and return all metrics in the Prometheus text format.
 
     Raises:
-        NotRunning, NotReached: there is nobody to answer.
+        NotRunning: The node or client is not running.
+        NotReached: No node replied.
     """
     status, stats = await asyncio.gather(hub.ask(AskStatus()), hub.ask(AskStats(each=True)))
     for answer in (status, stats):
         if isinstance(answer, Refused):
             raise error_of(answer)
     if not isinstance(status, ClusterStatus) or not isinstance(stats, Stats):
-        raise Bug("a question was answered with something else")
+        raise Bug("unexpected reply type for a status or statistics query")
     return "".join(_families(status, stats))
 
 
@@ -52,35 +53,35 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     ]
     yield from _of_jobs(members, names)
     yield from _of_backlog(status, members)
-    yield _family("zhero_members", "gauge", "Members of the cluster", [("", {}, len(here))])
-    yield _family("zhero_members_silent", "gauge", "Members that did not answer", [("", {}, len(status.silent))])
-    what = "Tasks that jobs wait for and that no member has"
+    yield _family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(here))])
+    yield _family("zhero_members_silent", "gauge", "Members that did not reply", [("", {}, len(status.silent))])
+    what = "Tasks that have waiting jobs but that no member defines"
     yield _family("zhero_tasks_missing", "gauge", what, [("", {}, len(status.missing))])
-    what = "Tasks, or jobs of tasks, that are paused"
+    what = "Number of active pauses"
     yield _family("zhero_pauses", "gauge", what, [("", {}, len(status.pauses))])
     slots = [
         ("", {"node": names[it.member.life], "state": state}, count)
         for it in here
         for state, count in (("busy", min(it.busy, it.slots)), ("free", max(0, it.slots - it.busy)))
     ]
-    yield _family("zhero_slots", "gauge", "Jobs that a member runs at once", slots)
+    yield _family("zhero_slots", "gauge", "Worker slots by member and state", slots)
 
     def each(name: str, what: str, value: Mapping[Life, int]) -> str:
         return _family(name, "gauge", what, [("", {"node": names[life]}, count) for life, count in value.items()])
 
     yield each(
         "zhero_jobs_degraded",
-        "Jobs with fewer copies than asked for",
+        "Under-replicated jobs by member",
         {it.member.life: it.degraded for it in here},
     )
     yield each(
         "zhero_owner",
-        "1 for the member that holds the delayed queue",
+        "1 for the elected leader, which holds the delayed queue",
         {it.member.life: int(it.owner) for it in here},
     )
     yield each(
         "zhero_member_lagging",
-        "1 for a member whose event loop is late",
+        "1 for a member whose event loop is lagging",
         {it.member.life: int(it.lagging) for it in here},
     )
 
@@ -123,7 +124,7 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
         for it in members
         for task, counts in sorted(it.tasks.items())
     ]
-    for name, what in (("enqueued", "Jobs accepted"), ("started", "Runs begun"), ("retried", "Runs to be repeated")):
+    for name, what in (("enqueued", "Jobs accepted"), ("started", "Runs started"), ("retried", "Runs retried")):
         counted = [("", labels, counts.get(name, 0)) for labels, counts in rows]
         yield _family(f"zhero_jobs_{name}_total", "counter", what, counted)
     ends = [
@@ -131,14 +132,14 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
         for labels, counts in rows
         for name, status in _ENDS.items()
     ]
-    yield _family("zhero_jobs_ended_total", "counter", "Jobs that have ended", ends)
+    yield _family("zhero_jobs_ended_total", "counter", "Finished jobs by status", ends)
     spans = [
         sample
         for it in members
         for task, cells in sorted(it.spans.items())
         for sample in _histogram({"task": task, "node": names[it.member.life]}, cells)
     ]
-    yield _family("zhero_job_duration_seconds", "histogram", "How long runs took", spans)
+    yield _family("zhero_job_duration_seconds", "histogram", "Duration of job runs", spans)
     waits = [
         sample
         for it in members
@@ -148,7 +149,7 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
             {"task": task, "node": names[it.member.life]}, it.waits.get(task, [0] * (len(SPANS_MS) + 2))
         )
     ]
-    yield _family("zhero_job_wait_seconds", "histogram", "Time from due to assigned to a worker", waits)
+    yield _family("zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned", waits)
     lags = [
         ("", {"node": names[it.member.life]}, it.loop_lag_ms / 1000) for it in members if it.loop_lag_ms is not None
     ]
@@ -167,7 +168,7 @@ def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels
 
 
 def _names(members: Iterable[Member]) -> dict[Life, str]:
-    """Names as labels: two members may have the same one, and two lines may not."""
+    """Return a unique `node` label for each member. Members may share a name, but series must not share labels."""
     found = {it.life: it.name for it in members}
     times = Counter(found.values())
     return {life: name if times[name] == 1 else f"{name} ({life.node.hex()[:8]})" for life, name in found.items()}

@@ -1,7 +1,4 @@
-"""What the page shows: for each screen one answer, which asks the cluster for no more than that screen has.
-
-Instants are ISO texts; `now` in each answer is what they are compared with, as the clock of a browser may be wrong.
-"""
+"""The read-only JSON API of the dashboard. Each screen has one endpoint, which queries only the data that it shows."""
 
 from __future__ import annotations
 
@@ -23,16 +20,16 @@ from ..views.refusals import error_of
 from .cutting import ROW_LENGTH, WHOLE_LENGTH, cut
 
 PAGE_COUNT = 50
-"""Jobs of a list that are shown at once."""
+"""The number of jobs on one page of a list."""
 ENDED_WITHIN_S = 2.0
-"""How long it may take to hear how a job has ended that is in no queue any more."""
+"""The timeout for fetching the outcome of a job that is no longer in any queue."""
 
 Query = Mapping[str, str]
 Screen = Callable[[Hub, Query], Awaitable[dict[str, Any]]]
 
 
 async def overview(hub: Hub, query: Query) -> dict[str, Any]:
-    """How the cluster is, and counters that the page makes rates of."""
+    """Return the cluster status, and the counters from which the page computes rates."""
     status, stats = await asyncio.gather(hub.status(), _stats(hub, AskStats(task="")))
     return _told(
         cluster=_cluster_of(hub),
@@ -51,7 +48,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def members(hub: Hub, query: Query) -> dict[str, Any]:
-    """Who is here."""
+    """Return the members of the cluster."""
     status = await hub.status()
     return _told(members=_members(status), silent=status.silent)
 
@@ -70,7 +67,7 @@ def _cluster_of(hub: Hub) -> str:
 
 
 async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
-    """A page of jobs: of one queue, or of all; what is due next first."""
+    """Return one page of jobs from one queue or from all queues, in the order in which they are due."""
     found = await hub.all_jobs(
         query.get("task") or None,
         queue=_queue(query),
@@ -87,7 +84,7 @@ def _queue(query: Query) -> str | None:
 
 
 async def failed(hub: Hub, query: Query) -> dict[str, Any]:
-    """A page of dead letters, the newest first."""
+    """Return one page of dead letters, newest first."""
     found = await hub.failed_jobs(
         query.get("task") or None, text=query.get("text", ""), limit=PAGE_COUNT, after=query.get("after") or None
     )
@@ -105,7 +102,7 @@ def _row(job: JobView) -> dict[str, Any]:
 
 
 async def job(hub: Hub, query: Query) -> dict[str, Any]:
-    """One job; of one that has ended, how, as long as that is remembered."""
+    """Return one job. For a finished job, return its outcome if the result store still has it."""
     job_id = query.get("id", "")
     try:
         found = await hub.job(job_id)
@@ -115,7 +112,7 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def stack(hub: Hub, query: Query) -> dict[str, Any]:
-    """Where the code of a running job is now; empty: nobody says so."""
+    """Return the current stack trace of a running job, or "" if no node reports one."""
     return _told(stack=await hub.stack(query.get("id", "")))
 
 
@@ -125,7 +122,7 @@ async def _ended(hub: Hub, job_id: str) -> dict[str, Any]:
     except JobFailed as error:
         return {"state": "failed", "error": cut(str(error), WHOLE_LENGTH)}
     except TimeoutError:
-        raise JobNotFound(f"job {job_id!r} is in no queue, and nobody has said how it ended") from None
+        raise JobNotFound(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
     return {"state": "succeeded", "result": cut(result, WHOLE_LENGTH)}
 
 
@@ -133,7 +130,7 @@ async def _ended(hub: Hub, job_id: str) -> dict[str, Any]:
 
 
 async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
-    """Each task: who has it, what was done, how long that took, whether it is paused."""
+    """Return each task with its member count, counters, durations and pauses."""
     status, stats = await asyncio.gather(hub.status(), _stats(hub, AskStats(each=True)))
     at: dict[str, int] = {}
     for member in status.members:
@@ -153,14 +150,14 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
                 "pauses": pauses.get(name, []),
                 **_durations(spans.get(name, [])),
             }
-            for name in sorted({*at, *stats.tasks, *pauses} - {PLANS})  # schedules have a screen of their own
+            for name in sorted({*at, *stats.tasks, *pauses} - {PLANS})  # Schedules have their own screen.
         ],
         silent=status.silent,
     )
 
 
 def _spans(stats: Stats) -> dict[str, list[int]]:
-    """Task -> how long its runs took, on all members together."""
+    """Return the duration histogram of each task, summed over all members."""
     spans: dict[str, list[int]] = {}
     for of_member in stats.members:
         for name, cells in of_member.spans.items():
@@ -173,12 +170,15 @@ async def _stats(hub: Hub, call: AskStats) -> Stats:
     if isinstance(answer, Refused):
         raise error_of(answer)
     if not isinstance(answer, Stats):
-        raise Bug("a question was answered with something else")
+        raise Bug("unexpected reply type for a statistics query")
     return answer
 
 
 def _durations(cells: list[int]) -> dict[str, float | None]:
-    """The mean run, and what 95 of 100 do not take longer than, in ms; None: nothing is known of it."""
+    """Return the mean and the 95th percentile of a duration histogram, in milliseconds. None means unknown.
+
+    The first cell of the histogram is the sum of all durations, and the others are the counts of its buckets.
+    """
     runs = sum(cells[1:])
     if not runs:
         return {"mean_ms": None, "most_ms": None}
@@ -193,7 +193,7 @@ def _durations(cells: list[int]) -> dict[str, float | None]:
 
 
 async def task(hub: Hub, query: Query) -> dict[str, Any]:
-    """One task: its last hour, how long it takes and where it runs, and what a form has to ask for."""
+    """Return the details of one task: its last hour, durations, members, options and parameters."""
     name = query.get("name", "")
     status, stats = await asyncio.gather(hub.status(), _stats(hub, AskStats(each=True, task=name)))
     spans = _spans(stats).get(name, [])
@@ -218,7 +218,7 @@ def _runs_at(stats: Stats, member: str, task: str) -> int:
 
 
 def _described(found: Task | None) -> dict[str, Any]:
-    """What is known where the task is at hand; else `params` is None."""
+    """Describe a task's parameters and options. `params` is None if this process does not have the task."""
     if found is None:
         return {"description": "", "params": None, "options": {}}
     definition, spec = internals(found).definition, internals(found).spec
@@ -242,7 +242,7 @@ def _described(found: Task | None) -> dict[str, Any]:
 
 
 async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
-    """What runs by itself: periodic tasks, and schedules that were made at runtime."""
+    """Return the periodic tasks, and the schedules that were created at runtime."""
     status, made = await asyncio.gather(hub.status(), hub.plans())
     return _told(
         tasks=[{**it.to_dict(), "when": _when(it)} for it in status.plans],
@@ -259,11 +259,12 @@ async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 def _when(plan: PlanView) -> str | None:
-    """In words; None: by its frequency."""
+    """Describe a cron schedule in English. Return None for an interval schedule."""
     return in_words(f"{plan.cron} {plan.tz}") if plan.cron else None
 
 
 def _told(**fields: Any) -> dict[str, Any]:
+    """Add the server's time to a response. The page compares timestamps with it, as its own clock may be wrong."""
     return {"now": datetime.now(UTC).isoformat(), **fields}
 
 

@@ -27,11 +27,11 @@ from .site import Site
 HEAD_MAX_BYTES = 32 * 1024
 CONNECTIONS_MAX = 100
 IDLE_S = 75.0
-"""How long a connection stays open between requests."""
+"""The time for which a connection stays open between requests."""
 REQUEST_S = 15.0
-"""How long a client may take to send a request, or to receive a response."""
+"""The time that a client may take to send a request, or to receive a response."""
 LINGER_S = 1.0
-"""How long the rest of a refused request is read. Closing with unread input would discard the response."""
+"""The time spent reading the rest of a refused request. Closing with unread input would discard the response."""
 ACCEPT_RETRY_S = 0.1
 
 
@@ -74,7 +74,7 @@ class _Reader(io.BufferedReader):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Serve the requests of one connection."""
+    """The handler for the requests of one connection."""
 
     protocol_version = "HTTP/1.1"
     default_request_version = "HTTP/1.0"  # HTTP/0.9 responses would have no status line
@@ -165,7 +165,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 class Server:
-    """Serve a site on one address while the context is entered."""
+    """An HTTP server for the dashboard. It listens on one address inside an `async with` block."""
 
     def __init__(self, site: Site, host: str, port: int) -> None:
         self._site = site
@@ -173,15 +173,15 @@ class Server:
         self._listeners: list[socket.socket] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
-        # Only the event loop touches these. A connection maps to whether its request is being answered; the one
-        # that has waited longest for its client comes first.
+        # Maps each connection to whether its request is being handled. The connection that has waited longest for its
+        # client comes first. Only the event loop uses this dict.
         self._connections: dict[socket.socket, bool] = {}
 
     async def __aenter__(self) -> Self:
         """Start listening.
 
         Raises:
-            BindFailed: the port is in use, or the address does not belong to this machine.
+            BindFailed: The port is in use, or the address does not belong to this machine.
         """
         self._loop = asyncio.get_running_loop()
         try:
@@ -195,7 +195,7 @@ class Server:
             if not self._listeners:  # "localhost" may also resolve to ::1 on a host without IPv6
                 number = error.errno if isinstance(error, OSError) else None
                 why = os.strerror(number) if number and number > 0 else error
-                raise BindFailed(f"the dashboard can't listen on {self._host}:{self._port}: {why}") from None
+                raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {why}") from None
         self._tasks.update(asyncio.create_task(self._accept(it)) for it in self._listeners)
         return self
 
@@ -242,7 +242,7 @@ class Server:
             await asyncio.sleep(0)  # neither await above yields while connections keep arriving
 
     def _serve(self, connection: socket.socket, peer: Any) -> None:
-        """Run in the thread of a connection."""
+        """Serve one connection. This method runs in the connection's own thread."""
 
         def answer(request: Request) -> Response:
             return asyncio.run_coroutine_threadsafe(self._answer(connection, request), self._loop).result()

@@ -1,6 +1,6 @@
-"""Request routing: probes, metrics, the page and its API.
+"""Request routing for the health probes, the metrics, the page and its API.
 
-The site does no background work. Each request costs at most a few queries to the cluster.
+The dashboard does no background work. Each request costs at most a few queries to the cluster.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""Nothing runs or is loaded but what is in this package, whatever text a job brings into the page."""
+"""A policy that allows only this package's own scripts and resources, whatever text a job puts on the page."""
 LOGIN_FILES = ("/login.js", "/style.css", "/logo.svg")
 """Files that the login page loads, so they need no token."""
 
@@ -42,10 +42,10 @@ Source = Hub | Callable[[], Hub] | None
 
 
 class Site:
-    """Answer HTTP requests. See `zhero.web.app` for the arguments.
+    """The dashboard's HTTP application, independent of any server. See `zhero.web.app` for the other arguments.
 
     Args:
-        password: require this password instead of `allow` or a token.
+        password: A password to require instead of `allow` or a token.
     """
 
     def __init__(
@@ -81,14 +81,14 @@ class Site:
         return [*(cluster_tokens(self._hub()) if self._token is None else [self._token]), *self._link_tokens]
 
     async def answer(self, request: Request) -> Response:
-        """Answer a request. Errors become responses."""
+        """Handle a request. Exceptions become error responses."""
         try:
             return await self._answer(request)
         except ZheroError as error:
             return as_json({"error": str(error)}, _status_of(error))
         except Exception:
-            LOG.exception("! the dashboard failed at %s %r", request.method, request.path)
-            return as_json({"error": "this is a fault of the dashboard; the log has more"}, 500)
+            LOG.exception("! dashboard request failed method=%s path=%r", request.method, request.path)
+            return as_json({"error": "internal error in the dashboard; see the server's log"}, 500)
 
     async def _answer(self, request: Request) -> Response:
         reads = request.method in ("GET", "HEAD")
@@ -109,7 +109,7 @@ class Site:
         if request.path.startswith("/api/"):
             return await self._api(request, visitor, request.path.removeprefix("/api/"))
         if not reads:
-            return text(405, "only GET", Allow="GET, HEAD")
+            return text(405, "method not allowed: use GET", Allow="GET, HEAD")
         return _file(request.path)
 
     async def _api(self, request: Request, visitor: Visitor, name: str) -> Response:
@@ -121,23 +121,26 @@ class Site:
             if foreign:
                 return as_json({"error": f"refused: {foreign}"}, 403)
             if not visitor.may_act:
-                return as_json({"error": "you may look, and change nothing"}, 403)
+                return as_json({"error": "your access is read-only"}, 403)
             return as_json(await actions.act(self._hub(), name, request.body, visitor.name))
-        return as_json({"error": "there is no such thing"}, 404)
+        return as_json({"error": "unknown API endpoint"}, 404)
 
     # --- probes ---------------------------------------------------------------------------------------------------
 
     def _live(self) -> Response:
-        """Whether this process is to go on; no other one is asked, or a slow one would have all others restarted."""
+        """Reply to the liveness probe.
+
+        The probe contacts no other node. Otherwise one slow node could cause all the others to be restarted.
+        """
         try:
             hub = self._hub()
-        except ZheroError:  # it has not begun yet, or was stopped
+        except ZheroError:  # The node has not started yet, or was stopped on purpose.
             return text(200, "alive")
         failure = hub.failure if isinstance(hub, Node) else None
         return text(200, "alive") if failure is None else text(503, f"the node has stopped: {failure}")
 
     async def _ready(self) -> Response:
-        """Whether it is a member that takes jobs."""
+        """Reply to the readiness probe: succeed if the node has joined the cluster and accepts jobs."""
         try:
             hub = self._hub()
             if isinstance(hub, Node):
@@ -145,7 +148,7 @@ class Site:
                     return text(503, f"the node is {hub.state}")
                 members = await in_thread("zhero-ready", hub.members)
                 if not any(it.is_me and it.joined and not it.fenced for it in members):
-                    return text(503, "the node has not found the others yet, or sees too few of them")
+                    return text(503, "the node has not joined the cluster yet, or sees no majority")
         except ZheroError as error:
             return text(503, str(error))
         return text(200, "ready")
@@ -156,8 +159,10 @@ class Site:
         return Response(200, (await metrics(self._hub())).encode(errors="backslashreplace"), KIND)
 
     def _hub(self) -> Hub:
-        """Raises:
-        NotBound: no node runs here, or several do.
+        """Return the node or client to query.
+
+        Raises:
+            NotBound: None was given, and this process does not run exactly one node.
         """
         if isinstance(self._source, Hub):
             return self._source
@@ -166,7 +171,7 @@ class Site:
         nodes = [it for it in running_nodes if isinstance(it, Hub)]
         if len(nodes) != 1:
             why = f"{len(nodes)} nodes run" if nodes else "no node runs"
-            raise NotBound(f"{why} in this process: give the dashboard the node or client that it is to ask")
+            raise NotBound(f"{why} in this process: pass the dashboard the node or client that it should query")
         return nodes[0]
 
 
@@ -180,7 +185,7 @@ def _status_of(error: ZheroError) -> int:
 
 @cache
 def _files() -> dict[str, Response]:
-    """All that the page consists of. Nothing else is ever read, so no path leads out of the folder."""
+    """Load all static files once. No other file is ever read, so a request path cannot escape the folder."""
     found = {
         f"/{file.relative_to(STATIC).as_posix()}": Response(
             200, file.read_bytes(), KINDS[file.suffix], {"Content-Security-Policy": POLICY, "Cache-Control": "no-cache"}
@@ -192,4 +197,4 @@ def _files() -> dict[str, Response]:
 
 
 def _file(path: str) -> Response:
-    return _files().get(path) or text(404, "there is no such page")
+    return _files().get(path) or text(404, "page not found")

@@ -26,7 +26,7 @@ def configured_token(given: str | None, argument: str, variable: str) -> str | N
     """Return the token from an argument, else from an environment variable, else None.
 
     Raises:
-        ConfigError: the token is too short or has unsupported characters.
+        ConfigError: The token is too short or has unsupported characters.
     """
     token = (os.environ.get(variable) or None) if given is None else given
     if token is not None and (len(token) < TOKEN_MIN_LENGTH or not _TOKEN.fullmatch(token)):
