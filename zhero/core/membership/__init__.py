@@ -1,6 +1,6 @@
-"""Who is here.
+"""Cluster membership: which nodes are members, and which of them are alive.
 
-`roster.py` has a row per member. `swim.py` and `detector.py` find out who is silent, `joining.py` lets nodes in and
-joins views that differ, `majority.py` says whether this node is on the larger side of a split. `link.py` carries what
-has to arrive.
+`member_list.py` stores the members. `detector.py` and `swim.py` detect failures. `joining.py` admits new nodes and
+merges member lists that differ. `majority.py` decides whether this node is on the larger side of a network partition.
+`link.py` delivers messages reliably and in order. `membership.py` connects these parts.
 """

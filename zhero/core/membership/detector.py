@@ -1,25 +1,20 @@
-"""Who is silent, and whether that is its fault or ours.
+"""Failure detection: find out whether a member that has become silent is dead.
 
-Everybody hears everybody's beats, so nobody is probed as long as it beats. Three ways to find out about a death:
+Every member receives the heartbeats of all others, so a member is checked only when something looks wrong:
 
-1. *Refused.* A connection to the member was up and is lost (a hint), so a plain connect is tried. Where this very host
-   refuses it nobody listens there any more. Where another one does it may be a firewall that was loaded anew, so it
-   counts only if it is refused again a second later. Then one other member is asked to try too; if it does not answer
-   in `refused_ms` it does not count. So a SIGKILL is noticed in well under a second on the same host, and in little
-   more on others. It shows nothing where the address is not the member's own socket, where the listener is paused, or
-   where a beat came meanwhile.
-2. *Silence.* Nothing heard for `silence_ms`: it is pinged, and up to `HELPERS` others are asked whether they hear it.
-   No good answer in time: it is suspected (`swim.py`). Whoever listens at its address is told of this node: it may be
-   another process by now, which knows of nobody.
-3. It says farewell.
+- Its connection was lost. The detector probes the member, which means that it tries a plain TCP connect. A refused
+  connect shows that the process has ended. This detects a SIGKILL in well under a second on the same host, and in a
+  little over a second on another host.
+- Nothing has arrived from it for `silence_ms`. The detector pings the member, and asks other members to ping it too. If
+  no ping succeeds in time, the member becomes a suspect (see `swim.py`).
 
-A node's own pause (its process was stopped, its machine asleep) is never counted as the silence of others: all that is
-waited for is put off by it. After a longer one (`pause_ms`) it may have been given up meanwhile, so it is *doubtful*,
-and starts nothing, until a member answers it, or by its own detection none is left.
+A member whose event loop is blocked still sends heartbeats from another thread. It is lagging, not silent.
 
-A member whose loop is late says so in its beats, which its heart goes on sending: it is lagging, not silent.
+The detector also notices when the local process was paused, for example by SIGSTOP or a sleeping machine. After a pause
+longer than `pause_ms`, the others may have declared this node dead. The node is then *unconfirmed*: it starts no jobs
+until a member answers its ping, or until no other member is left.
 
-State: what is being asked, by the number of the question. Bound: `ERRANDS_MAX_COUNT`, and one question per member.
+There is at most one check of each kind per member, plus `RELAYED_CHECKS_MAX_COUNT` checks for other members.
 """
 
 from __future__ import annotations
@@ -37,20 +32,23 @@ from .roster import Roster, Row
 from .swim import Swim
 
 HELPERS = 3
+"""Maximum number of other members that are asked to ping a silent member."""
 ERRANDS_MAX_COUNT = 1_000
-"""Questions of others that this node is asking on; more are not answered."""
+"""Maximum number of checks that this node runs for other members. Further requests get no reply."""
 LAG_ENDS_TIMES = 2
-"""Times `lag_ms`: so long no beat has said that the loop is late, and it is lagging no more."""
+"""A member stops counting as lagging when no heartbeat has reported lag for this multiple of `lag_ms`."""
 PROBE_EVERY_MS = 1_000
-"""A member is not connected to for a probe more often."""
+"""Minimum time between two probes of the same member."""
 
 
 @dataclass(slots=True)
 class _Check:
-    """A silent member is asked: suspected at `until_ms` unless something is heard of it.
+    """A ping to a member, which becomes a suspect at `expires_at_ms` unless it shows that it is alive.
 
-    `rival`: another process says that it is the same node; then it is not suspected but replaced. `again`: it was heard
-    when it was asked for the first time.
+    Attributes:
+        rival: Another process that claims the member's node id. If set, a member that does not answer is replaced by
+            the rival instead of becoming a suspect.
+        is_second_attempt: Whether the ping was repeated because other messages arrived during the first one.
     """
 
     ref: int
@@ -62,12 +60,13 @@ class _Check:
 
 @dataclass(slots=True)
 class _Connect:
-    """A member is tried.
+    """A probe of a member's address with a plain TCP connect.
 
     Attributes:
-        refused: it is, here; then another's opinion is waited for until `until_ms`.
-        again_at_ms: it was refused once, and is tried again then.
-        again: it is tried for the second time.
+        was_refused: Whether the connect was refused. If so, the check waits until `expires_at_ms` for another member to
+            confirm the result.
+        retry_at_ms: When to repeat a connect that was refused once.
+        is_second_attempt: Whether the connect has been repeated.
     """
 
     ref: int
@@ -80,7 +79,7 @@ class _Connect:
 
 @dataclass(slots=True)
 class _Errand:
-    """Asked for another member. `ref`: its number of the question; `ping`: it is a ping, else a connect."""
+    """A ping or probe that this node runs for another member. `ref` is the requester's number for the check."""
 
     asker: Life
     ref: int
@@ -91,7 +90,7 @@ class _Errand:
 
 
 class FailureDetector:
-    """Asks after silent members, for itself and for others."""
+    """Checks silent members, for this node and on request for other members."""
 
     def __init__(self, roster: Roster, swim: Swim, profile: Profile, outbox: Outbox, rng: Random, now_ms: int) -> None:
         self._roster = roster
@@ -106,22 +105,27 @@ class FailureDetector:
         self._errands: dict[int, _Errand] = {}
         self._turned_at_ms = now_ms
         self._ticked_at_ms = now_ms
-        self._doubt_ref = 0  # an answer to this ping, or to a later one, ends the doubt; 0: there is none
+        self._doubt_ref = 0  # a reply to this ping or a later one confirms membership; 0 while confirmed
         self._doubt_again_ms = 0
 
     @property
     def is_doubtful(self) -> bool:
-        """Whether this node does not know if it is still counted: it starts nothing."""
+        """Whether the others may have declared this node dead during a pause. If so, the node starts no jobs."""
         return self._doubt_ref != 0
 
-    # --- the own pause --------------------------------------------------------------------------------------------
+    # --- pauses of the local process ----------------------------------------------------------------------------------
 
     def notice(self, now_ms: int) -> int:
-        """The first thing in each turn: has this node slept? Returns: for how many ms, if it had members to hear of."""
+        """Check whether the local process was paused since the last input. Call this before handling any input.
+
+        Returns:
+            The length of the pause in milliseconds, or 0 if there was none or this node has no other members.
+        """
         late_ms = now_ms - self._turned_at_ms - self._profile.beat_ms
         self._turned_at_ms = now_ms
         if late_ms < self._profile.beat_ms or not self._roster.others:
             return 0
+        # A local pause must not count as the silence of other members, so extend every timeout by its length.
         for row in self._roster.others:
             row.heard_at_ms += late_ms
         grace_ms = late_ms + self._profile.beat_ms + 2 * self._profile.ping_ms
@@ -158,14 +162,14 @@ class FailureDetector:
         self._outbox.tell(Confirmed())
 
     def be_reborn(self, now_ms: int) -> None:
-        """A new life: whether that one is counted is open again, if it was."""
+        """Restart a confirmation that is in progress, because earlier replies apply to the old incarnation."""
         if self._doubt_ref:
             self._doubt(now_ms)
 
-    # --- hearing --------------------------------------------------------------------------------------------------
+    # --- incoming messages --------------------------------------------------------------------------------------------
 
     def heard(self, row: Row, now_ms: int) -> None:
-        """Something came from that member itself."""
+        """Record that a message arrived directly from the member, and clear any suspicion of it."""
         if now_ms > row.heard_at_ms:
             row.heard_at_ms = now_ms
         if self._checks:
@@ -177,7 +181,7 @@ class FailureDetector:
             self._outbox.agenda.cluster = True
 
     def on_beat(self, row: Row, beat: Heartbeat, now_ms: int) -> None:
-        """A member's beat, as far as its health goes."""
+        """Update a member's load and lag from its heartbeat."""
         if not row.beats_count or beat.slots != row.slots or beat.full != row.full or row.lagging:
             self._outbox.agenda.cluster = True
         row.beats_count, row.view = beat.number, beat.view
@@ -187,7 +191,8 @@ class FailureDetector:
         row.age_ms, row.full = beat.age_ms, beat.full
         if beat.age_ms > self._profile.lag_ms:
             row.late_at_ms = now_ms
-        # A loop that is late turn after turn has a young mark in between: each change makes everybody act.
+        # A loop that is blocked repeatedly reports little lag in between. Hold the flag for a while, because each
+        # change of it causes work on every member.
         lagging = now_ms - row.late_at_ms < LAG_ENDS_TIMES * self._profile.lag_ms
         if lagging is not row.lagging:
             row.lagging = lagging
@@ -238,7 +243,7 @@ class FailureDetector:
     # --- refused connects -----------------------------------------------------------------------------------------
 
     def on_lost(self, life: Life, now_ms: int) -> None:
-        """A connection to that member was up and is lost."""
+        """Probe a member after an established connection to it was lost."""
         row = self._roster.get(life)
         if row is not None and row is not self._roster.mine:
             self._try(row, now_ms)
@@ -255,7 +260,7 @@ class FailureDetector:
         self._outbox.want(Probe(row.member))
 
     def _try_again(self, life: Life, connect: _Connect, now_ms: int) -> None:
-        """It was refused, maybe by a firewall for a moment."""
+        """Probe a member again after one refused connect, unless it has sent something since."""
         row = self._roster.get(life)
         if row is None or row.heard_at_ms > connect.since_ms:
             del self._connects[life]
@@ -265,11 +270,15 @@ class FailureDetector:
         self._outbox.want(Probe(row.member))
 
     def _can_show(self, row: Row) -> bool:
-        """Whether a refused connect would show that it is dead."""
+        """Return whether a refused connect would prove that the member is dead.
+
+        It proves nothing if the member was never reached, if its address may belong to a proxy, or if its listener is
+        paused.
+        """
         return row.beats_count > 0 and not row.member.advertised and not row.paused
 
     def on_probed(self, life: Life, found: Listener, now_ms: int) -> None:
-        """A plain connect to that member has ended."""
+        """Handle the result of a probe, for this node's own check and for checks that other members requested."""
         row, refused = self._roster.get(life), found is not Listener.UNKNOWN
         for ref, errand in list(self._errands.items()):
             if not errand.ping and errand.target == life:
@@ -282,6 +291,7 @@ class FailureDetector:
         if row is None or not refused or not self._can_show(row) or row.heard_at_ms > connect.since_ms:
             del self._connects[life]
             return
+        # A refusal from another host may come from a firewall that is being reloaded, so it must happen twice.
         if found is Listener.REFUSED and not connect.again:
             if connect.again_at_ms is None:
                 connect.again_at_ms, connect.until_ms = now_ms + PROBE_EVERY_MS, None
@@ -291,15 +301,17 @@ class FailureDetector:
         if not helpers:
             self._die(row, now_ms)
             return
+        # Ask one other member for a second opinion. If it does not reply in time, the local result decides.
         connect.refused, connect.until_ms = True, now_ms + self._profile.refused_ms
         self._outbox.send(self._rng.choice(helpers).life, ProbeFor(connect.ref, life))
 
     def on_probe_for(self, sender: Life, message: ProbeFor, now_ms: int) -> None:
         target = self._roster.get(message.target)
         if target is None or not target.beats_count:
-            if message.target in self._roster.gone:  # given up here already
+            if message.target in self._roster.gone:  # already declared dead here
                 self._outbox.send(sender, ProbedFor(message.ref, message.target, True))
-            # Else it was never heard here, as by a member that has only just come: that is no opinion, so say none.
+            # Otherwise this node has never reached the target, perhaps because it has just joined, so it does not
+            # reply.
         elif target is self._roster.mine or not self._can_show(target):
             self._outbox.send(sender, ProbedFor(message.ref, message.target, False))
         elif len(self._errands) < ERRANDS_MAX_COUNT:
@@ -322,7 +334,7 @@ class FailureDetector:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        """Ask after those that are silent, and draw conclusions where nobody answered."""
+        """Start checks of silent members, and act on checks that have timed out."""
         if self._roster.others:
             self._swim.turned(late=now_ms - self._ticked_at_ms > self._profile.beat_ms * 5 // 4)
         self._ticked_at_ms = now_ms
@@ -355,7 +367,7 @@ class FailureDetector:
             self._ask_about_me(now_ms)
 
     def settle(self) -> None:
-        """Forget questions about those that are gone."""
+        """Drop the checks of departed members, and confirm this node if no other member is left."""
         for asked in (self._checks, self._connects, self._tried_at_ms):
             if asked:
                 for life in [life for life in asked if life not in self._roster]:
@@ -371,28 +383,30 @@ class FailureDetector:
         helpers = [other for other in self._roster.others if other is not row and other.standing is Standing.ALIVE]
         for helper in self._rng.sample(helpers, min(HELPERS, len(helpers))):
             self._outbox.send(helper.life, PingFor(self._ref, row.life))
+        # A new process that knows no members may listen at the address by now, so introduce this node to it.
         greeting = Sync([self._roster.mine.rumour], wanted=True)
         self._outbox.want(Knock(row.member.endpoint, Frame(self._swim.me, None, [greeting])))
         self._try(row, now_ms)
 
     def _refuse(self, rival: Member, row: Row) -> None:
-        """The one that is known is alive: the other has to stop."""
+        """Notify the rival process that it must stop, because the existing member with its node id is alive."""
         self._outbox.want(Knock(rival.endpoint, Frame(self._swim.me, None, [IdentityInUse(row.member)])))
 
     def _decide(self, row: Row, check: _Check, rival: Member, now_ms: int) -> None:
-        """It has not answered. What was heard of it meanwhile may have been on its way when it ended: so ask twice."""
+        """Decide between a member that did not answer a ping and a rival process that claims its node id."""
         if row.heard_at_ms <= check.since_ms:
             self._swim.die(row, Death.REPLACED, now_ms)
         elif check.again:
             self._refuse(rival, row)
         else:
+            # The messages that arrived meanwhile may have been sent just before the member died, so ping it again.
             self.contest(row, rival, now_ms, again=True)
 
     def contest(self, row: Row, rival: Member, now_ms: int, *, again: bool = False) -> None:
-        """Another process says that it is this node: it is, if the one that we know does not answer."""
+        """Ping a member whose node id another process claims. The rival replaces it if it does not answer."""
         if row.life not in self._checks:
             self._ref += 1
-            # Longer than a beat takes: its heart speaks for it while its loop is blocked.
+            # Wait longer than a heartbeat interval: a member with a blocked event loop still sends heartbeats.
             span_ms = max(2 * self._swim.beat_ms, self._profile.ping_ms)
             self._checks[row.life] = _Check(self._ref, now_ms, now_ms + span_ms, rival, again)
             self._outbox.send(row.life, Ping(self._ref))
@@ -401,7 +415,10 @@ class FailureDetector:
         return row.heard_at_ms + self._swim.silence_ms
 
     def deadline_ms(self) -> int | None:
-        """While there are others a tick is needed at each beat: for their silence, and for an own pause."""
+        """Return the time of the next tick, or None if there are no other members.
+
+        A tick is needed in every heartbeat interval, to detect silent members and local pauses.
+        """
         if not self._roster.others:
             return None
         least = self._ticked_at_ms + self._profile.beat_ms

@@ -1,16 +1,20 @@
-"""How a node becomes a member, and how views that differ become one again.
+"""Joining a cluster, and merging member lists that differ.
 
-A node that knows seeds or neighbours says `Sync` to two of them, then to more, until one takes it in: a member answers
-with all that it believes, and with the newcomer's join number, one more than the highest it knows. Of nodes that start
-together and find no member, the one that was started first founds the cluster, once every seed has replied or
-`SEED_WAIT_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it has no seeds.
+A seed is the address of a node that may be a member. A new node sends `SyncMembers` as a join request to two seeds, and
+then to more, until a member admits it. The member replies with its member list and with the new node's join number,
+which is one more than the highest that it knows.
 
-Views heal by three means. A beat carries a hash of the sender's view: where it differs for `sync_ms` the two compare
-all that they believe, in one exchange. A life that was given up and still speaks is told so, and comes back under its
-next one. And seeds, as well as those that are dead, are tried again and again (`retry_ms`), which is what ends a split
-after which neither side knows the other any more.
+If several nodes start together and find no member, the node that started first bootstraps the cluster, once every seed
+has replied or `SEED_WAIT_MS` has passed. A node that gets no reply starts alone after `solo_after_ms`, or at once if it
+has no seeds.
 
-State: what to try, and when. Bounds: `JOIN` addresses as they are given; `RETRY_COUNT` dead ones at a time.
+Three mechanisms make the member lists converge:
+
+- Each heartbeat carries a hash of the sender's list. Two members whose hashes differ for `sync_ms` exchange their
+  lists.
+- An incarnation that was declared dead but still sends messages is notified, so that it rejoins.
+- Seeds and dead members are contacted about every `retry_ms`. This heals a network partition after both sides have
+  declared each other dead.
 """
 
 from __future__ import annotations
@@ -30,31 +34,37 @@ from .roster import Gone, Roster, Row
 from .swim import Swim
 
 FIRST_RETRY_MS = 200
-"""An unanswered join is repeated after this span, then after twice as long, up to `beat_ms` times 4."""
+"""Delay before an unanswered join request is repeated. It doubles each time, up to four heartbeat intervals."""
 FIRST_ASKED_COUNT = 2
-"""So many seeds are asked first, then twice as many: each that lets a node in tells all others."""
+"""Number of seeds in the first join attempt, doubled for each retry.
+
+It is small because every member that admits a node broadcasts that to all others.
+"""
 FOUND_AFTER_MS = 400
-"""A node that has looked for members in vain for so long may begin the cluster for others who have not joined."""
+"""Time that a node must search for members before it may bootstrap a cluster for other starting nodes."""
 SEED_WAIT_MS = 1_200
-"""It waits this long instead while a seed has not replied."""
+"""Time that a node waits before bootstrapping while a seed has not replied."""
 YIELD_MS = 2_500
-"""It does not within this span after its start if it knows of one that was there before, as answers take long when many
-start at once; nor after such a one has been heard to look for members itself."""
+"""Time that a node waits before bootstrapping if it knows of a node that started earlier.
+
+Replies are slow when many nodes start together. The wait restarts with each join request from the older node.
+"""
 LATE_MS = 250
-"""Who finds `solo_after_ms` over by more than this has not read meanwhile what others said, and waits once more."""
+"""If `solo_after_ms` is overrun by this much, the event loop was blocked, and the node waits this long again."""
 RETRY_COUNT = 8
+"""Maximum number of dead members that are contacted in one retry."""
 SYNC_PER_BEAT = 4
-"""At most so many exchanges of views are begun per beat interval."""
+"""Maximum number of member list exchanges that a node starts per heartbeat interval."""
 SYNC_MS_PER_MEMBER = 20
-"""And none sooner than that after the last: a view is the longer the more there are, and all exchange theirs."""
+"""Minimum time between two member list exchanges, per member: a larger cluster has longer lists and more exchanges."""
 
 
 class Joining:
-    """Finds members, and lets them in.
+    """Joins this node to a cluster, and admits other nodes.
 
     Args:
-        joined: called when this node has become a member.
-        solo_after_ms: without an answer for so long it begins alone.
+        on_joined: Called with the current time when this node has become a member.
+        solo_after_ms: Time without a reply after which this node starts a cluster alone.
     """
 
     def __init__(
@@ -96,10 +106,11 @@ class Joining:
     # --- seeds ----------------------------------------------------------------------------------------------------
 
     def start(self, seeds: Sequence[str], has_elder: bool, now_ms: int) -> None:
-        """Begin: alone if there is nobody to look for.
+        """Start sending join requests to the seeds, or start a cluster alone if there are none.
 
         Args:
-            has_elder: one of the seeds is there, and was before this node: it begins the cluster, or has.
+            has_older_local_node: Whether one of the seeds is a running node that started before this one. That node
+                bootstraps the cluster, or has already done so.
         """
         self._seeds = dict.fromkeys(seed for seed in seeds if seed != self._roster.mine.member.endpoint)
         if self._seeds:
@@ -111,7 +122,7 @@ class Joining:
             self._become(1, now_ms)
 
     def on_seeds(self, seeds: Sequence[str], now_ms: int) -> None:
-        """What the addresses of others are now; new ones are tried at once."""
+        """Replace the seed addresses, and contact new ones at once."""
         found = dict.fromkeys(seed for seed in seeds if seed != self._roster.mine.member.endpoint)
         if any(seed not in self._seeds for seed in found):
             self._retry_at_ms = now_ms
@@ -119,7 +130,8 @@ class Joining:
 
     def _become(self, number: int, now_ms: int) -> None:
         mine = self._roster.mine
-        # Several may have given this node a number each; from this count on there is one.
+        # Several members may each have given this node a join number. Raising the count makes this one override the
+        # rest.
         self._roster.number(mine, min(mine.count + 1, NUMBER_MAX), number)
         self._solo_at_ms = None
         self._asked.clear()
@@ -135,8 +147,9 @@ class Joining:
         return now_ms + span_ms // 2 + self._rng.randrange(span_ms)
 
     def _retry(self, now_ms: int) -> None:
-        """Try the seeds and, as a member, those that are dead."""
-        # In the place of a suspect that is never given up may be another by now, which does not know of this node.
+        """Contact the seeds that are not members and, once this node has joined, some dead members too."""
+        # Without a majority a suspect is never declared dead. A new process that does not know this node may listen at
+        # its address by now.
         lost = [row.member.endpoint for row in self._swim.suspects_for_good]
         here = {row.member.endpoint for row in self._roster}.difference(lost)
         tried = [seed for seed in self._seeds if seed not in here]
@@ -166,7 +179,7 @@ class Joining:
     def _knock(self, endpoint: str, message: Message) -> None:
         self._outbox.want(Knock(endpoint, Frame(self._swim.me, None, [message])))
 
-    # --- views ----------------------------------------------------------------------------------------------------
+    # --- member list exchange -----------------------------------------------------------------------------------------
 
     def _sync(self, *, wanted: bool) -> Sync:
         told = [self._roster.mine.rumour]
@@ -174,9 +187,9 @@ class Joining:
         return Sync(told, wanted)
 
     def on_sync(self, sender: Life, message: Sync, now_ms: int) -> None:
-        """What another believes, itself first: maybe one that wants to join, maybe one of another cluster."""
+        """Merge the sender's member list, and admit the sender if it is new. The first entry describes the sender."""
         if message.told and not is_valid_rumour(message.told[0]):
-            self._outbox.tell(PeerMisbehaved(sender, "says of itself what no member is"))
+            self._outbox.tell(PeerMisbehaved(sender, "sent invalid details about itself"))
             return
         if not message.told or message.told[0].member.life != sender or sender.node == self._swim.me.node:
             self._hear_a_rival(sender, message)
@@ -196,15 +209,16 @@ class Joining:
             self._outbox.send(sender, self._sync(wanted=False))
 
     def meet(self, member: Member) -> None:
-        """That one counts this node as a member, and this one has not heard of it."""
+        """Send this node's member list to an unknown node that already counts this node as a member."""
         if not self._swim.left:
             self._knock(member.endpoint, self._sync(wanted=True))
 
     def _hear_a_rival(self, sender: Life, message: Sync) -> None:
-        """Somebody says that it is this node: one that wants to join is refused, and of two members one has to go.
+        """Handle a member list from another process that uses this node's id.
 
-        That is the one that knows fewer members, and of equals the later one. If it is this node the other has to say
-        so, and may not know of it yet.
+        A process that is still joining is rejected. Of two members, the one that knows fewer members must stop, or in a
+        tie the one that started later. If this node must stop, it sends its member list so that the other process
+        rejects it.
         """
         is_rival = sender.node == self._swim.me.node and sender.boot != self._swim.me.boot
         if not (is_rival and message.told and self.is_member):
@@ -218,7 +232,7 @@ class Joining:
             self._knock(its.member.endpoint, self._sync(wanted=False))
 
     def _let_in(self, its: Rumour, now_ms: int) -> Row | None:
-        """A process that is no member here speaks. None: it is not let in, now or at all."""
+        """Try to admit a sender that is not a member. Return its entry, or None if it cannot be admitted now."""
         life = its.member.life
         earlier = self._roster.of_node(life.node)
         if earlier is not None and earlier.life.boot != life.boot:
@@ -234,18 +248,18 @@ class Joining:
             if its.member.endpoint in self._seeds:
                 self._starting.add(its.member.endpoint)
             if not self._is_founder(life):
-                self._found_at_ms = max(self._found_at_ms, now_ms + YIELD_MS)  # that one is to begin, and to let us in
-                self._knock(its.member.endpoint, self._sync(wanted=True))  # it may not know of us
+                self._found_at_ms = max(self._found_at_ms, now_ms + YIELD_MS)  # the older node should bootstrap
+                self._knock(its.member.endpoint, self._sync(wanted=True))  # it may not know this node yet
             # A seed that has not replied may be a busy member of a running cluster, which must not get a rival.
             awaits_seed = now_ms < self._seeds_reply_by_ms and not self._starting.issuperset(self._seeds)
             if now_ms < self._found_at_ms or awaits_seed:
                 return None  # the other node repeats its request
             self._become(1, now_ms)
-        number = min(self._roster.joined_max + 1, NUMBER_MAX)  # several may have the same
+        number = min(self._roster.joined_max + 1, NUMBER_MAX)  # two members may get the same number
         return self._admit(Rumour(its.member, Standing.ALIVE, its.count, number), now_ms)
 
     def _is_founder(self, other: Life) -> bool:
-        """Of two that have not joined, who begins the cluster: whoever was started first, as far as clocks agree."""
+        """Return whether this node started before the other one, according to their clocks, and so should bootstrap."""
         mine = self._swim.me
         return (mine.boot, mine.node) < (other.boot, other.node)
 
@@ -256,7 +270,7 @@ class Joining:
         return row
 
     def on_view(self, row: Row, now_ms: int) -> None:
-        """A beat has said what that member's view is."""
+        """Start a member list exchange if the hash in the member's heartbeats has differed from ours for `sync_ms`."""
         if row.view == self._roster.view:
             if self._differs_since_ms:
                 self._differs_since_ms.pop(row.life, None)
@@ -268,19 +282,19 @@ class Joining:
             self._sync_again_ms = now_ms + max(self._profile.beat_ms // SYNC_PER_BEAT, members * SYNC_MS_PER_MEMBER)
             self._outbox.send(row.life, self._sync(wanted=True))
 
-    # --- ghosts ---------------------------------------------------------------------------------------------------
+    # --- members that were declared dead ------------------------------------------------------------------------------
 
     def on_ghost(self, gone: Gone, now_ms: int) -> None:
-        """A life that is over here speaks: it has to know, and not more often than it can answer."""
+        """Notify a sender that it was declared dead, at most once per heartbeat interval."""
         life = gone.member.life
         if gone.standing is Standing.LEFT:
-            return  # the last that it said may come after its farewell
+            return  # its last messages may arrive after its leave message
         if now_ms - self._told_at_ms.get(life, -self._profile.beat_ms) >= self._profile.beat_ms:
             self._told_at_ms[life] = now_ms
             self._knock(gone.member.endpoint, Rumours([gone.rumour]))
 
     def be_reborn(self, now_ms: int) -> None:
-        """Whoever gave this node up does not listen to its new life before it knows of it: tell everybody at once."""
+        """Announce the new incarnation to all members, which ignore its messages until they know it."""
         for row in self._roster.others:
             self._outbox.send(row.life, Sync([self._roster.mine.rumour], True))
         self._retry_at_ms = now_ms
@@ -289,7 +303,7 @@ class Joining:
 
     def tick(self, now_ms: int) -> None:
         if self._solo_at_ms is not None and now_ms >= self._solo_at_ms:
-            if now_ms >= self._solo_at_ms + LATE_MS:  # the own loop did not turn: answers may wait to be read
+            if now_ms >= self._solo_at_ms + LATE_MS:  # the loop was blocked, so replies may be waiting to be read
                 self._solo_at_ms = now_ms + LATE_MS
             else:
                 self._become(1, now_ms)
@@ -297,7 +311,7 @@ class Joining:
             self._retry(now_ms)
 
     def settle(self) -> None:
-        """Forget what was noted of those that are gone."""
+        """Drop the timestamps of members and tombstones that no longer exist."""
         if len(self._differs_since_ms) > len(self._roster.others):
             for life in [life for life in self._differs_since_ms if life not in self._roster]:
                 del self._differs_since_ms[life]
@@ -306,7 +320,7 @@ class Joining:
                 del self._told_at_ms[life]
 
     def deadline_ms(self) -> int | None:
-        """Nothing to try for a node that knows nobody and has seen nobody die."""
+        """Return when to contact seeds again or to start alone, or None if there is no address to try."""
         if self._swim.left:
             return None
         if self._seeds or self._roster.gone or self._swim.suspects_for_good or not self.is_member:

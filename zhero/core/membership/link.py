@@ -1,23 +1,16 @@
-"""A reliable, ordered link between two lives, over a network that loses messages silently.
+"""Reliable, ordered delivery between two incarnations, over a network that silently loses messages.
 
-libzmq drops what is queued in at least five places (reconnect, high-water marks, a peer that is not there yet, close,
-buffers at a break), so only a receipt counts. What is *posted* to a member is numbered from 1 per pair of lives; the
-receiver takes number n+1 after n and nothing else, and says how far it got on every frame it sends back, or in an empty
-one after `ACK_MS`. What has no receipt after `resend_ms` is said again, all of it, less and less often. But whoever is
-heard need not be waited for: a frame whose receipt says nothing new makes it be said again as soon as that could have.
-That is what a receiver answers to a number after a gap, so a link that has rested goes on with the first new message.
-What is *sent* is not numbered and may get lost. What only lets the other end forget something (`Settled`) is worth no
-frame of its own: it waits for one as a receipt does.
+libzmq can drop queued messages on a reconnect, at a high-water mark, before the peer exists, on close and when a
+connection breaks. Only an ack proves delivery.
 
-A session belongs to two lives and ends with either: so for each posted message there are two ends, it has arrived or
-that life is over, and never "maybe later". A frame on its way to a process that died may reach the next one on that
-port; it says to whom it is, and is not heard.
+A session connects two incarnations. It numbers reliable messages from 1, and the receiver accepts them only in that
+order. Every frame in the other direction carries a cumulative ack. If no ack arrives within `resend_ms`, the sender
+resends all messages in flight, with exponential backoff. Unreliable messages have no number and may be lost.
 
-Between two lives at most one frame per call of `pack`, unless they grow over `LINK_FRAME_BYTES`: a frame over the
-limit of the wire would kill the connection each time.
+A session ends when either incarnation ends. A reliable message therefore either arrives or the incarnation is gone; it
+never arrives later. Each frame names its receiver, so a new process on the same port ignores old frames.
 
-State: peer life -> its session. Bounds: under way at most `LINK_WINDOW_COUNT` and about `LINK_WINDOW_BYTES` per peer;
-the rest waits here, and `backlog` says how much.
+At most `LINK_WINDOW_COUNT` messages and about `LINK_WINDOW_BYTES` are in flight per peer. The rest are queued here.
 """
 
 from __future__ import annotations
@@ -35,31 +28,40 @@ from ..schema.messages import Frame, Message, Settled
 from ..schema.values import Life, Standing
 
 ACK_MS = 20
-"""A receipt waits so long for a frame that it can ride on."""
+"""Maximum time that an ack waits for an outgoing frame to carry it."""
 ACK_COUNT = 64
-"""After so many numbered messages it waits no longer."""
+"""Number of unacknowledged messages at which the receiver sends an ack at once."""
 STALE_SHARE = 10
-"""A bare receipt without news counts when `resend_ms` divided by this has passed: it did not cross what was said."""
+"""A repeated ack in a frame without reliable messages triggers a resend after `resend_ms` divided by this number.
+
+An earlier ack may have been sent before the message arrived.
+"""
 TRIP_KEEPS = 75
-"""Percent of the longest wait for a receipt that the next one leaves of it."""
+"""Percentage of the round-trip estimate that remains after each ack, unless the new measurement is higher."""
 TRIP_MAX_TIMES = 8
-"""A slow receipt makes the wait for the next ones longer, up to so many times."""
+"""Maximum factor by which slow round trips extend the ack timeout."""
 ROOMY_BYTES = 1024 * 1024
-"""Who has much to say waits while so much is under way: what others say meanwhile comes behind that."""
+"""Bytes in flight at which bulk senders wait, so that urgent messages are not delayed behind their data."""
 RESEND_MAX_TIMES = 8
-"""Times `resend_ms`: the longest wait before the same is said again."""
+"""Maximum backoff between resends, as a multiple of the ack timeout."""
 _MESSAGE, _SIZE = itemgetter(0), itemgetter(1)
 
 
 @dataclass(slots=True)
 class _Session:
-    """One pair of lives. Numbers `acked + 1 .. acked + len(under_way)` have been said and have no receipt.
+    """The state of the link to one peer. Each message is stored with its estimated size in bytes.
 
     Attributes:
-        riding: posted, and waits for the next frame, which leaves at `ack_at_ms` at the latest.
-        said_at_ms: when the first of them was said last, or became the first.
-        since_ms: the same, but when it was said for the first time.
-        trip_ms: how long a receipt takes to come, at the worst of late.
+        acked: The highest sequence number that the peer has acknowledged.
+        in_flight: Sent messages that are not acknowledged yet. The first one has the number `acked + 1`.
+        queued: Messages that do not fit into the window yet.
+        piggybacked: Messages that wait for the next frame, which leaves at `ack_at_ms` at the latest.
+        sent_at_ms: When the oldest message in flight was last sent, or became the oldest.
+        first_sent_at_ms: When the oldest message in flight was first sent, or became the oldest.
+        round_trip_ms: The longest recent time between sending a message and receiving its ack.
+        resend_factor: The current backoff, as a multiple of the ack timeout.
+        received: The highest sequence number received in order from the peer.
+        last_ack_sent: The value of `received` in the last frame to the peer.
     """
 
     acked: int = 0
@@ -77,29 +79,30 @@ class _Session:
     ack_at_ms: int | None = None
 
     def is_said(self, now_ms: int, resend_ms: int) -> None:
-        """The first of what is under way leaves now."""
+        """Record that the oldest message in flight is being sent, and set the resend timer."""
         self.said_at_ms = now_ms
         self.resend_at_ms = now_ms + self.patience_ms(resend_ms) * self.resend_times
 
     def is_receipted(self, now_ms: int) -> None:
-        """The first of what is under way has arrived. Two that are busy are not to be busy with repetitions, too."""
+        """Record that the oldest message in flight was acknowledged, and reset the backoff."""
+        # Track slow round trips, so that two busy nodes do not add needless resends to their load.
         self.trip_ms = max(now_ms - self.since_ms, self.trip_ms * TRIP_KEEPS // 100)
         self.said_at_ms = self.since_ms = now_ms
         self.resend_times = 1
 
     def patience_ms(self, least_ms: int) -> int:
-        """How long to wait for a receipt: `least_ms`, and longer where they take long."""
+        """Return how long to wait for an ack: at least `min_ms`, and longer if round trips are slow."""
         return least_ms if 2 * self.trip_ms <= least_ms else min(2 * self.trip_ms, TRIP_MAX_TIMES * least_ms)
 
     def has_to_say(self, now_ms: int) -> bool:
-        """Whether anything is new or due, or this session has nothing to wait for any more."""
+        """Return whether the session has queued messages or an expired timer, or has become idle."""
         resend_at_ms, ack_at_ms = self.resend_at_ms, self.ack_at_ms
         if self.waiting or (resend_at_ms is None and ack_at_ms is None):
             return True
         return (resend_at_ms is not None and now_ms >= resend_at_ms) or (ack_at_ms is not None and now_ms >= ack_at_ms)
 
     def fill(self) -> list[tuple[Message, int]]:
-        """Take what waits, as far as the window goes."""
+        """Move as many queued messages into flight as the window allows, and return them."""
         taken: list[tuple[Message, int]] = []
         self.waiting += self.riding
         self.riding = []
@@ -114,36 +117,36 @@ class _Session:
 
 
 class Link:
-    """All links of one node."""
+    """The reliable sessions between this node and all other members."""
 
     def __init__(self, me: Life, profile: Profile, outbox: Outbox) -> None:
         self._me = me
         self._profile = profile
         self._outbox = outbox
         self._sessions: dict[Life, _Session] = {}
-        self.awake: dict[Life, None] = {}  # who has something under way, waiting or to be receipted
+        self.awake: dict[Life, None] = {}  # peers with messages in flight or queued, or an ack to send
 
-    # --- who ------------------------------------------------------------------------------------------------------
+    # --- sessions -----------------------------------------------------------------------------------------------------
 
     def open(self, peer: Life) -> None:
-        """It is a member."""
+        """Start a session with a new member."""
         self._sessions.setdefault(peer, _Session())
 
     def close(self, peer: Life) -> None:
-        """That life is over: what was posted to it will not arrive, or has and nobody will know."""
+        """End the session with a departed member. Its unacknowledged messages may or may not have arrived."""
         self._sessions.pop(peer, None)
         self.awake.pop(peer, None)
         self._outbox.posted.pop(peer, None)
 
     def be_reborn(self, me: Life) -> None:
-        """The own life is over and the next one begins: so do all links."""
+        """Restart all sessions under this node's new incarnation."""
         self._me = me
         self._sessions = {peer: _Session() for peer in self._sessions}
         self.awake.clear()
         self._outbox.posted.clear()
 
     def backlog(self, peer: Life) -> int:
-        """Messages to that member that the window holds back."""
+        """Return the number of messages to the peer that do not fit into the window yet."""
         session = self._sessions.get(peer)
         return 0 if session is None else len(session.waiting)
 
@@ -153,20 +156,20 @@ class Link:
         return session.acked + 1 if session is not None and session.under_way else None
 
     def has_room(self, peer: Life) -> bool:
-        """Whether more can be said to that member without holding up what is urgent."""
+        """Return whether bulk data can be sent to the peer without delaying urgent messages."""
         session = self._sessions.get(peer)
         return session is None or (not session.waiting and session.under_way_bytes < ROOMY_BYTES)
 
-    # --- hearing --------------------------------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def receive(self, frame: Frame, now_ms: int) -> list[Message]:
-        """A frame of a member.
+        """Process the ack and the reliable messages in a member's frame.
 
         Returns:
-            Its numbered messages that are the next ones; what comes after a gap comes again.
+            The new reliable messages, in order. Messages after a gap are dropped, and the peer resends them.
         """
         session = self._sessions[frame.sender]
-        if session.under_way and frame.to is not None:  # what is said to all holds no receipt
+        if session.under_way and frame.to is not None:  # a frame without a receiver carries no ack
             self._take_receipt(session, frame, now_ms)
         if not frame.numbered or frame.first < 1:
             return []
@@ -175,7 +178,7 @@ class Link:
         session.received += len(fresh)
         self.awake[frame.sender] = None
         if not fresh or session.received - session.receipted >= ACK_COUNT:
-            session.ack_at_ms = now_ms  # said twice, or after a gap: the other end has to know where we are
+            session.ack_at_ms = now_ms  # after a duplicate or a gap, the sender needs our position at once
         elif session.ack_at_ms is None:
             session.ack_at_ms = now_ms + ACK_MS
         return fresh
@@ -183,6 +186,8 @@ class Link:
     def _take_receipt(self, session: _Session, frame: Frame, now_ms: int) -> None:
         ack = frame.ack
         if ack == session.acked:
+            # The peer is reachable but has acknowledged nothing new, so skip the backoff. A receiver also replies to a
+            # gap in this way, so a link recovers from an outage with its first new message.
             least_ms = self._profile.resend_ms // (1 if frame.numbered else STALE_SHARE)
             at_ms = max(now_ms, session.said_at_ms + session.patience_ms(least_ms))
             if session.resend_at_ms is None or at_ms < session.resend_at_ms:
@@ -195,15 +200,18 @@ class Link:
         session.is_receipted(now_ms)
         session.resend_at_ms = now_ms + session.patience_ms(self._profile.resend_ms) if session.under_way else None
 
-    # --- saying ---------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def pack(self, now_ms: int) -> None:
-        """Make frames of all that was sent and posted, and of the receipts and repetitions that are due."""
+        """Turn the messages in the outbox, and all acks and resends that are due, into frames.
+
+        Each peer gets one frame, unless its messages exceed `LINK_FRAME_BYTES`.
+        """
         outbox = self._outbox
         loose, posted = outbox.loose, outbox.posted
         outbox.loose, outbox.posted = {}, {}
         for peer in posted:
-            if peer in self._sessions:  # else that life is over
+            if peer in self._sessions:  # otherwise the peer has departed
                 self.awake[peer] = None
         for peer in [*self.awake]:
             session = self._sessions[peer]
@@ -211,6 +219,7 @@ class Link:
                 new = posted[peer]
                 messages, session.riding = session.riding + new, []
                 if type(new[0][0]) is Settled and len(new) == 1:
+                    # This message only lets the peer free memory, so it waits for the next frame as an ack does.
                     session.riding, session.ack_at_ms = messages, session.ack_at_ms or now_ms + ACK_MS
                 elif not loose and self._say_at_once(peer, session, messages, now_ms):
                     continue
@@ -222,7 +231,7 @@ class Link:
             self._say(peer, loose[peer], [], 0, self._sessions.get(peer))
 
     def _say_at_once(self, peer: Life, session: _Session, posted: list[tuple[Message, int]], now_ms: int) -> bool:
-        """Most of the time all fits into one frame and into the window, and nothing comes before it. False: not now."""
+        """Send the messages in one frame if they fit and nothing must go before them. Return whether they were sent."""
         size, before, count = sum(map(_SIZE, posted)), len(session.under_way), len(posted)
         if (
             session.waiting
@@ -256,12 +265,12 @@ class Link:
             *parts, last = _parts(fresh) or [[]]
             for part in parts:
                 ahead: list[Message] = []
-                if first == 1:  # the peer may know this node only by its `Sync`, and drops what strangers number
+                if first == 1:  # the peer drops reliable messages from a sender that has not introduced itself
                     ahead = [it for it in loose if _introduces(it)]
                     loose = [it for it in loose if not _introduces(it)]
                 self._say(peer, ahead, part, first, session)
                 first += len(part)
-            self._say(peer, loose, last, first if last else 0, session)  # a farewell comes after all else
+            self._say(peer, loose, last, first if last else 0, session)  # a leave message must come last
         if not session.under_way and session.ack_at_ms is None:
             del self.awake[peer]
 
@@ -277,7 +286,7 @@ class Link:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int | None:
-        """When `pack` has something to say without being asked."""
+        """Return the time at which the next ack or resend is due, or None."""
         least: int | None = None
         for peer in self.awake:
             session = self._sessions[peer]
@@ -287,32 +296,34 @@ class Link:
         return least
 
     def check(self) -> None:
-        """Raises:
-        Bug: a window is overrun, or a session that has something to do is not awake.
+        """Check the invariants of all sessions.
+
+        Raises:
+            Bug: A window is exceeded, a byte count is wrong, or a session has work but no timer.
         """
         for peer, session in self._sessions.items():
             if len(session.under_way) > LINK_WINDOW_COUNT:
-                raise Bug(f"{len(session.under_way)} messages are under way to {peer}")
+                raise Bug(f"{len(session.under_way)} messages are in flight to {peer}")
             about_bytes = sum(about for _, about in session.under_way) if session.under_way else 0
             if about_bytes != session.under_way_bytes:
-                raise Bug(f"the bytes under way to {peer} are miscounted")
+                raise Bug(f"the count of bytes in flight to {peer} is wrong")
             if bool(session.under_way) != (session.resend_at_ms is not None) or (
                 session.waiting and not session.under_way
             ):
-                raise Bug(f"nothing makes sure that {peer} gets what is under way to it")
+                raise Bug(f"the resend timer for {peer} does not match the messages in flight")
             if session.riding and session.ack_at_ms is None:
-                raise Bug(f"something waits for a frame to {peer}, and none is due")
+                raise Bug(f"messages wait for a frame to {peer}, but no frame is scheduled")
             if (session.under_way or session.ack_at_ms is not None) and peer not in self.awake:
-                raise Bug(f"something is to be said to {peer}, and nobody looks after it")
+                raise Bug(f"the session with {peer} has work but is not marked as active")
 
 
 def _introduces(message: Message) -> bool:
-    """Whether it makes its sender known as a member; the view of one that has left is a farewell."""
+    """Return whether the message introduces its sender as a member, which a sync from a leaving node does not."""
     return isinstance(message, Sync) and message.told[0].standing is not Standing.LEFT
 
 
 def _parts(messages: list[tuple[Message, int]]) -> list[list[Message]]:
-    """Cut what is too much for one frame."""
+    """Split messages into batches that each fit into one frame. An oversized frame would break the connection."""
     parts: list[list[Message]] = []
     room = -1
     for message, about_bytes in messages:

@@ -1,24 +1,25 @@
-"""Majority mode: who may start work while the cluster may be split.
+"""Majority mode: only the larger side of a network partition may start work.
 
-With `partition="available"` each side of a split works on, and a job that both sides hold may run on both. With
-"majority" a node starts, lends, plans, takes over and accepts only while it has a *licence*: enough members have just
-said that they count it. What runs goes on.
+With `partition="available"` each side of a partition keeps working, and a job that both sides hold may run twice. With
+`partition="majority"` a node needs a *quorum lease* to accept, schedule, assign or start jobs, and to take over shards.
+Jobs that are already running continue without it.
 
-A licence is earned by round trips. Every `beat_ms` this node asks each member (`Ping`, whose number is the instant at
-which it was asked, by this node's own clock), and a member answers only a life that it counts. An answer vouches for
-`fence_ms` from the instant of its question on: no clock of another is read, and a way that is open in one direction
-only earns nothing. On the other side a job of a member that is gone is not begun before `fence_ms`, and a tenth for
-clocks that drift, have passed since a majority has said that it does not count that life any more (`takeover.py`). Two
-majorities share a member, so the old home has stopped before the new one begins.
+A node renews its lease by pinging all members in every heartbeat interval. A member replies only to an incarnation that
+is in its member list. Each reply is a grant that is valid for `lease_ms` from the time at which the ping was sent, so
+only the local clock is used, and a connection that works in one direction grants nothing. The node has the lease while
+it holds grants from a majority.
 
-A majority of whom? Of those that were here when this node last had a licence: a member that joins has a seat at once,
-that of a dead one if there is any; one that has left has none any more, and the dead keep theirs for `FORGET_MS`. So a
-cluster that shrinks slowly goes on, and of a sudden split the larger side. Of two halves the one with the oldest member
-has it. After a restart the journal says who was here. There is no vote on all this, so two changes within a few seconds
-may leave two sides that each take themselves for the majority; whoever knows how many nodes there are sets `quorum`,
-and then only that number counts.
+Before the jobs of a departed member start elsewhere, a majority must confirm that it has removed the member, and
+`takeover_delay_ms` must pass (see `takeover.py`). Any two majorities share a member, so the old primary has stopped
+before the new one starts.
 
-State: life -> when it last vouched; node -> its seat. Bound: the roster, and those that are dead for less than that.
+The *voters* are the nodes that were members when this node last had the lease; after a restart they come from the
+journal. A new member becomes a voter at once, and replaces a dead voter if there is one. A member that leaves stops
+being a voter, and a dead one stops after `DEAD_VOTER_RETENTION_MS`. So a cluster that shrinks slowly keeps working, and
+after a sudden partition only the larger side does.
+
+Nodes do not run a consensus on the voters. Two changes within a few seconds can therefore leave two sides that both
+believe that they are the majority. The `quorum` setting prevents this by fixing the required number of nodes.
 """
 
 from __future__ import annotations
@@ -34,16 +35,20 @@ from ..schema.values import Life, NodeId, Standing
 from .roster import Gone, Roster
 
 FORGET_MS = 10_000
-"""A dead member counts for so long, of the time in which this node has a licence."""
+"""Time for which a dead member remains a voter. It passes only while this node has the lease."""
 UNKNOWN = 1 << 62
-"""Join number of a member that is known from before a restart."""
+"""Join number for a voter that is known only from the journal."""
 
 
 @dataclass(slots=True)
 class _Seat:
-    """One that counts, from `counts_at_ms` on or once it has vouched: a join alone makes no majority a minority.
+    """A node that counts when the size of a majority is computed.
 
-    `joined`: its join number; `gone_since_ms`: None: it is here.
+    Attributes:
+        join_number: The node's join number, used to break a tie.
+        counts_at_ms: When a new voter starts to count, unless it sends a grant earlier. The delay keeps a join from
+            turning a majority into a minority.
+        gone_since_ms: When the node stopped being a member, or None if it is one.
     """
 
     joined: int
@@ -52,11 +57,11 @@ class _Seat:
 
 
 class Majority:
-    """Whether this node may start anything, as far as splits go. Without majority mode it always may."""
+    """The quorum lease of this node. If majority mode is off, the node always has the lease."""
 
     def __init__(self, roster: Roster, profile: Profile, limits: Limits, outbox: Outbox) -> None:
         self.is_on = limits.majority
-        self.holds = not self.is_on  # whether this node may start, lend, plan, take over and accept
+        self.holds = not self.is_on
         self._quorum = limits.quorum
         self._roster = roster
         self._outbox = outbox
@@ -65,10 +70,10 @@ class Majority:
         self._grace_ms = max(limits.solo_after_ms, self.fence_ms)
         self._vouched_ms: dict[Life, int] = {}
         self._seats: dict[NodeId, _Seat] = {}
-        self._since_ms: int | None = None  # this node has had it since; None: it has none
+        self._since_ms: int | None = None  # None while this node has no lease
         self._had_one = False
         self._is_waited_for = self.is_on
-        self._waits_until_ms: int | None = None  # for the first one; None: this node has not joined
+        self._waits_until_ms: int | None = None  # None until this node has joined
         self._ask_at_ms = 0
         self._now_ms = 0
 
@@ -76,18 +81,19 @@ class Majority:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the first one may still come, so that callers wait instead of being refused."""
+        """Whether the first lease may still arrive, so that callers should wait instead of being refused."""
         if not self.is_on or self._had_one:
             return False
         return self._waits_until_ms is None or self._now_ms < self._waits_until_ms
 
     @property
     def takeover_ms(self) -> int:
-        """How long the jobs of one that is gone are left alone after a majority has given it up."""
+        """The time to wait before starting the jobs of a member that a majority has declared dead."""
+        # Add a tenth to the lease to allow for clock drift.
         return self.fence_ms * 11 // 10 if self.is_on else 0
 
     def is_enough(self, lives: Collection[Life]) -> bool:
-        """Whether these, and this node, are a majority."""
+        """Return whether the given members and this node together form a majority."""
         if not self.is_on:
             return True
         nodes = {life.node for life in lives if life in self._roster} | {self._roster.mine.life.node}
@@ -95,44 +101,45 @@ class Majority:
             return len(nodes) >= self._quorum
         seats = self._counting()
         if 2 * len(nodes) == len(seats):
+            # In an even split, the half with the oldest member wins.
             return min(seats, key=lambda node: (self._seats[node].joined, node)) in nodes
         return 2 * len(nodes) > len(seats)
 
     def _counting(self) -> list[NodeId]:
-        """Whose seats count."""
+        """Return the voters that already count."""
         return [node for node, it in self._seats.items() if it.counts_at_ms <= self._now_ms]
 
     def answers_since(self, life: Life, at_ms: int) -> bool:
-        """Whether that member has answered what it was asked after that instant; without majority mode it need not."""
+        """Return whether the member has answered a ping sent after `at_ms`. Always True if majority mode is off."""
         return not self.is_on or self._vouched_ms.get(life, 0) > at_ms
 
     def why_not(self) -> str:
-        """Why this node may not start anything, for people."""
+        """Return a message for users that explains why this node has no lease."""
         seen = 1 + len(self._vouching())
         if self._quorum:
-            return f"{seen} members see one another, and quorum is {self._quorum}"
-        return f'{seen} of {len(self._counting())} members see one another, and partition is "majority"'
+            return f"too few members are reachable ({seen}), and quorum is {self._quorum}"
+        return f'only {seen} of {len(self._counting())} members are reachable, and partition is "majority"'
 
     # --- changing -------------------------------------------------------------------------------------------------
 
     def remember(self, nodes: Iterable[NodeId]) -> None:
-        """Who was here when this node's journal ended."""
+        """Add the nodes that were members before the restart, according to the journal, as voters."""
         for node in nodes:
             self._seats.setdefault(node, _Seat(UNKNOWN))
 
     def on_vouched(self, sender: Life, asked_ms: int, now_ms: int) -> None:
-        """That member counts this node, or did when it answered."""
+        """Record a member's reply to the ping that this node sent at `pinged_at_ms`."""
         if self.is_on and self._vouched_ms.get(sender, 0) < asked_ms <= now_ms:
             self._vouched_ms[sender] = asked_ms
             if sender.node in self._seats:
                 self._seats[sender.node].counts_at_ms = 0
 
     def be_reborn(self) -> None:
-        """Whoever vouched did so for the life that is over."""
+        """Discard all grants, because they were given to the previous incarnation."""
         self._vouched_ms.clear()
 
     def notice(self, now_ms: int) -> None:
-        """At the begin of each turn and of each settling: does it still, or again, have one?"""
+        """Gain or lose the lease according to the current grants. Call this before each input and after changes."""
         if not self.is_on:
             return
         self._now_ms = now_ms
@@ -152,7 +159,7 @@ class Majority:
             self._outbox.tell(MajorityLost(self.why_not()))
 
     def take_end_of_wait(self) -> bool:
-        """Whether callers that waited for the first one may go on; once."""
+        """Return True once, when the callers that waited for the first lease can continue."""
         ended = self._is_waited_for and not self.is_awaited
         self._is_waited_for = self._is_waited_for and not ended
         return ended
@@ -162,7 +169,7 @@ class Majority:
         return [life for life, asked_ms in self._vouched_ms.items() if asked_ms > since_ms and life in self._roster]
 
     def _seat(self, now_ms: int) -> None:
-        """Who counts: those that are here, and for a while those that were."""
+        """Add new members to the voters, and remove voters that have left or have been dead for long enough."""
         here = {row.life.node: row.joined for row in self._roster if row.joined}
         if self._since_ms is not None or not self._had_one:
             for node, joined in here.items():
@@ -194,17 +201,18 @@ class Majority:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        """Ask everybody again."""
+        """Ping all members to renew the lease, once per heartbeat interval."""
         if not self.is_on or now_ms < self._ask_at_ms:
             return
         self._ask_at_ms = now_ms + self._beat_ms
         for row in self._roster.others:
+            # The ping's number is the time of sending, and the reply returns it.
             self._outbox.send(row.life, Ping(now_ms))
         for life in [life for life in self._vouched_ms if life not in self._roster]:
             del self._vouched_ms[life]
 
     def deadline_ms(self) -> int | None:
-        """When all are asked again, or whoever waits for the first licence is refused."""
+        """Return the time of the next pings or the end of the wait for the first lease, whichever comes first."""
         if not self.is_on:
             return None
         deadlines = [self._ask_at_ms] if self._roster.others else []

@@ -1,13 +1,13 @@
-"""Who is a member, as one: wires link, rumours, probes and joining, and sorts what arrives.
+"""The entry point of the membership layer: it connects the components and filters incoming frames.
 
-A frame is heard if it is to this life, or to whoever is here, and:
+A frame that is addressed to another incarnation is dropped. For other frames the sender decides what happens:
 
-- its sender is a member: it was just heard, its receipts and numbered messages go through the link;
-- its sender's life is over: it is told so, and nothing else it says counts;
-- its sender is a stranger: a client may ask, a process that wants to join says `Sync`, and a member of which this one
-  has not heard may suspect it. The rest is dropped.
+- From a member, the frame counts as a sign that it is alive, and its ack and reliable messages go through the link.
+- From a departed incarnation, only updates about this node are applied. A dead sender is notified that it is dead.
+- From any other sender, only client requests, join requests, identity conflicts and updates about this node are
+  accepted.
 
-What is about jobs is handed on to the engine.
+Messages that are not about membership are returned to the engine.
 """
 
 from __future__ import annotations
@@ -50,21 +50,21 @@ from .swim import Swim
 
 OF_CLIENTS = (Request, GiveUp, Hello)
 DRIFTS_APART_MS = 50
-"""In so many ms the clocks of two members drift apart by one at most: each goes wrong by 1 % in the worst case."""
+"""The shortest time in which the clocks of two members can drift 1 ms apart, if each is wrong by at most 1 %."""
 ASK_TASKS_MS = 2_000
-"""A task table is not asked for again so soon after it has come: beats that were on their way tell of earlier ones."""
+"""Minimum time between receiving a task table and requesting it again. Heartbeats in transit may have an old hash."""
 ASK_AGAIN_MS = 10_000
-"""Nor while the answer is on its way, which may take long."""
+"""Time after which an unanswered request for a task table is repeated. The reply can be slow."""
 
 
 class Membership:
-    """This node's place among the others.
+    """Keeps this node's member list up to date, and handles all membership messages.
 
     Args:
-        on_joined: called when it has become a member.
-        on_reborn: called when it goes on under its next life, with the one before.
-        on_tasks_changed: called when another member has said what it can run.
-        busy: how many jobs this node holds.
+        on_joined: Called when this node has become a member.
+        on_rejoined: Called with the previous incarnation when this node has rejoined as a new one.
+        on_tasks_changed: Called when another member's task table has changed.
+        count_assigned: Returns the number of jobs that are assigned to this node.
     """
 
     def __init__(
@@ -115,14 +115,14 @@ class Membership:
     # --- input ----------------------------------------------------------------------------------------------------
 
     def start(self, seeds: Sequence[str], has_elder: bool, now_ms: int) -> None:
-        """Look for the others."""
+        """Start looking for other members. See `Joining.start`."""
         self._joining.start(seeds, has_elder, now_ms)
 
     def on_seeds(self, seeds: Sequence[str], now_ms: int) -> None:
         self._joining.on_seeds(seeds, now_ms)
 
     def notice(self, now_ms: int) -> int:
-        """Before all else in a turn: has this node slept? Returns: for how many ms."""
+        """Return for how many milliseconds the process was paused, and update the lease. Call this before any input."""
         late_ms = self._detector.notice(now_ms)
         if self.majority.is_on:
             self.majority.notice(now_ms)
@@ -135,21 +135,21 @@ class Membership:
         self._detector.on_probed(life, found, now_ms)
 
     def receive(self, frame: Frame, now_ms: int) -> list[Message]:
-        """Hear a frame.
+        """Handle the membership messages in a frame.
 
         Returns:
-            What in it is not about membership: of a member, or of a client.
+            The remaining messages, which come from a member or a client.
         """
         sender, me = frame.sender, self._roster.mine.life
         if frame.to is not None and frame.to != me:
-            return []  # for another process, or for a life that is over: whoever said it learns so by our beats
+            return []  # for another process or an old incarnation; our heartbeats correct the sender
         row = self._roster.rows.get(sender)
         if row is self._roster.mine:
             return []
         if row is not None:
             if frame.to is None and not frame.numbered and len(frame.messages) == 1:
                 (beat,) = frame.messages
-                if type(beat) is Heartbeat:  # nearly all that an idle node hears
+                if type(beat) is Heartbeat:  # fast path: an idle node receives little else
                     self._hear_beat(row, beat, now_ms)
                     return []
             return self._receive_from(row, frame, now_ms)
@@ -158,7 +158,7 @@ class Membership:
             return frame.messages
         self._agenda.cluster = True
         if gone is not None:
-            self._hear_about_me(frame, now_ms)  # each may have given up the other
+            self._hear_about_me(frame, now_ms)  # both nodes may have declared each other dead
             self._joining.on_ghost(gone, now_ms)
             return []
         return self._receive_from_stranger(frame, now_ms)
@@ -171,7 +171,7 @@ class Membership:
         return messages
 
     def _hear_gossip(self, row: Row, messages: list[Message], now_ms: int) -> list[Message]:
-        """Returns: those that are none."""
+        """Handle the membership messages from a member, and return its other messages."""
         self._agenda.cluster = True
         rest: list[Message] = []
         for message in messages:
@@ -181,11 +181,11 @@ class Membership:
             elif isinstance(message, Rumours) and any(
                 told.member.life == row.life and told.standing is Standing.LEFT for told in message.told
             ):
-                self._farewells.append((row.life, message))  # after all else that it has said
-            elif row.life in self._roster:  # it may have said farewell just now
+                self._farewells.append((row.life, message))  # handled after the sender's other messages
+            elif row.life in self._roster:  # an earlier message may have removed it
                 try:
                     hear(row.life, message, now_ms)
-                except Exception as error:  # whatever it says
+                except Exception as error:  # a bad message must not stop this node
                     self._outbox.tell(misbehaved(row.life, message, error))
         if row.life in self._roster:
             self._detector.heard(row, now_ms)
@@ -202,7 +202,7 @@ class Membership:
             elif isinstance(message, Sync):
                 self._joining.on_sync(frame.sender, message, now_ms)
                 row = self._roster.get(frame.sender)
-                if row is not None:  # it is no stranger any more
+                if row is not None:  # the sender has just been admitted
                     return rest + self._receive_from(row, replace(frame, messages=frame.messages[place:]), now_ms)
             elif isinstance(message, IdentityInUse):
                 self._on_identity_in_use(frame.sender, message, now_ms)
@@ -212,7 +212,7 @@ class Membership:
         return rest
 
     def _hear_about_me(self, frame: Frame, now_ms: int) -> None:
-        """One that is no member here says that this life is over there, or suspected: that is all that it may say."""
+        """Apply the updates about this node from a sender that is not a member, and ignore all its other updates."""
         for message in frame.messages:
             if isinstance(message, Rumours):
                 about_me = [told for told in message.told if told.member.life == self._roster.mine.life]
@@ -220,7 +220,7 @@ class Membership:
                 self._answer_stranger(frame.sender, message, about_me)
 
     def _answer_stranger(self, sender: Life, message: Rumours, about_me: list[Rumour]) -> None:
-        """A member of which this one has not heard says who it is, so that it can be refuted, and met."""
+        """Introduce this node to an unknown member that suspects it, so that the suspicion can be refuted."""
         its = next((told for told in message.told if told.member.life == sender and is_valid(told.member)), None)
         suspected = any(told.standing is Standing.SUSPECT for told in about_me)
         if its is not None and suspected and sender not in self._roster.gone:
@@ -231,20 +231,20 @@ class Membership:
         return bool(self._farewells)
 
     def hear_farewells(self, now_ms: int) -> None:
-        """Those that left with this frame are gone, now that all that they said has been heard."""
+        """Remove the members whose leave messages were deferred until their other messages had been handled."""
         farewells, self._farewells = self._farewells, []
         for sender, message in farewells:
             self._swim.on_rumours(sender, message, now_ms)
 
-    # --- beats and task tables ------------------------------------------------------------------------------------
+    # --- heartbeats and task tables -----------------------------------------------------------------------------------
 
     @property
     def beat_ms(self) -> int:
-        """From one beat to the next."""
+        """The interval between two heartbeats at the current cluster size."""
         return self._swim.beat_ms
 
     def beat(self, now_ms: int, slots: int, full: int) -> Frame:
-        """What this node publishes; its heart puts the number and the age in."""
+        """Return the heartbeat to publish. The heartbeat thread fills in the sequence number and the loop lag."""
         mine = self._roster.mine
         beat = Heartbeat(0, mine.joined, self._roster.view, mine.tasks, slots, self._busy(), 0, at_ms=now_ms, full=full)
         beat.protocol = PROTOCOL
@@ -257,14 +257,15 @@ class Membership:
 
     def _hear_beat(self, row: Row, beat: Heartbeat, now_ms: int) -> None:
         if not is_valid_heartbeat(beat):
-            self._outbox.tell(PeerMisbehaved(row.life, "publishes numbers that no member has"))
+            self._outbox.tell(PeerMisbehaved(row.life, "sent a heartbeat with invalid numbers"))
             return
         row.protocol = beat.protocol
         self._detector.on_beat(row, beat, now_ms)
         self._responsiveness.on_heartbeat(row, self.beat_ms)
         if beat.at_ms:
             behind_ms = now_ms - beat.at_ms
-            # The least is nearest the truth: all else was on its way for longer. It creeps, for clocks drift.
+            # The smallest offset is the most accurate, because it includes the least transit time. Let the estimate
+            # rise slowly to follow clock drift.
             creep_ms = 1 + self.beat_ms // DRIFTS_APART_MS
             row.behind_ms = behind_ms if row.behind_ms is None else min(behind_ms, row.behind_ms + creep_ms)
         self._detector.heard(row, now_ms)
@@ -276,14 +277,14 @@ class Membership:
             self._look_up_tasks(row, beat.tasks, now_ms)
 
     def _look_up_tasks(self, row: Row, tasks: int, now_ms: int) -> None:
-        """What that member can run is what another one can, or has to be asked for."""
+        """Copy a member's task table from another member with the same hash, or else request it."""
         alike = next((other for other in self._roster if other.tasks == tasks), None)
         if alike is not None:
             row.specs, row.tasks = dict(alike.specs), tasks
             self._agenda.cluster = True
             self._on_tasks_changed(now_ms)
             return
-        # Who arrives shows them anyway, where there are few.
+        # In a small cluster, members send their table to a new member without being asked, so wait for that first.
         first_ms = now_ms if self._roster.is_crowd else now_ms + ASK_TASKS_MS
         if now_ms >= self._ask_tasks_at_ms.setdefault(row.life, first_ms):
             self._ask_tasks_at_ms[row.life] = now_ms + ASK_AGAIN_MS
@@ -293,7 +294,7 @@ class Membership:
         self.show_tasks(sender)
 
     def show_tasks(self, to: Life) -> None:
-        """Say what this node can run."""
+        """Send this node's task table and all pauses to a member."""
         mine = self._roster.mine
         specs = list(mine.specs.values())
         pauses = self._roster.pauses.known
@@ -306,13 +307,13 @@ class Membership:
         told = {spec.name: spec for spec in message.specs}
         row.specs = {name: spec for name, spec in islice(told.items(), TASKS_MAX_COUNT) if is_valid_spec(spec)}
         if len(row.specs) < len(told):
-            self._outbox.tell(PeerMisbehaved(sender, f"has {len(told) - len(row.specs)} tasks that can't be"))
-        row.tasks = message.hash or hash_of(told)  # as its beats say it: else it would be asked again and again
-        if not message.hash:  # only the first release leaves it out; its first beat says the same, but later
+            self._outbox.tell(PeerMisbehaved(sender, f"sent {len(told) - len(row.specs)} invalid task definitions"))
+        row.tasks = message.hash or hash_of(told)  # must match its heartbeats, or we would keep requesting the table
+        if not message.hash:  # only the first release omits the hash; its first heartbeat confirms this later
             row.protocol = 0
         elif row.protocol is None:  # at least this; the first heartbeat gives the exact number
             row.protocol = 1
-        if not row.beats_count:  # it has just come: what waits here need not wait for its first beat
+        if not row.beats_count:  # a new member can be given jobs before its first heartbeat
             row.slots = message.slots
         self._roster.pauses.learn(filter(is_valid_pause, message.pauses), now_ms)
         self._on_tasks_changed(now_ms)
@@ -325,16 +326,16 @@ class Membership:
         if message.member.life.node == self._roster.mine.life.node and is_valid(message.member):
             self._outbox.tell(IdentityTaken(message.member))
 
-    # --- being one ------------------------------------------------------------------------------------------------
+    # --- this node's membership ---------------------------------------------------------------------------------------
 
     @property
     def is_member(self) -> bool:
-        """False: it still looks for the others."""
+        """Whether this node has joined a cluster or started one."""
         return self._joining.is_member
 
     @property
     def is_doubtful(self) -> bool:
-        """Whether it does not know if the others, or enough of them, still count it."""
+        """Whether this node may have been declared dead during a pause, or has no quorum lease."""
         return self._detector.is_doubtful or not self.majority.holds
 
     def _be_reborn(self, before: Life, now_ms: int) -> None:
@@ -350,7 +351,7 @@ class Membership:
         self._joining.withdraw()
 
     def statuses(self, owner: Life | None, degraded: int, now_ms: int) -> list[MemberStatus]:
-        """What is known of each member, in the order in which they joined."""
+        """Return the status of each member, in the order of joining."""
         rows = sorted(self._roster, key=lambda row: (row.joined or 1 << 62, row.life))
         return [self._status(row, owner, degraded, now_ms) for row in rows]
 
@@ -380,7 +381,7 @@ class Membership:
         self.majority.tick(now_ms)
 
     def settle(self, now_ms: int) -> None:
-        """After any change."""
+        """Update the lease and drop the state of departed members. Call this after any change."""
         self.majority.notice(now_ms)
         self._detector.settle()
         self._joining.settle()
@@ -399,8 +400,10 @@ class Membership:
         )
 
     def check(self) -> None:
-        """Raises:
-        Bug: an invariant does not hold.
+        """Check the invariants of the link and the member list.
+
+        Raises:
+            Bug: An invariant does not hold.
         """
         self.link.check()
         self._roster.check()

@@ -1,12 +1,10 @@
-"""What is paused: jobs that are accepted and not started, in the whole cluster.
+"""Pauses: rules that keep accepted jobs from starting anywhere in the cluster.
 
-Every member knows all pauses and keeps to them at home, so there is nobody to ask, and nothing to wait for when a
-member dies. Whoever is told of one tells the others at once. They stand beside the task table, and count in its hash:
-so who joins later, or was cut off, is seen to lack one by its beats, and hears it with the table. Of two words about
-the same jobs the later one counts, by the time of day. A pause that was lifted is remembered for a day, or somebody who
-was away would bring it back.
+Every member stores all pauses and applies them to its own shards, so pauses need no coordinator and no failover. A
+member that is asked to pause or resume a task sends the update to all others at once. Pauses travel with the task table
+and are part of its hash, so the heartbeats of a member reveal that it has missed an update.
 
-State: (task, params) -> the last word. Bound: `PAUSES_MAX_COUNT`; beyond it no new pause is taken.
+The store holds the latest update for each task and argument filter, up to `PAUSES_MAX_COUNT`.
 """
 
 from __future__ import annotations
@@ -17,57 +15,57 @@ from ..limits import PAUSES_MAX_COUNT, TOMBSTONE_MS
 from ..schema.values import NO_PARAMS, Pause
 
 Matches = Callable[[bytes, bytes], bool]
-"""Encoded params of a job, and some of a pause -> whether the job has all of these, with these values."""
+"""A function that returns whether a job's encoded arguments contain all the names and values of a pause's filter."""
 
 
 def never(params: bytes, where: bytes) -> bool:
-    """Of an engine that can't read params."""
+    """Match no job. This is the default for an engine that cannot decode arguments."""
     return False
 
 
 class Pauses:
-    """What one member knows.
+    """The pauses that this node knows.
 
     Attributes:
-        tasks: those of which no job starts; the same object for ever.
-        ahead_ms: what the time of day has more than the engine's clock.
-        has_changed: since somebody last acted on it, and set it back.
+        tasks: Names of the tasks that are paused completely. The set is updated in place, so callers may keep it.
+        wall_clock_offset_ms: Wall clock minus engine clock.
+        has_changed: Whether the active pauses have changed. The caller resets it after handling the change.
     """
 
     def __init__(self, matches: Matches = never) -> None:
         self._matches = matches
         self._known: dict[tuple[str, bytes], Pause] = {}
-        self._some: dict[str, list[bytes]] = {}  # task -> params, of which jobs that have them do not start
+        self._some: dict[str, list[bytes]] = {}  # task -> argument filters of its partial pauses
         self.tasks: set[str] = set()
         self.ahead_ms = 0
         self.has_changed = False
 
     @property
     def known(self) -> list[Pause]:
-        """All, also those that were lifted: what others are told."""
+        """All stored pauses, including lifted ones, for sending to other members."""
         return list(self._known.values())
 
     @property
     def active(self) -> list[Pause]:
-        """Those that hold, by task."""
+        """The pauses that are in effect, sorted by task."""
         return sorted((it for it in self._known.values() if not it.lifted), key=lambda it: (it.task, it.where))
 
     def now(self, now_ms: int) -> int:
-        """The time of day."""
+        """Convert engine time to wall-clock time."""
         return now_ms + self.ahead_ms
 
     def is_full(self, pause: Pause) -> bool:
-        """Whether there is no room for that one."""
+        """Return whether the pause is new and the store is full."""
         return len(self._known) >= PAUSES_MAX_COUNT and (pause.task, pause.where) not in self._known
 
     def word(self, task: str, where: bytes, for_ms: int, now_ms: int, *, lifted: bool) -> Pause:
-        """What somebody says now, later than all that was said of these jobs before."""
+        """Create an update that pauses or resumes jobs, with a timestamp later than all earlier updates for them."""
         before, now = self._known.get((task, where)), self.now(now_ms)
         at_ms = now if before is None else max(now, before.at_ms + 1)
         return Pause(task, where, at_ms, now + for_ms if for_ms else 0, lifted)
 
     def learn(self, told: Iterable[Pause], now_ms: int) -> None:
-        """Somebody has said that."""
+        """Merge pause updates into the store. For the same task and filter, the later wall-clock timestamp wins."""
         now = self.now(now_ms)
         for pause in told:
             before = self._known.get((pause.task, pause.where))
@@ -79,9 +77,10 @@ class Pauses:
                 self._change()
 
     def tick(self, now_ms: int) -> None:
-        """Those whose time is up are lifted; what was lifted long ago is forgotten."""
+        """Remove pauses that have expired, and pauses that were lifted long ago."""
         now = self.now(now_ms)
         for key, pause in list(self._known.items()):
+            # A lifted pause is kept for a day. Otherwise a member that was away could bring the pause back.
             if pause.lifted and pause.at_ms + TOMBSTONE_MS <= now:
                 del self._known[key]
             elif not pause.lifted and 0 < pause.until_ms <= now:
@@ -89,7 +88,7 @@ class Pauses:
                 self._change()
 
     def deadline_ms(self) -> int | None:
-        """When the next one ends by itself."""
+        """Return the engine time at which the next pause expires, or None."""
         ends = [it.until_ms for it in self._known.values() if it.until_ms and not it.lifted]
         return min(ends) - self.ahead_ms if ends else None
 
@@ -105,7 +104,11 @@ class Pauses:
 
     @property
     def some(self) -> tuple[Callable[[str, bytes], bool] | None, set[str]]:
-        """Task and params -> whether that job is held back, where others of its task are not; and these tasks."""
+        """The pauses that affect only jobs with certain arguments.
+
+        The value is a pair: a function of task name and arguments that returns whether a job is paused (None if there
+        are no such pauses), and the names of the affected tasks.
+        """
         return (self._holds if self._some else None), set(self._some)
 
     def _holds(self, task: str, params: bytes) -> bool:

@@ -17,7 +17,7 @@ from .link import RESEND_MAX_TIMES, Link
 from .roster import Roster, Row
 
 UNRESPONSIVE_TIMES = RESEND_MAX_TIMES + 2
-"""Times `resend_ms`: long enough for the link to resend the message after a network partition has healed."""
+"""Timeout as a multiple of `resend_ms`: long enough for the link to resend after a network partition has healed."""
 
 
 @dataclass(slots=True)

@@ -1,17 +1,10 @@
-"""Who is here: one row per member, the node's own first, and who was here before.
+"""The member list: the live members of the cluster, the departed ones, and the tasks that each member can run.
 
-A member is its life (node, boot, life). Lives of one node are ordered, the later one holds; DEAD and LEFT are final for
-a life, so whoever was given up comes back under a new one. Within a life, what has the higher count of refutations
-holds; at the same count a suspicion outweighs being alive.
+A member is identified by its incarnation: node id, boot time and rejoin count. The incarnations of one node are
+ordered, and the latest one wins. DEAD and LEFT are final states, so a node that was declared dead must rejoin as a new
+incarnation. Within an incarnation the higher refute count wins, and at the same count SUSPECT overrides ALIVE.
 
-Each member's clock is followed through its heartbeats, so that instants of its shard can be put on this node's clock
-when it is taken over: late by what a heartbeat was under way, never early.
-
-State: life -> row of the living (alive or suspect); node -> its living life; life -> those that are gone, the oldest
-first. Bounds: `MEMBERS_MAX_COUNT` each. `view` is a hash of who is living, with their join numbers: equal views have
-equal hashes. `specs` is what the members can run, all together: what an enqueue and a schedule are checked against.
-`mixed` has the tasks that are not the same everywhere -> how many members have another definition than the one that
-counts here. `matched` is what jobs wanted since members last changed: who may run that is known.
+The list holds at most `MEMBERS_MAX_COUNT` live members and as many departed ones.
 """
 
 from __future__ import annotations
@@ -30,33 +23,42 @@ from ..schema.values import Life, Member, NodeId, Pause, Rumour, Standing, TaskS
 from .pauses import Matches, Pauses, never
 
 CROWD_COUNT = 16
-"""Of more members than that, what beats say is not said to each besides."""
+"""Cluster size above which members rely on heartbeats to announce changes, instead of also sending messages."""
 HEARD_COUNT = 25
-"""A node hears no more beats than about so many in the span of one, however many members there are."""
+"""Approximate maximum number of heartbeats that a node receives per `Profile` interval, in a cluster of any size."""
 _OPTIONS_COUNT = 13
-"""So many options of a task are known to members of each version: the first ones of `TaskSpec`."""
+"""Number of leading `TaskSpec` fields that every release knows."""
 
 
 @dataclass(slots=True)
 class Row:
-    """A member.
+    """A live member (ALIVE or SUSPECT), as this node sees it.
 
     Attributes:
-        life: that of `member`.
-        specs: task name -> its definition there; `tasks`: hash of them, as the member says; 0: not heard yet.
-        runs: what it may run, of all that jobs have wanted so far (`Roster.match`).
-        capacity: of the own row, unfinished jobs that its executor wants to hold.
-        slots, busy: how many it wants to hold and does, as its last beat said, or before the first its task table.
-        count, joined: see `Rumour`.
-        heard_at_ms: when it was last heard, by itself or through another.
-        beats_count: number of its last beat; 0: none has arrived, so there was no connection to it yet.
-        view: as its last beat said.
-        lagging: its loop is late, as a beat said that came at `late_at_ms`. `paused`: its listener is.
-        age_ms: how long it had not turned at its last beat.
-        full: how much of what it may hold it does, in percent, as its last beat said.
-        leaves: it will soon be gone, as it has said with a receipt.
-        protocol: what it understands, see `PROTOCOL`; 0: it is of the first release; None: not heard yet.
-        behind_ms: what its clock lacks to this node's, or a little more; None: not known yet.
+        info: The member's name, addresses and version.
+        incarnation: Shortcut for `info.incarnation`.
+        specs: The member's task table, by task name.
+        eligible_work: The kinds of job that the member may run, among those passed to `MemberList.match_workers`.
+        capacity: Number of unfinished jobs that the executor wants to hold. Set only for the local member.
+        tasks_hash: The hash that the member reports for its task table, or 0 if the table has not arrived yet.
+        slots: Number of jobs that the member wants to hold, from its last heartbeat or else from its task table.
+        busy: Number of jobs that the member held at its last heartbeat.
+        state: ALIVE or SUSPECT. The local member becomes LEFT when it leaves.
+        refute_count: How often the member has refuted a suspicion.
+        join_number: Position in the order of joining, from 1, or 0 if the member has not joined yet.
+        last_seen_at_ms: Time of the last sign that the member is alive, direct or through another member.
+        heartbeat_count: Sequence number of the last heartbeat, or 0 if none has arrived yet.
+        view_hash: Hash of the member's own member list, from its last heartbeat.
+        is_lagging: Whether a recent heartbeat reported that the member's event loop is blocked.
+        lagged_at_ms: Arrival time of the last heartbeat that reported a blocked event loop.
+        is_listener_paused: Whether the member temporarily accepts no new connections.
+        loop_lag_ms: How long the member's event loop had been blocked at its last heartbeat.
+        full_percent: How much of its job storage the member used at its last heartbeat.
+        is_leaving: Whether the member has announced in a replication ack that it is about to leave.
+        protocol: The member's `PROTOCOL` version: 0 for the first release, None if not known yet.
+        clock_offset_ms: Local clock minus the member's clock, or None if not known yet. It converts the timestamps of a
+            shard that is taken over. It includes the transit time of a heartbeat, so a converted time may be slightly
+            late but is never early.
     """
 
     member: Member
@@ -88,22 +90,22 @@ class Row:
 
     @property
     def lacks_workers(self) -> bool:
-        """It has said that it has none, or takes no jobs any more."""
+        """Whether the member has reported that it has no workers or accepts no more jobs."""
         return self.beats_count > 0 and not self.has_workers
 
     def lacks(self, task: str) -> bool:
-        """It has said what it can run, and that is not among it."""
+        """Return whether the member's task table is known and does not contain the task."""
         return self.tasks != 0 and task not in self.specs
 
     @property
     def rumour(self) -> Rumour:
-        """What this node says of it."""
+        """The update that describes this member to other nodes."""
         return Rumour(self.member, self.standing, self.count, self.joined)
 
 
 @dataclass(slots=True)
 class Gone:
-    """A life that is over. `standing`: DEAD or LEFT; `sure`: see `Rumour`."""
+    """The tombstone of an incarnation that has died or left. See `Member` and `MemberUpdate` for the fields."""
 
     member: Member
     standing: Standing
@@ -115,17 +117,27 @@ class Gone:
 
     @property
     def rumour(self) -> Rumour:
-        """What this node says of it."""
+        """The update that describes this departure to other nodes."""
         return Rumour(self.member, self.standing, self.count, self.joined, self.sure)
 
 
 class Roster:
-    """All members that this node knows of."""
+    """All members that this node knows, including itself.
+
+    Attributes:
+        local: The entry of this node.
+        members: The live members by incarnation, starting with this node.
+        others: The live members except this node, sorted by incarnation so that all nodes use the same order. A change
+            creates a new list, so callers may remove members while they iterate.
+        departed: Tombstones by incarnation, oldest first.
+        specs: The tasks of all members together. Enqueue calls and schedules are checked against them.
+        mismatch_counts: For each task, the number of members whose definition conflicts with the one in `specs`.
+        matched_work: The kinds of job for which `Member.eligible_work` is up to date.
+    """
 
     def __init__(self, me: Member, matches: Matches = never) -> None:
-        """`matches`: see `Pauses`."""
         self.pauses = Pauses(matches)
-        # Nothing about it has still to be heard.
+        # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.mine = Row(me, me.life, tasks=hash_of({}), beats_count=1, protocol=PROTOCOL)
         self.gone: dict[Life, Gone] = {}
         self.specs: dict[str, TaskSpec] = {}
@@ -133,15 +145,13 @@ class Roster:
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
         self.matched: set[Work] = set()
-        self.renamed: list[Work] = []  # since the engine last took them
-        self.arrived: list[Row] = []  # since the engine last took them
+        self.renamed: list[Work] = []  # cleared by the reader
+        self.arrived: list[Row] = []  # cleared by the engine, like `new_departures`
         self.departed: list[Gone] = []
-        self.grown_at_ms: int | None = None  # when the last one was added
+        self.grown_at_ms: int | None = None
         self.rows = {me.life: self.mine}
         self._lives: dict[NodeId, Life] = {me.life.node: me.life}
         self._view: int | None = None
-        # The living ones but this node, in the order of their lives: the same wherever the same are known. A change
-        # makes a new list, so whoever goes through one may remove members.
         self.others: list[Row] = []
         self._peers: list[Row] | None = None
 
@@ -154,21 +164,21 @@ class Roster:
         return life in self.rows
 
     def get(self, life: Life) -> Row | None:
-        """The row of a living member."""
+        """Return the live member with this incarnation, or None."""
         return self.rows.get(life)
 
     def of_node(self, node: NodeId) -> Row | None:
-        """The row of the living life of that node."""
+        """Return the live member with this node id, or None."""
         life = self._lives.get(node)
         return None if life is None else self.rows[life]
 
     def now(self, life: Life) -> Life | None:
-        """The life under which that process is a member at present; None: it is none."""
+        """Return the incarnation under which the same process is a member now, or None if it is not a member."""
         row = self.of_node(life.node)
         return row.life if row is not None and row.life.boot == life.boot else None
 
     def member(self, life: Life) -> Member | None:
-        """Whoever lives or lived under that life, as far as it is remembered."""
+        """Return the details of a live or departed incarnation, or None if it is unknown."""
         row = self.rows.get(life)
         if row is not None:
             return row.member
@@ -179,31 +189,33 @@ class Roster:
 
     @property
     def peers(self) -> list[Row]:
-        """Those of the others that have a join number: they can keep copies, and take over."""
+        """The other members that have finished joining. Only they can keep replicas and take over shards."""
         if self._peers is None:
             self._peers = [row for row in self.others if row.joined]
         return self._peers
 
     @property
     def beat_times(self) -> int:
-        """Times `beat_ms` between two beats of a member, and times `silence_ms` until it is asked after."""
+        """The factor by which the heartbeat interval and the silence timeout grow at the current cluster size."""
         return beat_times(len(self.rows))
 
     @property
     def is_crowd(self) -> bool:
-        """Whether there are so many that a member does not tell each what its beats tell all, if half a second later:
-        when many start at once, most of what they do would be to connect all with all.
+        """Whether the cluster has more than `LARGE_CLUSTER_COUNT` members.
+
+        In a large cluster a node does not send each member what its next heartbeat announces anyway. Otherwise many
+        nodes that start together would spend most of their time connecting to one another.
         """
         return len(self.rows) > CROWD_COUNT
 
     @property
     def joined_max(self) -> int:
-        """The highest join number of those that are living."""
+        """The highest join number among the live members."""
         return max(row.joined for row in self.rows.values())
 
     @property
     def view(self) -> int:
-        """Hash of the lives that are here, and of their numbers."""
+        """A hash of the live incarnations and their join numbers. Nodes with equal member lists have equal hashes."""
         if self._view is None:
             hashed = blake2b(digest_size=8)
             for (node, boot, life), row in sorted(self.rows.items(), key=lambda item: item[0]):
@@ -214,26 +226,27 @@ class Roster:
     # --- changing -------------------------------------------------------------------------------------------------
 
     def define(self, specs: Iterable[TaskSpec]) -> dict[str, TaskSpec]:
-        """This node's tasks, all of them.
+        """Replace this node's task table.
 
         Returns:
-            What `specs` was before.
+            The previous contents of `specs`.
         """
         self.mine.specs = {spec.name: spec for spec in specs}
         self.rehash()
         return self.gather_specs()
 
     def rehash(self) -> None:
-        """This node's tasks, or what is paused, have changed: its beats say so."""
+        """Recompute the hash that heartbeats announce, after this node's tasks or the pauses have changed."""
         self.mine.tasks = hash_of(self.mine.specs, self.pauses.active)
 
     def gather_specs(self) -> dict[str, TaskSpec]:
-        """Somebody's tasks have changed.
+        """Rebuild `specs` from the task tables of all members.
 
-        Where members differ on one the highest version counts, of these the own definition, else the oldest member's.
+        If members define a task differently, the highest version wins. Among equal versions this node's definition
+        wins, and then that of the oldest member.
 
         Returns:
-            What `specs` was before.
+            The previous contents of `specs`.
         """
         before = dict(self.specs)
         self.specs.clear()
@@ -260,23 +273,24 @@ class Roster:
         return before
 
     def match(self, wanted: Set[Work]) -> None:
-        """Find out who may run what jobs want: `Row.runs` and `matched` know it from then on.
+        """Work out which members may run each kind of job, and record the result in `Member.eligible_work`.
 
         Three conditions narrow down the members that have the task. A condition that no member meets is skipped, so
         that a job does not wait for ever for code that a deploy has removed.
 
-        1. The member has workers and runs the same program. If no member has that program, `renamed` reports it.
+        1. The member has workers and runs the same program. If no member has that program, `unmatched_programs` reports
+           it.
         2. Its function accepts the job's arguments.
         3. Its `version` of the task is at least that of the job.
 
         A member without workers counts for the last two: a job from new web code waits for the new workers.
 
-        Cost: next to nothing where members and wishes are those of the last time.
+        The result is cached until `clear_matches` is called.
         """
         for work in wanted - self.matched if not wanted <= self.matched else ():
             task, needs = work[0], parse_definition(work[1])
             if task in self.pauses.tasks:
-                self.matched.add(work)  # nobody runs it
+                self.matched.add(work)  # no member may run a paused task
                 continue
             able = [row for row in self.rows.values() if task in row.specs]
             same = [row for row in able if definition_of(row.specs[task]).is_same_program(needs)]
@@ -293,17 +307,17 @@ class Roster:
             self.matched.add(work)
 
     def rematch(self) -> None:
-        """Who may run what is to be found out anew."""
+        """Discard the cached results of `match_workers`."""
         self.matched.clear()
         for row in self.rows.values():
             row.runs.clear()
 
     def is_outlived(self, life: Life) -> bool:
-        """Whether a later life of that node has been here, and is gone: then this one is over, too."""
+        """Return whether a later incarnation of the same node has already departed, which makes this one obsolete."""
         return any(gone.node == life.node and gone > life for gone in self.gone)
 
     def behind_ms(self, life: Life) -> int | None:
-        """What that member's clock lacks, or lacked, to this node's; None: its beats were not heard."""
+        """Return the local clock minus the clock of a live or departed member, or None if it is not known."""
         row = self.rows.get(life)
         if row is not None:
             return row.behind_ms
@@ -311,12 +325,12 @@ class Roster:
         return None if gone is None else gone.behind_ms
 
     def name_of(self, life: Life) -> str:
-        """As people see it."""
+        """Return the member's display name, or the start of its node id if the member is unknown."""
         member = self.member(life)
         return life.node.hex()[:8] if member is None else member.name
 
     def add(self, told: Rumour, now_ms: int) -> Row | None:
-        """A new member; None: there is no room for it."""
+        """Add a new member and return its entry, or return None if the list is full."""
         if len(self.rows) >= MEMBERS_MAX_COUNT:
             return None
         life = told.member.life
@@ -333,7 +347,7 @@ class Roster:
         self._view = self._peers = None
 
     def number(self, row: Row, count: int, joined: int) -> None:
-        """That is what it says of itself."""
+        """Store a member's refute count and join number."""
         row.count, row.joined = count, joined
         self._view = self._peers = None
 
@@ -346,12 +360,15 @@ class Roster:
         return Standing.DEAD if life.node == self.mine.life.node else None
 
     def ended_in_sight(self, life: Life) -> bool:
-        """Whether that life has left, or died while it was heard: then it has begun nothing that its backups lack."""
+        """Return whether the incarnation left gracefully or was seen to crash, and did not just become unreachable.
+
+        If so, it has started no job that its backups do not know about.
+        """
         gone = self.gone.get(life)
         return gone is not None and (gone.sure or gone.standing is Standing.LEFT)
 
     def remove(self, row: Row, standing: Standing, now_ms: int, *, sure: bool = False) -> None:
-        """It is dead, or has left. `sure`: see `Rumour`."""
+        """Remove a member that has died or left, and keep a tombstone. See `MemberUpdate` for `is_confirmed`."""
         del self.rows[row.life]
         del self._lives[row.life.node]
         self._on_changed()
@@ -360,18 +377,18 @@ class Roster:
         self.bury(gone)
 
     def bury(self, gone: Gone) -> None:
-        """Remember a life that is over; where there are too many, the oldest is forgotten."""
+        """Record a departed incarnation. If there are too many tombstones, drop the oldest."""
         self.gone.setdefault(gone.member.life, gone)
         if len(self.gone) > MEMBERS_MAX_COUNT:
             del self.gone[next(iter(self.gone))]
 
     def forget(self, before_ms: int) -> None:
-        """Those that are gone since before that moment are not remembered any more."""
+        """Drop the tombstones of members that departed before the given time."""
         for life in [life for life, gone in self.gone.items() if gone.since_ms < before_ms]:
             del self.gone[life]
 
     def be_reborn(self) -> None:
-        """This node goes on under its next life."""
+        """Switch the local member to its next incarnation."""
         mine = self.mine
         node, boot, life = mine.life
         del self.rows[mine.life]
@@ -383,19 +400,24 @@ class Roster:
         self._on_changed()
 
     def check(self) -> None:
-        """Raises:
-        Bug: rows and lives disagree, or a bound is broken.
+        """Check the invariants of the member list.
+
+        Raises:
+            Bug: The indexes disagree, or a size limit is exceeded.
         """
         if {life.node: life for life in self.rows} != self._lives or len(self._lives) != len(self.rows):
-            raise Bug(f"lives {list(self._lives.values())}, rows {list(self.rows)}")
+            raise Bug(f"the node index {list(self._lives.values())} does not match the members {list(self.rows)}")
         if any(life in self.rows for life in self.gone):
-            raise Bug("a member is here and gone")
+            raise Bug("a member is both live and departed")
         if len(self.rows) > MEMBERS_MAX_COUNT or len(self.gone) > MEMBERS_MAX_COUNT:
-            raise Bug("the roster is too large")
+            raise Bug("the member list is too large")
 
 
 def _differ(one: TaskSpec, other: TaskSpec) -> bool:
-    """Whether the two have different options or are different programs. New code or a new version is normal."""
+    """Return whether two specs have different options or belong to different programs.
+
+    A difference in code or version alone is normal during a deploy, and is not a conflict.
+    """
     if one == other:
         return False
     same_options = one == replace(other, function=one.function, definition=one.definition, version=one.version)
@@ -408,20 +430,22 @@ def definition_of(spec: TaskSpec) -> Definition:
 
 
 def beat_times(members: int) -> int:
-    """How many times longer than the profile says so many members wait from beat to beat."""
+    """Return the factor by which the heartbeat interval grows in a cluster of this size."""
     return 1 + (members - 1) // HEARD_COUNT
 
 
 def hash_of(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
-    """Hash of a task table and of what is paused; never 0.
+    """Return a non-zero hash of a task table and the active pauses.
 
-    Members of other versions work it out from the table, and ask again and again where theirs differs. So its text
-    does not follow the names in this code, and an option that not all know is left out where it has its default.
+    Members of different releases compare this hash, and keep requesting a table whose hash differs from theirs. The
+    hashed text must therefore stay the same from release to release. It contains the field names of `TaskSpec` and the
+    reprs of `LimitSpec` and `UniqueRule`.
     """
     hashed = blake2b(digest_size=8)
     options = list(enumerate(fields(TaskSpec)))
     for name in sorted(specs):
         told = [(place, it, getattr(specs[name], it.name)) for place, it in options]
+        # A field that older releases do not know is left out while it has its default value.
         text = [f"{it.name}={value!r}" for place, it, value in told if place < _OPTIONS_COUNT or value != it.default]
         hashed.update(f"TaskSpec({', '.join(text)})\n".encode("utf-8", "backslashreplace"))
     for pause in pauses:

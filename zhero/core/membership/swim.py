@@ -1,22 +1,16 @@
-"""What is believed of members, and how news of them spreads.
+"""Member states (alive, suspect, dead, left), and the gossip that spreads them.
 
-The rules are SWIM's (Das, Gupta, Motivala 2002) with Lifeguard's (arXiv 1707.00788), as memberlist has them:
+The rules are those of SWIM (Das, Gupta, Motivala 2002) with the Lifeguard extensions (arXiv 1707.00788), as
+hashicorp/memberlist implements them:
 
-- Only a member itself raises its `count`. Being alive is believed at a higher count than known, a suspicion at the same
-  count or a higher one. Whoever hears that it is suspected refutes, with a higher count, to all. Who suspects it at a
-  lower count has missed that, and is told again.
-- A suspect that is not heard is dead after a time that shrinks with each other member that says the same.
-- Dead and left are final for a life. A member that learns that others gave it up goes on under its next life.
-- News goes to everybody at once, over the links; nothing is passed on. Whoever misses it shows another view in its
-  beats, and is told all (`joining.py`).
+- Only a member itself raises its refute count. An ALIVE update needs a higher count than the known one; a SUSPECT
+  update needs at least the same count. A member that learns that it is suspected broadcasts a higher count.
+- A suspect that stays silent is declared dead after a timeout. Each member that confirms the suspicion shortens it.
+- DEAD and LEFT are final for an incarnation. A node that learns that it was declared dead rejoins as a new one.
 
-Hearing somebody is stronger than hearing of somebody: what a member says itself ends a suspicion here, and news of the
-death of one whose voice was just heard is not believed but handed on to it, so that it can come back.
-
-A member that takes the place of another (a later life of the same node, or the same port, which nobody else can listen
-at) shows that the other is over.
-
-State: life -> its suspicion. Bound: one per member.
+There are two differences from SWIM. An update goes directly to all members and is not relayed; a member that misses it
+catches up through a member list exchange (see `joining.py`). And direct contact outweighs gossip: a message from a
+suspect clears the suspicion, and a report that a recently seen member is dead is only forwarded to that member.
 """
 
 from __future__ import annotations
@@ -46,28 +40,28 @@ from .majority import Majority
 from .roster import Gone, Roster, Row
 
 CONFIRMATIONS = 2
-"""So many others who say the same make a suspicion as short as it gets."""
+"""Number of confirmations from other members at which a suspicion has its shortest timeout."""
 HEALTH_MAX = 7
-"""Worst health score: this node waits so many times longer, and one, before it thinks ill of others."""
+"""The worst health score. This node multiplies its timeouts by its score plus one."""
 FORGET_EVERY_MS = 60_000
 RENEW_MS = 2_000
 
 
 @dataclass(slots=True)
 class _Suspicion:
-    """Since when, and who said so besides whoever was first."""
+    """The suspicion of one member: when it began, who reported it first, and who has confirmed it."""
 
     since_ms: int
     first: Life
-    renewed_at_ms: int = 0  # the connection to it, on the smaller side of a split
+    renewed_at_ms: int = 0  # used only on the minority side of a partition
     others: dict[Life, None] = field(default_factory=dict[Life, None])
 
 
 class Swim:
-    """What this node believes of others, and others of it.
+    """Applies and spreads updates about the state of members, including this node.
 
     Args:
-        reborn: called when this node begins its next life, with the one that is over.
+        on_rejoined: Called with the previous incarnation when this node has rejoined as a new one.
     """
 
     def __init__(
@@ -86,12 +80,12 @@ class Swim:
         self._outbox = outbox
         self._reborn = reborn
         self._suspicions: dict[Life, _Suspicion] = {}
-        self._lateness = 0  # turns of the own loop that came late, less those that did not
-        self._passed_on_ms: dict[Life, int] = {}  # when a member was told last that others suspect it
+        self._lateness = 0  # late ticks of the local event loop, minus punctual ones
+        self._passed_on_ms: dict[Life, int] = {}  # when each member was last notified that others suspect it
         self._forget_at_ms: int | None = None
         self.left = False
-        self.contested: list[Life] = []  # dead as others say, but just heard: to be looked at by whoever can
-        self.health = 0  # Lifeguard's score: how far this node distrusts its own senses
+        self.contested: list[Life] = []  # reported dead but seen recently; the failure detector probes them
+        self.health = 0  # Lifeguard's local health score: higher means that this node itself is slow
 
     @property
     def me(self) -> Life:
@@ -99,42 +93,42 @@ class Swim:
 
     @property
     def patience(self) -> int:
-        """How many times longer than usual this node waits for others."""
+        """The factor by which this node extends its timeouts because it is slow itself."""
         return max(self.health, self._lateness) + 1
 
     @property
     def suspects_for_good(self) -> list[Row]:
-        """Suspects that are not given up, as this node sees no majority."""
+        """The suspects that cannot be declared dead because this node has no quorum lease."""
         if not self._suspicions or self._majority.holds:
             return []
         return [row for life in self._suspicions if (row := self._roster.get(life)) is not None]
 
     @property
     def beat_ms(self) -> int:
-        """From one beat of a member to the next."""
+        """The interval between two heartbeats at the current cluster size."""
         return self._profile.beat_ms * self._roster.beat_times
 
     @property
     def silence_ms(self) -> int:
-        """Who has not been heard for so long is asked after."""
+        """The time without any message after which a member is checked."""
         return self._profile.silence_ms * self._roster.beat_times * self.patience
 
     def turned(self, *, late: bool) -> None:
-        """The own loop has looked at the time. Late again and again it is busy, and does not hear others in time."""
+        """Record whether a tick was late. A node whose ticks are often late also reads messages late."""
         self._lateness = min(HEALTH_MAX, self._lateness + 1) if late else max(0, self._lateness - 1)
 
     def ail(self) -> None:
-        """Something shows that this node is slow itself."""
+        """Raise the health score after a sign that this node is slow."""
         self.health = min(HEALTH_MAX, self.health + 1)
 
     def recover(self) -> None:
-        """An answer came in time."""
+        """Lower the health score after a reply that arrived in time."""
         self.health = max(0, self.health - 1)
 
-    # --- news -----------------------------------------------------------------------------------------------------
+    # --- gossip -------------------------------------------------------------------------------------------------------
 
     def spread(self, told: Rumour) -> None:
-        """Tell everybody, also whom it is about."""
+        """Send an update to all other members, including the member that it describes."""
         for row in self._roster.others:
             self._outbox.send(row.life, Rumours([told]))
 
@@ -142,11 +136,11 @@ class Swim:
         self.hear(sender, message.told, now_ms)
 
     def hear(self, sender: Life, told: list[Rumour], now_ms: int) -> None:
-        """What `sender` believes. Where this node knows better, it says so."""
+        """Apply the sender's updates, and reply with corrections for members that are known to have departed."""
         better: list[Rumour] = []
         for rumour in told:
             if not is_valid_rumour(rumour):
-                self._outbox.tell(PeerMisbehaved(sender, "told of a member with texts or numbers that no member has"))
+                self._outbox.tell(PeerMisbehaved(sender, "sent a member update with invalid fields"))
             elif rumour.member.life.node == self.me.node:
                 self._hear_of_me(sender, rumour, now_ms)
             else:
@@ -192,18 +186,21 @@ class Swim:
 
     def _hear_dead(self, row: Row, told: Rumour, now_ms: int) -> None:
         if self._hears(row, now_ms):
+            # Direct contact outweighs the report. Forward it, so that the member can rejoin.
             self._outbox.send(row.life, Rumours([told]))
             self.contested.append(row.life)
         else:
             self.die(row, Death.TOLD, now_ms, sure=told.sure)
 
     def _hears(self, row: Row, now_ms: int) -> bool:
-        """Whether that member has been heard lately: what others believe of it is their trouble, not its."""
+        """Return whether the member was seen within the silence timeout."""
         return now_ms - row.heard_at_ms < self.silence_ms
 
     def _pass_on(self, row: Row, told: Rumour, now_ms: int) -> None:
-        """Let it refute what others suspect, who may not reach it. Were it suspected here too, each exchange of views
-        would spread that again: where many start at once, and are late, it would never end.
+        """Forward a suspicion to the suspect, so that it can refute it even if the reporter cannot reach it.
+
+        This node does not adopt the suspicion. Otherwise each member list exchange would spread it again, without end
+        when many slow nodes start together.
         """
         if now_ms - self._passed_on_ms.get(row.life, -self._profile.beat_ms) >= self._profile.beat_ms:
             self._passed_on_ms[row.life] = now_ms
@@ -220,35 +217,36 @@ class Swim:
                 mine.count = min(told.count + 1, NUMBER_MAX)
                 self.ail()
                 self.spread(mine.rumour)
-            elif sender in self._roster:  # it has missed what was said to all
+            elif sender in self._roster:  # the sender has missed the earlier refutation
                 self._outbox.send(sender, Rumours([mine.rumour]))
         elif told.standing in (Standing.DEAD, Standing.LEFT):
             self.be_reborn(now_ms)
 
     def be_reborn(self, now_ms: int) -> None:
-        """Others gave this life up: begin the next one."""
+        """Start this node's next incarnation, after other members have declared the current one dead."""
         before = self.me
         self._roster.be_reborn()
         self._link.be_reborn(self.me)
         self._reborn(before, now_ms)
 
-    # --- coming and going -----------------------------------------------------------------------------------------
+    # --- adding and removing members ----------------------------------------------------------------------------------
 
     def admit(self, told: Rumour, now_ms: int) -> Row | None:
-        """A member that was not known; None: there is no room for it."""
+        """Add a new member and connect to it. Return None if the update is invalid or outdated, or the list is full."""
         member = told.member
         if not is_valid_rumour(told):
-            self._outbox.tell(PeerMisbehaved(member.life, "can't be taken in: no member has such texts or numbers"))
+            self._outbox.tell(PeerMisbehaved(member.life, "cannot be admitted: its details are invalid"))
             return None
+        # Two processes cannot listen on one port, so the later process at an address has replaced the earlier one.
         for other in self._roster.others:
             if other.member.endpoint == member.endpoint and not (other.member.advertised or member.advertised):
                 if other.life.boot > member.life.boot:
-                    return None  # news of one whose place has been taken
+                    return None  # the update describes the earlier process
                 self.replace_by(other, member.life, now_ms)
                 break
         row = self._roster.add(told, now_ms)
         if row is None:
-            self._outbox.tell(PeerMisbehaved(member.life, "can't be taken in: the roster is full"))
+            self._outbox.tell(PeerMisbehaved(member.life, "cannot be admitted: the member list is full"))
             return None
         self._outbox.want(Connect(member))
         self._link.open(member.life)
@@ -256,7 +254,7 @@ class Swim:
         return row
 
     def suspect(self, row: Row, source: Life, now_ms: int) -> None:
-        """`source`, this node or another, has not heard it for too long."""
+        """Record that `reporter`, which may be this node, suspects the member of being dead."""
         suspicion = self._suspicions.get(row.life)
         if suspicion is None:
             self._suspicions[row.life] = _Suspicion(now_ms, source)
@@ -270,19 +268,24 @@ class Swim:
             for other in self._roster.others:
                 if other is not row:
                     self._outbox.send(other.life, Rumours([row.rumour]))
-        # Only it can refute, whoever suspects it may not reach it, and it may not know this node yet.
+        # Only the suspect can refute, and the reporter may be unable to reach it. Include this node's own entry,
+        # because the suspect may not know this node yet.
         self._outbox.send(row.life, Rumours([self._roster.mine.rumour, row.rumour]))
 
     def relieve(self, row: Row) -> None:
-        """It is well after all."""
+        """Mark a suspect as alive again."""
         if self._suspicions.pop(row.life, None) is not None:
             row.standing = Standing.ALIVE
             self._outbox.tell(PeerRefuted(row.member))
 
     def die(self, row: Row, how: Death, now_ms: int, *, sure: bool | None = None) -> None:
-        """It is given up. Whoever finds out himself tells the others. `sure`: see `Rumour`; None: as `how` shows."""
+        """Remove a member as dead, and broadcast that unless another member reported it.
+
+        Args:
+            is_confirmed: See `MemberUpdate`. If None, it is derived from the cause.
+        """
         if sure is None:
-            # Who has been silent for longer may have given up others meanwhile, and worked on without them.
+            # A member that was silent before it ended may have kept working on the other side of a partition.
             sure = how in (Death.REFUSED, Death.REPLACED) and self._hears(row, now_ms)
         self._remove(row, Standing.DEAD, now_ms, sure=sure)
         self._outbox.tell(PeerDied(row.member, how))
@@ -290,8 +293,9 @@ class Swim:
             self.spread(Rumour(row.member, Standing.DEAD, row.count, row.joined, sure))
 
     def replace_by(self, row: Row, by: Life, now_ms: int) -> None:
-        """Another life is in its place. That of the same process shows no end: it may have worked on unheard."""
+        """Declare a member dead because another incarnation has taken its node id or its address."""
         is_same = (by.node, by.boot) == (row.life.node, row.life.boot)
+        # If the process has only rejoined, it never stopped, and may have run jobs while it was unreachable.
         self.die(row, Death.REPLACED, now_ms, sure=False if is_same else None)
 
     def _leave(self, row: Row, now_ms: int) -> None:
@@ -313,7 +317,7 @@ class Swim:
             self._forget_at_ms = now_ms + FORGET_EVERY_MS
 
     def leave(self) -> None:
-        """Say farewell to everybody; nothing that is said of this life afterwards matters."""
+        """Broadcast the leave message. Later updates about this incarnation are ignored."""
         if not self.left:
             self.left = True
             self._roster.mine.standing = Standing.LEFT
@@ -322,9 +326,9 @@ class Swim:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def _dead_at_ms(self, life: Life) -> int:
-        """When a suspect is given up.
+        """Return the time at which a suspect will be declared dead.
 
-        Source: memberlist `suspicion.go`: max - (max - min) * log(c + 1) / log(k + 1).
+        The formula is from memberlist's `suspicion.go`: max - (max - min) * log(c + 1) / log(k + 1).
         """
         suspicion, members = self._suspicions[life], len(self._roster.others) + 1
         least = self._profile.suspicion_ms * max(1.0, math.log10(members))
@@ -337,12 +341,12 @@ class Swim:
         return suspicion.since_ms + round(span)
 
     def shift(self, span_ms: int) -> None:
-        """This node did not run for a while: that is no one else's silence."""
+        """Extend all suspicion timeouts after a pause of the local process."""
         for suspicion in self._suspicions.values():
             suspicion.since_ms += span_ms
 
     def tick(self, now_ms: int) -> None:
-        # A death makes the others' time shorter, so look again after each.
+        # Each removal can shorten the timeouts of the other suspects, so search again after each one.
         while (life := self._over(now_ms)) is not None:
             row = self._roster.get(life)
             assert row is not None
@@ -354,20 +358,20 @@ class Swim:
             self._forget_at_ms = now_ms + FORGET_EVERY_MS if self._roster.gone else None
 
     def _over(self, now_ms: int) -> Life | None:
-        """A suspect whose time is over. The smaller side of a split gives nobody up: the larger one goes on."""
+        """Return a suspect whose timeout has passed. A node without a quorum lease declares no member dead."""
         if not self._majority.holds:
             return None
         return next((it for it in self._suspicions if self._dead_at_ms(it) <= now_ms), None)
 
     def _stale(self, now_ms: int) -> list[Life]:
-        """Suspects that are not given up only because this is the smaller side, and whose connections are old."""
+        """Return the expired suspects that are due for a reconnect while this node has no quorum lease."""
         return [life for life in self._suspicions if self._renew_at_ms(life) <= now_ms and not self._majority.holds]
 
     def _renew_at_ms(self, life: Life) -> int:
         return max(self._dead_at_ms(life), self._suspicions[life].renewed_at_ms + RENEW_MS)
 
     def _renew(self, life: Life, now_ms: int) -> None:
-        """Connect anew: a connection that was cut for long is tried again by the system later and later."""
+        """Replace the connection to a suspect, because TCP retries a long-broken connection less and less often."""
         row = self._roster.get(life)
         assert row is not None
         self._suspicions[life].renewed_at_ms = now_ms
