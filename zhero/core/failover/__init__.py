@@ -1,6 +1,6 @@
-"""Who is home of a shard when members die, leave or come back.
+"""Failover: how a shard gets a new primary when members die, leave or return.
 
-Read `phases.py` first: it has what a shard can be to a node, and the steps between. `placement.py` says in which order
-the protocols act; each of the others is one way by which a shard gets a home, and `reconcile.py` has the rules by
-which two homes that know the same job agree on it.
+Read `phases.py` first: it lists the phases of a shard and the transitions between them. `placement.py` coordinates the
+protocols, each of which has its own module. `reconcile.py` has the rules for merging two shards that contain the same
+job.
 """

@@ -1,10 +1,10 @@
-"""Before a shard has a new home: what does everybody hold of it?
+"""The recovery query: before a shard gets a new primary, ask every member which of its jobs the member holds.
 
-Asked of every member. A member that has answered takes the old home for over, and holds what it holds for the new one,
-until whoever asked says that it gives up, or is dead itself. Those that live are waited for until they answer or are
-dead; those that are suspect or whose loop does not turn at most `LATE_MS`: what such a one says later is heard then.
+A member that has replied ignores the old primary from then on. It keeps its assignments for the new primary, until the
+querying node abandons the takeover or dies.
 
-State: number of the question -> who has still to answer, and what the others said. Bound: one question per shard.
+The query waits for each member until it replies, departs or times out. A reply that arrives after the timeout is
+handled separately. There is at most one query per shard.
 """
 
 from __future__ import annotations
@@ -20,15 +20,22 @@ from ..schema.messages import AskLoans, LoanHeld, LoansHeld
 from ..schema.values import Life, ShardId, Standing
 
 LATE_MS = 1_000
+"""Time to wait for the reply of a member that is lagging or suspect."""
 GIVE_UP_MS = 10_000
-"""A member that is well and does not answer for so long is one that answers late."""
+"""Time to wait for the reply of a healthy member."""
 
 
 @dataclass(slots=True)
 class Census:
-    """What was found out about a shard. `into`: the shard that it is part of already; itself: a copy reaches further.
+    """A recovery query for one shard, and the replies so far.
 
-    `is_between`: it is part of one whose home has begun another life, and does not know yet what is its own.
+    Attributes:
+        awaiting: The members that have not finished replying.
+        assignments: The jobs of the shard that each member holds.
+        moved_into: The shard into which this one has already been merged, or None. It equals `shard_id` if another node
+            has a copy that takes precedence.
+        is_successor_rejoining: Whether the shard was merged into one whose primary has rejoined, and has not verified
+            its shards yet.
     """
 
     shard_id: ShardId
@@ -43,7 +50,7 @@ class Census:
 
 
 class Censuses:
-    """Asks all members about a shard."""
+    """Sends recovery queries and collects the replies."""
 
     def __init__(self, roster: Roster, loans: Loans, outbox: Outbox) -> None:
         self._roster = roster
@@ -61,10 +68,12 @@ class Censuses:
         now_ms: int,
         number: int = 0,
     ) -> None:
-        """Ask; `done` is called once with what is known then, `late` for each member that answers after that.
+        """Query all members about a shard, replacing any earlier query for it.
 
         Args:
-            number: as in `AskLoans`.
+            on_done: Called once, when every member has replied, departed or timed out.
+            on_late_reply: Called for each member that replies after `on_done`.
+            next_index: The index after the last entry that this node has of the shard. See `QueryAssignments`.
         """
         self.cancel(shard_id)
         self._ref += 1
@@ -81,12 +90,12 @@ class Censuses:
         return None if into == shard_id or shard_id in self._loans.moving else into
 
     def cancel(self, shard_id: ShardId) -> None:
-        """Nobody wants to know any more."""
+        """Drop the query for a shard, and ignore further replies."""
         self._censuses = {ref: it for ref, it in self._censuses.items() if it.shard_id != shard_id}
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nobody is asked for anything."""
+        """Whether no query is waiting for replies."""
         return not self._censuses
 
     def is_open(self, shard_id: ShardId) -> bool:
@@ -101,7 +110,7 @@ class Censuses:
         if into is not None and into.home in self._roster:
             census.into = into
         elif message.kept and census.into is None:
-            census.into = message.into  # whoever has a copy of that takes it over
+            census.into = message.into  # a node with a replica of that shard will take it over
         elif into is not None and into.home.node != census.shard_id.home.node:
             census.is_between = self._roster.of_node(into.home.node) is not None
         if message.more:
@@ -111,12 +120,12 @@ class Censuses:
             census.late(census, sender, now_ms)
 
     def settle(self, now_ms: int) -> None:
-        """Go on where all have answered that can."""
+        """Complete the queries for which every member has replied, departed or timed out."""
         self._look_at_ms = None
         for ref, census in list(self._censuses.items()):
             for life in [life for life in census.open if life not in self._roster]:
                 del census.open[life]
-                census.loans.pop(life, None)  # maybe half an answer
+                census.loans.pop(life, None)  # the reply may be incomplete
             waited_for = [life for life in census.open if self._is_waited_for(census, life, now_ms)]
             if not census.is_done and not waited_for:
                 census.is_done = True
@@ -138,14 +147,14 @@ class Censuses:
         return True
 
     def on_slept(self, span_ms: int, now_ms: int) -> None:
-        """This node has not listened for so long: whoever is asked gets that time again, after long all of it."""
+        """Extend the timeouts by the length of a local pause, or restart them after a long pause."""
         for census in self._censuses.values():
             census.since_ms = now_ms if span_ms >= LATE_MS else census.since_ms + span_ms
 
     def be_reborn(self) -> None:
-        """All links begin anew: what was asked is not answered."""
+        """Drop all queries: the links have restarted, so no replies will arrive."""
         self._censuses.clear()
 
     def deadline_ms(self) -> int | None:
-        """When somebody is waited for no longer."""
+        """Return the time at which the next member times out, or None."""
         return self._look_at_ms

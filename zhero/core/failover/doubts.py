@@ -1,14 +1,13 @@
-"""Doubtful jobs: they may run at most once, and waited at a home that fell silent, so it may have begun them.
+"""Jobs in doubt: at-most-once jobs that an unreachable primary may or may not have started.
 
-Whoever takes over from a home that died while it was heard knows what it had begun: the copies were told first. One
-that fell silent may live on the other side of a split, and go on alone. What it had of such jobs is taken over too,
-but nothing of it starts; people see them as doubtful, and may decide (`zhero retry`, `zhero cancel`).
+A primary replicates each start first, so after a confirmed crash its backups know which jobs it had started. A primary
+that only became unreachable may still be working on the other side of a network partition. Its waiting at-most-once
+jobs are taken over in the state DOUBTFUL and do not start. An operator can resolve them with `zhero retry` or `zhero
+cancel`.
 
-If that home comes back it brings what it has, and that says what became of each (`reconcile.py`). What it says nothing
-of it does not know any more: that ends as lost. So does what waits for a member that is here and has nothing to bring,
-as it gave its shard to another one before.
-
-State: members that are back -> since when. Bound: the members.
+If the old primary returns, it hands off its shard, and the merge resolves each job (see `reconcile.py`). A job that the
+handoff does not mention finishes as lost. The same happens if the old primary returns and hands off nothing, because it
+gave its shard to another node earlier.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ from ..schema.entries import Done
 from ..schema.values import JobId, NodeId, Outcome, State, Status
 
 BRINGS_MS = 30_000
-"""A member that has come back has brought by then what it has."""
+"""Time that a returned primary has to hand off its shard before its jobs in doubt finish as lost."""
 LOOK_EVERY_MS = 1_000
 _LOST = Outcome(Status.LOST)
 
 
 def doubtful(shard: Shard, node: NodeId) -> list[JobId]:
-    """Jobs of which only that member can say whether they have begun."""
+    """Return the jobs in doubt that the given node may have started."""
     return [job for job, home in _homes_of(shard).items() if home == node]
 
 
 def end_doubts(log: ShardLog, node: NodeId, now_ms: int) -> None:
-    """That member has said all that it knows: what is still doubtful may have run there."""
+    """Finish as lost the jobs that are still in doubt after their old primary has reported all that it knows."""
     lost = doubtful(log.shard, node)
     if lost:
         log.append(Done(lost, [_LOST] * len(lost), now_ms))
@@ -45,17 +44,17 @@ def _homes_of(shard: Shard) -> dict[JobId, NodeId]:
 
 
 class Doubts:
-    """Ends what is doubtful because of members that are here, and say nothing of it."""
+    """Finishes jobs in doubt whose old primary has returned but does not report them."""
 
     def __init__(self, roster: Roster, shards: Shards) -> None:
         self._roster = roster
         self._shards = shards
         self._back_since_ms: dict[NodeId, int] = {}
         self._look_at_ms = 0
-        self.is_at_rest = True  # there is nobody to wait for
+        self.is_at_rest = True  # no returned primary is being waited for
 
     def settle(self, now_ms: int) -> None:
-        """See who has come back."""
+        """Check for returned primaries, at most once per `CHECK_INTERVAL_MS`."""
         logs = [log for log in self._shards if log.shard.count(State.DOUBTFUL)]
         if not logs:
             self._back_since_ms.clear()

@@ -1,21 +1,15 @@
-"""Who owns the delayed queue: delayed jobs and the schedules of periodic tasks.
+"""Leader election for the delayed shard, which holds the delayed jobs and the schedules of periodic tasks.
 
-It is one more shard, and whoever is its home is the owner. Terms are numbered: whoever makes itself owner takes one
-more than the highest it has heard of, and the pair (term, holder) is what entries and grants are fenced by. The owner's
-backups are its followers, the next-oldest members; when it dies the one with the best copy goes on (`takeover.py`).
-Where nobody has a copy the oldest member begins anew: at once if it is alone, else after `CLAIM_MS`, in which a backup
-would have said so. Two owners meet when a split heals, or clusters do: the one with the higher term stays, then the one
-that joined earlier, then the lower life; the other hands its queue over.
+The *owner* is the elected leader: the primary of the delayed shard. Each new owner takes a term that is higher than any
+that it has seen, and the pair of term and owner fences entries and assignments. The next-oldest members are the owner's
+backups. The owner changes in four cases:
 
-An owner whose loop has not turned for `SUPERSEDED_MS` is superseded by its first backup whose loop does. That is no
-death: it keeps what it runs. When its loop turns again it decides nothing about the queue before it has asked everybody
-whose it is (`DOUBTS_MS`).
-
-The one that yields may die before it has heard of the other, or be told nothing of it: so what members say that they
-own is remembered, and the best of the rest is the owner when the one that was is gone.
-
-State: the shard that is the delayed queue, as far as this node knows, and what each member has said that it owns.
-Bound: one per member.
+- The owner dies. The backup with the best replica takes over (see `takeover.py`).
+- No replica exists. The oldest member creates an empty delayed shard.
+- Two owners meet, because a partition heals or two clusters merge. The higher term wins, then the lower join number,
+  then the lower incarnation. The loser hands its shard off to the winner.
+- The owner's event loop is blocked for `SUPERSEDE_AFTER_MS`. Its first responsive backup supersedes it. The old owner
+  remains a member and keeps its running jobs, and verifies its ownership before it changes the shard again.
 """
 
 from __future__ import annotations
@@ -36,17 +30,22 @@ from .takeover import Takeover
 from .transfer import Transfer
 
 CLAIM_MS = 3_000
+"""Time without an owner after which the oldest member creates a delayed shard. A backup would take over sooner."""
 SUPERSEDED_MS = 5_000
+"""Time for which the owner's event loop must be blocked before a backup supersedes it."""
 DOUBTS_MS = 4_000
-"""An owner whose loop has not turned for so long asks first whether a backup has gone on: clocks and beats differ."""
+"""Length of a local pause after which the owner checks whether it was superseded.
+
+It is shorter than `SUPERSEDE_AFTER_MS` to allow for differences in clocks and heartbeat timing.
+"""
 
 
 class Ownership:
-    """Finds out who the owner is, and is it.
+    """Tracks which member is the owner, and makes this node the owner when necessary.
 
     Args:
-        moved: shards that are part of another one by now -> that one.
-        on_changed: called when another member, or this one, has become the owner.
+        moved: Maps each shard that has been merged into another shard to that shard.
+        on_owner_changed: Called when this node or another member has become the owner.
     """
 
     def __init__(
@@ -67,17 +66,19 @@ class Ownership:
         self._moved = moved
         self._on_changed = on_changed
         self._known: ShardId | None = None
-        self._said: dict[Life, ShardId] = {}  # member -> what it owns, as it has said last
+        # The last announcement of each member. A losing owner may die before it learns of the winner, so when the known
+        # owner departs, the best remaining announcement decides.
+        self._said: dict[Life, ShardId] = {}
         self._term_max = 0
         self._ownerless_since_ms = 0
         self._claims_at_ms: int | None = None
-        self._to_open = False  # a queue has begun here, and nobody knows yet
-        self.closed = False  # the node leaves
-        self.waits_for_owner = False  # there was one when this node went, and it may come back
+        self._to_open = False  # this node has become the owner and has not announced it yet
+        self.closed = False  # this node is leaving
+        self.waits_for_owner = False  # there was an owner before the restart, and it may return
 
     @property
     def owner(self) -> Life | None:
-        """None: nobody, as far as is known."""
+        """The current owner, or None if no owner is known."""
         return None if self._known is None else self._known.home
 
     @property
@@ -90,39 +91,40 @@ class Ownership:
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether it is clear who owns the queue, so that `settle` has nothing to do before somebody says more."""
+        """Whether the owner is established, so that `process_pending` has nothing to do."""
         log, known = self._shards.delayed, self._known
         if known is None or self._to_open:
             return False
         return known.home != self._roster.mine.life if log is None else known == log.id and not log.frozen
 
-    # --- news -----------------------------------------------------------------------------------------------------
+    # --- changes of owner ---------------------------------------------------------------------------------------------
 
     def prepare(self, term: int) -> ShardLog:
-        """A queue with which this node could become the owner. Nobody else knows of it."""
+        """Create a delayed shard that this node can fill before it becomes the owner. Other nodes do not see it yet."""
         log = ShardLog(Shard("delayed", self._roster.mine.life, term, self._limits), term)
         self._shards.prepare(log)
         return log
 
     def begin(self, term: int, log: ShardLog | None = None) -> ShardLog:
-        """This node is the owner from now on; if it is already, it stays so. `open` once what there is has been put in.
+        """Make this node the owner if it is not already, and return the delayed shard.
 
-        So a schedule that comes from another owner goes on, and none is made anew before it.
+        Call `announce_if_new` only after importing the previous owner's data. Otherwise new schedules would be created
+        before the existing ones arrive.
 
         Args:
-            log: that was made by `prepare`, and has some of it already.
+            log: A shard from `prepare_shard` to use instead of an empty one.
         """
         if self._shards.delayed is not None:
             return self._shards.delayed
         log = log or self.prepare(term)
         log.term = max(term, self._term_max + 1)
         log.shard.epoch = max(log.shard.epoch, log.term)
-        log.others_count = len(self._roster.peers)  # so what comes in waits for copies from the first job on
+        log.others_count = len(self._roster.peers)  # so that even the first imported job waits for replication
         self._to_open = True
         return self._shards.begin(log)
 
     def open(self, now_ms: int) -> None:
-        """All hear of the queue that has begun here, if one has."""
+        """Announce this node as the owner if `become_owner` has created a shard since the last call."""
         log = self._shards.delayed
         if self._to_open and log is not None:
             self._learn(log.id, now_ms)
@@ -130,14 +132,14 @@ class Ownership:
         self._to_open = False
 
     def tell_all(self) -> None:
-        """Say who owns the queue: this node."""
+        """Announce to all members that this node is the owner, if it is."""
         log = self._shards.delayed
         if log is not None and log.home == self._roster.mine.life:
             for row in self._roster.others:
                 self._outbox.post(row.life, Owns(log.id))
 
     def on_arrived(self, row: Row) -> None:
-        """A member that may not know."""
+        """Announce to a new member that this node is the owner, if it is."""
         log = self._shards.delayed
         if log is not None and log.home == self._roster.mine.life:
             self._outbox.post(row.life, Owns(log.id))
@@ -147,7 +149,7 @@ class Ownership:
         if shard_id.home != sender or shard_id.name != "delayed":
             return
         if shard_id in self._moved:
-            return  # said before it was handed over; links are not in order among one another
+            return  # sent before a handoff; messages from different members arrive in any order
         self._said[sender] = shard_id
         self._term_max = max(self._term_max, shard_id.term)
         mine = self._shards.delayed
@@ -157,7 +159,7 @@ class Ownership:
             self._learn(shard_id, now_ms)
 
     def on_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
-        """What was the queue is part of another one now."""
+        """Follow the delayed shard when it is merged into the shard of another owner."""
         if shard_id == self._known and into.home in self._roster:
             self._learn(into, now_ms)
 
@@ -180,7 +182,7 @@ class Ownership:
         self._on_changed(now_ms)
 
     def renew(self, now_ms: int) -> None:
-        """This node's delayed shard goes on: under another name, or it was not sure whether it still has it."""
+        """Announce the local delayed shard again after it was frozen or has changed its id."""
         log = self._shards.delayed
         if log is not None:
             if log.id == self._known:
@@ -198,15 +200,15 @@ class Ownership:
                 self._learn(min(owned, key=self._rank), now_ms)
 
     def lose(self, now_ms: int) -> None:
-        """What this node owned has another home."""
+        """Record that this node is no longer the owner, after it has handed off the delayed shard."""
         if self._known is not None and self._known.home == self._roster.mine.life:
             self._known = None
             self._ownerless_since_ms = now_ms
 
-    # --- becoming one ---------------------------------------------------------------------------------------------
+    # --- election -----------------------------------------------------------------------------------------------------
 
     def settle(self, takeover: Takeover, transfer: Transfer, replicas: Replicas, now_ms: int) -> None:
-        """Begin a queue where there is none; hand over the own one where there is a better one."""
+        """Claim ownership if there is no owner, yield to a better owner, or supersede a blocked one."""
         mine, log = self._roster.mine, self._shards.delayed
         self._claims_at_ms = None
         if not mine.joined:
@@ -217,7 +219,7 @@ class Ownership:
             if yields and not log.frozen and known is not None and known.home != mine.life:
                 transfer.give(log, known.home, lambda into, at_ms: None, now_ms)
             elif known is None and not self._to_open and not log.frozen and log.home == mine.life:
-                self.renew(now_ms)  # whoever was to have it has died meanwhile
+                self.renew(now_ms)  # the other owner died before the handoff
         elif known is None:
             if self._may_claim(now_ms) and not takeover.is_open("delayed"):
                 self.begin(self._term_max + 1)
@@ -249,5 +251,5 @@ class Ownership:
         return may and self._is_oldest() and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:
-        """When it will have been without an owner for long enough."""
+        """Return the time at which this node may claim ownership, or None."""
         return self._claims_at_ms

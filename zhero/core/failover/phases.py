@@ -1,19 +1,19 @@
-"""What each shard is to one node: the page that says who is home.
+"""The phases of a shard as one node sees it, and the legal transitions between them.
 
-A shard has one home. To every node it is in exactly one phase, and `STEPS` says which phase may follow which. The
-protocols of this package make the steps, each where its rules stand (`rejoin.py`, `takeover.py`, `transfer.py`); the
-page reads from them where each shard is, and refuses a step that the table does not have, with the shard's story.
+A shard has one primary. On each node it is in exactly one phase, and `TRANSITIONS` lists which phase may follow which.
+The protocols in `rejoin.py`, `takeover.py` and `handoff.py` make the transitions, and `Placement.phases` derives the
+phases from their state. The common paths are:
 
-    its home                 a backup                                       what becomes of it
-    RECOVERED -> VERIFYING   LOADING -> FOLLOWING                           MOVED: it is part of another shard
+    on the primary           on a backup                                    final phases
+    RECOVERED -> VERIFYING   LOADING -> FOLLOWING                           MOVED: merged into another shard
     VERIFYING -> SERVING     FOLLOWING -> AGREEING -> ASKING -> MOVED       RETIRED: this node has left
     SERVING -> GIVING        EXPECTING -> AGREEING or RETURNED
 
-The simulator looks after every turn of every node. A fault is of one of three kinds: a step that is missing here (first
-ask whether it is harmless), a legal step at the wrong moment (it needs a condition where it is made), or a step that
-never comes (two nodes wait for one another: `sim/judges/homes.py` finds those).
+The simulator checks the phases after every loop iteration of every node. Failover bugs are of three kinds:
 
-State: shard -> phase, and its last steps. Bound: what this node is home of or has a replica of; `STORY_STEPS` steps.
+- A transition that is not in the table. Check first whether it is harmless.
+- A legal transition at the wrong time. The code that makes it needs another condition.
+- A transition that never happens, because two nodes wait for each other. A checker in the simulator detects this.
 """
 
 from __future__ import annotations
@@ -29,35 +29,38 @@ STORY_STEPS = 12
 
 
 class Phase(Enum):
-    """What a shard is to this node."""
+    """The phase of a shard on one node."""
 
-    ABSENT = "absent"  # it knows nothing of it
-    # This node is its home, or was.
-    SERVING = "serving"  # it decides
-    RECOVERED = "recovered"  # it comes from the journal: this node waits for those who were here before
-    VERIFYING = "verifying"  # another may have taken it over: everybody is asked
-    GIVING = "giving"  # it is sent to another home
+    ABSENT = "absent"  # this node does not know the shard
+    # This node is or was the primary.
+    SERVING = "serving"  # normal operation
+    RECOVERED = "recovered"  # loaded from the journal; waiting for the former members
+    VERIFYING = "verifying"  # querying all members, because one may have taken the shard over
+    GIVING = "giving"  # handing the shard off to a successor
     RETIRED = "retired"  # this node has left
     # This node has a replica.
-    LOADING = "loading"  # its snapshot is under way
-    FOLLOWING = "following"  # it is whole
-    EXPECTING = "expecting"  # it comes from the journal, and its home may come back
-    AGREEING = "agreeing"  # the home is gone: backups compare how far their replicas reach
-    DEFERRING = "deferring"  # another backup is to take over
-    ASKING = "asking"  # everybody says what it holds of the shard
-    FENCED = "fenced"  # all is known; the old home's lease runs, or the shard that takes this one in does not serve
-    RETURNED = "returned"  # the home is back and is about to go on with it
-    ABSORBING = "absorbing"  # it comes into a shard of this node, piece by piece
+    LOADING = "loading"  # receiving the snapshot
+    FOLLOWING = "following"  # the replica is in sync
+    EXPECTING = "expecting"  # loaded from the journal; the primary may return
+    AGREEING = "agreeing"  # the primary is gone; the backups compare their replicas
+    DEFERRING = "deferring"  # another backup was chosen to take over
+    ASKING = "asking"  # the recovery query is in progress
+    FENCED = "fenced"  # waiting for the old primary's lease to expire, or for the target shard to resume
+    RETURNED = "returned"  # the primary has returned and is about to resume
+    ABSORBING = "absorbing"  # importing the replica into a local shard, chunk by chunk
     # Neither.
-    RECEIVING = "receiving"  # its home gives it to this node, piece by piece
-    MOVED = "moved"  # it is part of another shard
+    RECEIVING = "receiving"  # receiving a handoff from the primary, chunk by chunk
+    MOVED = "moved"  # merged into another shard
 
 
 P = Phase
 _TAKEN_OVER = {P.AGREEING, P.DEFERRING, P.ASKING, P.FENCED, P.RETURNED, P.ABSORBING}
-"""On the way from a home that is gone to the next one. A replica may come and its home go in the same turn."""
+"""The phases of a takeover. A replica can arrive and lose its primary within one loop iteration."""
 _EARLY = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
-"""How that way may end early: the replica is dropped, its home lives on or gives the shard, or another has taken it."""
+"""The ways in which a takeover ends early.
+
+The replica is dropped, the primary is alive after all, the primary hands the shard off, or another node takes it over.
+"""
 STEPS: dict[Phase, set[Phase]] = {
     P.ABSENT: set(Phase) - {P.ABSENT},
     P.SERVING: {P.GIVING, P.VERIFYING, P.RETIRED, P.MOVED},
@@ -71,27 +74,30 @@ STEPS: dict[Phase, set[Phase]] = {
     P.AGREEING: _TAKEN_OVER | _EARLY,
     P.DEFERRING: _TAKEN_OVER | _EARLY,
     P.ASKING: _TAKEN_OVER | _EARLY,
-    P.FENCED: _TAKEN_OVER | _EARLY,  # a node that goes on under its next life asks anew (seed 100593)
+    P.FENCED: _TAKEN_OVER | _EARLY,  # a node that rejoins repeats its query (seed 100593)
     P.RETURNED: _TAKEN_OVER | _EARLY,
     P.ABSORBING: {P.MOVED},
     P.RECEIVING: _TAKEN_OVER | _EARLY | {P.LOADING},
     P.MOVED: _TAKEN_OVER | {P.ABSENT, P.LOADING, P.FOLLOWING, P.RECEIVING},
 }
-"""From -> to, as seen between two turns: so one step may stand for several that were made at once."""
+"""The phases that may follow each phase. One observed transition can cover several within a loop iteration."""
 
 
 class Page:
-    """The phases of one node's shards, turn after turn."""
+    """Tracks the phases of one node's shards, and checks each transition. It keeps a short history for errors."""
 
     def __init__(self) -> None:
         self.phases: dict[ShardId, Phase] = {}
         self._stories: dict[ShardId, deque[str]] = {}
 
     def look(self, rows: Iterable[tuple[ShardId, Phase]], moved: Container[ShardId], now_ms: int) -> None:
-        """Compare what is with what was after the last turn. `moved`: shards that are part of others.
+        """Record the current phases, and check them against those of the previous call.
+
+        Args:
+            moved: The shards that have been merged into other shards.
 
         Raises:
-            Bug: a shard is in two phases, or took a step that is not in the table.
+            Bug: A shard is in two phases, or made a transition that is not in `TRANSITIONS`.
         """
         now: dict[ShardId, Phase] = {}
         for shard_id, phase in rows:
@@ -111,11 +117,11 @@ class Page:
             story = self._stories.setdefault(shard_id, deque(maxlen=STORY_STEPS))
             story.append(f"{phase.value} at {now_ms} ms")
             if phase not in STEPS[last]:
-                raise Bug(f"{last.value} -> {phase.value} is no step of {shard_id}: {self.story(shard_id)}")
+                raise Bug(f"illegal transition {last.value} -> {phase.value} of {shard_id}: {self.story(shard_id)}")
         for shard_id in self._stories.keys() - self.phases.keys():
             if len(self._stories) > STORY_STEPS * max(1, len(self.phases)):
                 del self._stories[shard_id]
 
     def story(self, shard_id: ShardId) -> str:
-        """What that shard was to this node, and since when."""
+        """Return the recent phases of a shard with their start times, as text."""
         return ", then ".join(self._stories.get(shard_id, ())) or "new"

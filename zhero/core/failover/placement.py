@@ -1,13 +1,13 @@
-"""Which home each shard has, and what changes that: who owns the delayed queue, who takes over, gives, or comes back.
+"""Coordination of the failover protocols, which together give each shard exactly one primary.
 
-Each way has its protocol, and they build on one another. One question to all finds out what is held of a shard
-(`census.py`). After a death the shard is taken over from a copy (`takeover.py`). A home that lives gives it away
-(`transfer.py`): as it leaves, as another has a better claim, or as that one took over while this node was away. Whoever
-was given up, or may have been superseded, asks first what is still its own (`rejoin.py`). And one of the members owns
-the delayed queue (`owner.py`).
+- `recovery_query.py` asks all members which jobs of a shard they hold.
+- `takeover.py` takes over the shard of a dead primary from a replica.
+- `handoff.py` moves a shard from a live primary to a successor.
+- `rejoin.py` checks whether a node that was away is still the primary of its shards.
+- `owner.py` elects the owner, which is the primary of the delayed shard.
 
-What they have in common stands here: the order in which they act, and what becomes of shards, copies and loans when a
-life is over, when this node goes on under its next one, and when others say that a shard has another home.
+This module sets the order in which the protocols run. It also handles the events that concern several of them: a member
+departs, this node rejoins, or a shard moves.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from .transfer import Transfer
 
 
 class Placement:
-    """Sees to it that each shard has one home.
+    """Runs the failover protocols of one node.
 
     Args:
-        on_owner_changed: called when another member, or this one, is known to own the delayed queue.
-        on_given: told of each shard of this node that has another home now.
-        on_resumed: told of each shard with which this node goes on after all.
+        on_owner_changed: Called when this node or another member has become the owner.
+        on_handed_off: Called with each local shard that a successor has accepted.
+        on_resumed: Called with each frozen local shard that this node serves again.
     """
 
     def __init__(
@@ -102,19 +102,23 @@ class Placement:
             OfferRefused: self.transfer.on_refused,
         }
 
-    # --- lives ----------------------------------------------------------------------------------------------------
+    # --- membership changes -------------------------------------------------------------------------------------------
 
     def on_joined(self, now_ms: int) -> None:
-        """This node has become a member: it may be the one to own the delayed queue."""
+        """Run the owner election after this node has become a member."""
         self.ownership.settle(self.takeover, self.transfer, self._replicas, now_ms)
 
     def on_arrived(self, row: Row) -> None:
-        """A member that may not know who is home of what."""
+        """Send a new member what it may have missed about the owner and about moved shards."""
         self.ownership.on_arrived(row)
         self.transfer.tell_taken(row.life)
 
     def on_gone(self, gone: Gone, now_ms: int) -> None:
-        """That life is over: what it ran runs again, if it does not go on under its next; its shards get new homes."""
+        """Handle the end of a member's incarnation.
+
+        Its jobs are requeued, unless the same process has already rejoined and still runs them. Takeovers of its shards
+        start.
+        """
         life = gone.member.life
         self.ownership.on_gone(life, now_ms)
         self.transfer.on_gone(life, now_ms)
@@ -131,7 +135,7 @@ class Placement:
         self.takeover.on_gone(gone, now_ms)
 
     def be_reborn(self, before: Life, now_ms: int) -> None:
-        """This node goes on under its next life; `rejoin` is to find out what is still its own."""
+        """Reset the protocols for this node's new incarnation. The caller must then start `rejoin`."""
         self.takeover.finish(now_ms)
         self._loans.be_reborn(before)
         self._dispatcher.be_reborn(before)
@@ -140,10 +144,10 @@ class Placement:
         self.takeover.be_reborn()
 
     def on_slept(self, late_ms: int, now_ms: int) -> bool:
-        """This node has slept for so long.
+        """Handle a pause of the local process.
 
         Returns:
-            Whether it owned the delayed queue, and another may by now.
+            Whether this node was the owner and now has to verify that it was not superseded.
         """
         self._censuses.on_slept(late_ms, now_ms)
         if late_ms < DOUBTS_MS or not self.ownership.is_mine:
@@ -151,12 +155,13 @@ class Placement:
         self.rejoin.doubt(now_ms)
         return True
 
-    # --- shards --------------------------------------------------------------------------------------------------
+    # --- shards -------------------------------------------------------------------------------------------------------
 
     def _on_shard_moved(self, sender: Life, message: ShardMoved, now_ms: int) -> None:
         if message.into == message.shard_id:
             self._loans.go_on(message.shard_id, sender)
             return
+        # Keep replicas of this node's own earlier shards: it is already verifying them, and the query decides.
         if message.shard_id.home.node != self._roster.mine.life.node and not message.more:
             self.takeover.drop(message.shard_id, now_ms)  # else this node asks already whose it is, and all will tell
         if self.transfer.is_double(sender, message):
@@ -166,12 +171,14 @@ class Placement:
         if not message.more:
             self.ownership.on_shard_moved(message.shard_id, self._loans.latest(message.shard_id), now_ms)
         if mine is not None and not mine.frozen:
-            # This node's loop did not turn, and a backup went on; or one came back, did not meet this node, and took
-            # its own copy for the last one. It gets what it may not know of.
+            # Another node has taken over a shard that this node still serves. Either this node's event loop was
+            # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
+            # newer.
             self.transfer.give(mine, message.into.home, lambda into, at_ms: None, now_ms)
 
     def _on_kept(self, log: ShardLog, now_ms: int) -> None:
-        """Nobody has taken it. Its executors never knew that it was frozen, so they say nothing again."""
+        """Resume a shard whose handoff failed."""
+        # The workers never knew that the shard was frozen, so they do not repeat their reports.
         self._verdicts.hear_held_back(log, now_ms)
         self.takeover.orphans(log, now_ms)
         self._on_resumed(log, now_ms)
@@ -189,7 +196,11 @@ class Placement:
             self.transfer.on_offer(sender, message, now_ms)
 
     def _target_of(self, shard_id: ShardId, prepared: ShardLog | None) -> ShardLog | None:
-        """What takes in the shard that another hands over; None: nothing here can. `prepared`: it, if there is none."""
+        """Return the local shard into which a handoff is merged, or None if this node cannot accept it.
+
+        Args:
+            prepared: A partly built delayed shard, used if this node is not the owner yet.
+        """
         if shard_id.name == "own":
             return self._shards.own
         if self._shards.delayed is None and self.ownership.known not in (None, shard_id):
@@ -197,7 +208,11 @@ class Placement:
         return self.ownership.begin(shard_id.term + 1, prepared)
 
     def phases(self, *, recovers: bool) -> Iterator[tuple[ShardId, Phase]]:
-        """What each shard is to this node by now. `recovers`: what its journal had still waits for others."""
+        """Yield each shard that this node knows, with its phase.
+
+        Args:
+            is_recovering: Whether the shards from the journal are still waiting for former members.
+        """
         for log in self._shards:
             if not log.frozen:
                 yield log.id, Phase.SERVING
@@ -212,13 +227,13 @@ class Placement:
             following = Phase.FOLLOWING if replica.is_whole else Phase.LOADING
             yield shard_id, self.takeover.phase(shard_id) or following
         for shard_id in self.transfer.receiving:
-            if shard_id not in self._replicas:  # else the replica is kept until all of it has come
+            if shard_id not in self._replicas:  # otherwise it was reported above as a replica
                 yield shard_id, Phase.RECEIVING
 
     # --- time -----------------------------------------------------------------------------------------------------
 
     def settle(self, now_ms: int) -> None:
-        """After any change; `ownership.open` is to follow."""
+        """Advance all protocols after a change. The caller must then call `Ownership.announce_if_new`."""
         self.ownership.settle(self.takeover, self.transfer, self._replicas, now_ms)
         self.takeover.settle(now_ms)
         self.rejoin.settle(now_ms)
@@ -227,14 +242,14 @@ class Placement:
         self._doubts.settle(now_ms)
 
     def held_up(self) -> list[tuple[NodeId, NodeId]]:
-        """Who waits for whom before it can go on with a shard of its own, as this node sees it. Never in a circle."""
+        """Return pairs (waiting node, awaited node) for shards that cannot resume yet. They must not form a cycle."""
         mine = self._roster.mine.life.node
         ahead = [(mine, other) for other in self.rejoin.waits_for()]
         return ahead + [(other, mine) for other in self.takeover.holds_up()]
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether each shard has its home, so that `settle` has nothing to do before somebody says more."""
+        """Whether every shard has its primary, so that `process_pending` has nothing to do."""
         return (
             self.ownership.is_at_rest
             and self.takeover.is_at_rest

@@ -1,17 +1,17 @@
-"""What was in one shard comes into another: by a takeover, when a home leaves, or when two that were apart meet.
+"""The rules for merging one shard into another, in a takeover or a handoff.
 
-The rules, record by record (they are the same whoever brings what to whom, so that order does not matter):
+The rules apply job by job:
 
-- what has ended on either side has ended, and a dead letter of either side is one, unless the other side has gone on
-  with the job since: there somebody wanted it run again, or it has not failed there yet;
-- what a member holds stays with that member; two that hold the same job both run it, and the home here listens to one;
-- what is here stays as it is, what is not is taken in;
-- what may run at most once, and waited at a home that fell silent, is doubtful: it waits until that home comes back and
-  says what became of it, or a person does;
-- of two schedules of a task the one with the higher round number holds, and a round that the other had made and nobody
-  has begun is dropped; but one by the calendar that has had no round yet says nothing of those of another.
+- A job that has finished on either side is finished. A dead letter on either side stays a dead letter, unless the other
+  side has retried the job since.
+- An assigned job stays with its worker. If two workers hold the same job, both run it, and the primary accepts the
+  result of one.
+- Otherwise a local job stays as it is, and an unknown job is imported.
+- A waiting at-most-once job of an unreachable primary is in doubt until that primary returns or an operator decides.
+- Of two schedules for a task, the higher occurrence number wins, and an unstarted occurrence of the other is dropped. A
+  cron schedule that has had no occurrence yet does not override the other one.
 
-All of it becomes entries of the shard that takes in, so its copies follow.
+Every change is appended to the log of the target shard, so its replicas follow.
 """
 
 from __future__ import annotations
@@ -41,25 +41,26 @@ from ..schema.validation import is_valid_chunk
 from ..schema.values import NO_JOB, Failure, JobId, Life, NodeId, Outcome, ShardId, Standing, State, Status
 
 POISON_KILLS = 3
-"""A job that so many members died of is not run again."""
+"""Number of members that may die while running a job before the job becomes a dead letter."""
 _LOST = Outcome(Status.LOST)
 _SKIPPED = Outcome(Status.SKIPPED)
 _WAITS = (State.READY, State.DELAYED)
 _UNBEGUN = (*_WAITS, State.DOUBTFUL)
 _LIVE = (*_UNBEGUN, State.LENT, State.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
-"""How a run ends that may make a dead letter of its job."""
+"""The statuses with which a run can turn its job into a dead letter."""
 _OVER = (State.ABSENT, State.DEAD)
 
 
 def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: bool = True) -> int:
-    """Take a piece of another shard in, its instants already on this node's clock.
+    """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
 
     Args:
-        surely: whether nothing else can have happened to these jobs; else their home fell silent, and may live.
+        is_source_current: Whether the chunk shows the latest state of its jobs. False if their primary became
+            unreachable and may still be running them.
 
     Returns:
-        How many live jobs came in.
+        The number of unfinished jobs that were imported.
     """
     shard = log.shard
     if surely:
@@ -71,17 +72,17 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: 
     over.update((it.job, it.outcome) for it in chunk.dead if it.outcome is not None and not _is_ahead(shard, it))
     over = {job: outcome for job, outcome in over.items() if shard.state(job) not in _OVER}
     _end(log, over, now_ms)
-    # How these have ended is not known any more; where they run they go on, and their end is.
+    # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
     forgotten = dict.fromkeys(job for job, _ in (*chunk.ids, *chunk.tombs))
     drop(log, [job for job in forgotten if shard.state(job) in _UNBEGUN and not _is_part(shard, job)])
-    # Spread over there, and not yet here: it comes with its parts, some of which may run.
+    # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
     drop(log, [it.job for it in chunk.parts if shard.state(it.job) in _WAITS])
     for record in chunk.records:
         dead = shard.dead.get(record.job)
         if dead is not None and _has_gone_on(record, dead):
-            log.append(Revived(record.job, record.target))  # somebody wanted it run again over there
+            log.append(Revived(record.job, record.target))  # the job was retried on the other side
         if record.job in shard.steps.kept:
-            continue  # it has succeeded here
+            continue  # this workflow step has already succeeded here
         if record.is_kept and shard.state(record.job) in _LIVE:
             _keep(log, record, source.home)
         elif record.executor is not None and shard.state(record.job) in _UNBEGUN:
@@ -93,10 +94,10 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: 
 
     tasks = {plan.task for plan in chunk.plans if plan.task not in shard.plans}
     fresh = chunk.only(_any if shard.never_had(chunk.ids_of_all()) else is_new, tasks)
-    # A part goes with its whole, and a whole with its parts.
+    # Import child jobs only together with their broadcast.
     spread = {it.job for it in fresh.parts}
     fresh.records = [it for it in fresh.records if not it.parent or it.parent in spread]
-    # What this node alone could tell of, and does not have: it has given it to somebody since.
+    # Skip jobs that are in doubt because of this node. It does not have them, so it has handed them off since.
     home = shard.home.node
     fresh.records = [it for it in fresh.records if it.state is not State.DOUBTFUL or _node_of(it) != home]
     fresh.dead = [it for it in chunk.dead if is_new(it.job) or (it.job in over and it.job not in shard)]
@@ -121,7 +122,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: 
 
 
 def _keep(log: ShardLog, record: Record, home: Life) -> None:
-    """A step of a flow that goes on here has succeeded over there."""
+    """Mark a local workflow step as completed because it has succeeded in the other shard."""
     assert record.outcome is not None
     if log.shard.state(record.job) in _UNBEGUN:
         log.append(Adopted([record.job], [record.attempt], home))
@@ -129,7 +130,7 @@ def _keep(log: ShardLog, record: Record, home: Life) -> None:
 
 
 def _give_params(log: ShardLog, job: JobId, params: bytes) -> None:
-    """A step of a flow that still waits here has begun elsewhere: it has what others have returned."""
+    """Copy the arguments, which include the results of earlier steps, to a waiting step that started elsewhere."""
     record = log.shard.records.get(job)
     if record is not None and record.waits:
         log.append(Replaced(job, params, record.due_at_ms))
@@ -140,7 +141,7 @@ def _any(job: JobId) -> bool:
 
 
 def _clear(log: ShardLog, chunk: Chunk) -> None:
-    """What is doubtful here and waits there has not begun."""
+    """Release the jobs in doubt that the chunk shows as still waiting, and therefore not started."""
     shard = log.shard
     if not shard.count(State.DOUBTFUL):
         return
@@ -152,15 +153,16 @@ def _clear(log: ShardLog, chunk: Chunk) -> None:
 
 
 def _node_of(record: Record) -> NodeId | None:
-    """The one member that may run it, or may have."""
+    """Return the id of the node to which the job is pinned, or which may have started it if it is in doubt."""
     return None if record.target is None else record.target.node
 
 
 def _may_go_on(shard: Shard, job: JobId, outcome: Outcome) -> bool:
-    """Whether that end, which is remembered elsewhere, is no reason to end a job here: it made a dead letter of it.
+    """Return whether a failure stored in the other shard must not finish the local job.
 
-    That letter comes by itself, and tells how often the job had begun; if there is none any more, nobody knows whether
-    it was before or after somebody here wanted the job run again. An "all" job ends by its parts, and they with it.
+    Such a failure created a dead letter, which is merged separately and includes the attempt number. Without the dead
+    letter it is unknown whether the failure came before or after a local retry. Broadcasts and child jobs are excluded,
+    because they finish together.
     """
     record = shard.records.get(job)
     if record is None or record.parent or (record.header.scope == "all" and record.target is None):
@@ -169,20 +171,20 @@ def _may_go_on(shard: Shard, job: JobId, outcome: Outcome) -> bool:
 
 
 def _is_ahead(shard: Shard, dead: Record) -> bool:
-    """Whether a job here goes on, whatever that dead letter says."""
+    """Return whether the local job is newer than a dead letter from the other shard."""
     record = shard.records.get(dead.job)
     return record is not None and _has_gone_on(record, dead)
 
 
 def _has_gone_on(record: Record, dead: Record) -> bool:
-    """Whether a job lives on since the run that made it a dead letter elsewhere: it was begun again, or is to be."""
+    """Return whether a job was restarted or requeued after the run that made it a dead letter elsewhere."""
     if record.parent or record.attempt < dead.attempt:
         return False
-    return record.attempt > dead.attempt or record.executor is None  # else its home has not heard of that run's end
+    return record.attempt > dead.attempt or record.executor is None  # otherwise the failed run itself is still assigned
 
 
 def _end(log: ShardLog, over: dict[JobId, Outcome], now_ms: int) -> None:
-    """These have ended at another home; the parts of one that has, too."""
+    """Finish local jobs that have finished in the other shard, together with their unfinished child jobs."""
     ends: dict[JobId, Outcome] = {}
     for job in over:
         parts = log.shard.parts.get(job)
@@ -195,7 +197,7 @@ def _end(log: ShardLog, over: dict[JobId, Outcome], now_ms: int) -> None:
 
 
 def _with_ends(log: ShardLog, it: SpreadOut, live: set[JobId]) -> SpreadOut:
-    """An "all" job that comes in, some of whose parts may have ended here."""
+    """Return an imported broadcast, updated with the outcomes of child jobs that have finished here."""
     ended = list(it.ended)
     for part, member in it.open:
         if part not in live:
@@ -204,13 +206,13 @@ def _with_ends(log: ShardLog, it: SpreadOut, live: set[JobId]) -> SpreadOut:
 
 
 def _merged(shard: Shard, plan: Plan, live: set[JobId]) -> Plan | None:
-    """The schedule of a task that both have; None: it stays as it is here."""
+    """Merge an imported schedule with the local one for the same task. Return None if the local one is unchanged."""
     ours = shard.plans[plan.task]
     running = ours.running
     is_late = not ours.is_new and plan.number < ours.number and is_fresh(shard, plan.running)
     if not running and not is_late and (plan.running in live or shard.state(plan.running) not in _OVER):
         running = plan.running
-    if ours.is_new or plan.is_new:  # made while the other was away, and it knows nothing of what that has missed
+    if ours.is_new or plan.is_new:  # a newly created schedule does not know which occurrences the other has missed
         older = min(ours, plan, key=lambda it: (it.is_new, it.number))
         number, due_at_ms = older.number, older.due_at_ms
     else:
@@ -221,14 +223,14 @@ def _merged(shard: Shard, plan: Plan, live: set[JobId]) -> Plan | None:
 
 
 def _drop_second_rounds(log: ShardLog, plans: Sequence[Plan]) -> None:
-    """Of two rounds of a task the one that came in is not run, if nobody has begun it."""
+    """Drop an imported occurrence that has not started if its schedule already has another current occurrence."""
     shard = log.shard
     second = [plan.running for plan in plans if plan.running and plan.running != shard.plans[plan.task].running]
     drop(log, [job for job in second if shard.state(job) is State.READY])
 
 
 def _is_behind(shard: Shard, plan: Plan) -> bool:
-    """Whether that schedule has a later round, and that of the one here has not begun."""
+    """Return whether the imported schedule is ahead of the local one, whose occurrence has not started."""
     ours = shard.plans.get(plan.task)
     return ours is not None and not plan.is_new and ours.number < plan.number and is_fresh(shard, ours.running)
 
@@ -246,10 +248,11 @@ def adopt(
     source: ShardId,
     now_ms: int,
 ) -> None:
-    """A member has said all that it holds of a shard which is part of this one now.
+    """Update a shard from a worker's complete list of the jobs that it holds from the source shard.
 
     Args:
-        asked: jobs that the shard showed as lent to it: what it does not hold was never given to it.
+        expected_jobs: The jobs that the source shard showed as assigned to the worker. Any that the worker does not
+            report never reached it, and are requeued.
     """
     shard = log.shard
     told = {it.run.job: it for it in loans}
@@ -264,7 +267,7 @@ def adopt(
         state = shard.state(job)
         record = shard.records.get(job)
         if record is not None and loan.report is not None and record.attempt >= loan.run.attempt:
-            continue  # that run's end is known already
+            continue  # the result of this run is already known
         if job in shard.steps.kept:
             continue
         if state in _UNBEGUN:
@@ -275,12 +278,12 @@ def adopt(
 
 
 def _chunk_of(loan: LoanHeld, executor: Life) -> Chunk:
-    """A job of which only its executor knows: copies were not asked for, or it came from the other side of a split."""
+    """Return a chunk for a job that only its worker knows, because it had no replicas or crossed a partition."""
     run = loan.run
     record = Record(run.job, run.header, run.params, run.enqueued_at_ms, State.LENT, run.attempt, run.tries - 1)
     record.executor, record.saved = executor, run.saved
     if run.header.scope == "all":
-        record.target = executor  # what is lent of such a job is a part, and nobody else's
+        record.target = executor  # an assigned job of scope "all" is a child job, pinned to its worker
     return Chunk(records=[record])
 
 
@@ -288,8 +291,8 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, un
     """Requeue the jobs of a member that is gone, or finish those that cannot run again.
 
     Args:
-        ended: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
-        unseen: this node was not the home, so it can't tell what had been started there.
+        final_state: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
+        is_progress_unknown: Whether this node was not the primary, and so cannot know which jobs had started.
     """
     shard = log.shard
     for parts in list(shard.parts.values()):
@@ -322,14 +325,14 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, un
 
 
 def follow(log: ShardLog, before: Life, now: Life) -> None:
-    """That member goes on under another life, and so do its runs: this node has never lost sight of it."""
+    """Move the assigned and pinned jobs of a member that has rejoined to its new incarnation."""
     shard = log.shard
     if before in shard.lent or before in pinned(shard):
         log.append(Rejoined(before, now))
 
 
 def pinned(shard: Shard) -> set[Life]:
-    """Members that alone may run one of its jobs."""
+    """Return the members to which a job is pinned, which means that no other member may run it."""
     members = {member for parts in shard.parts.values() for member in parts.open.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
 

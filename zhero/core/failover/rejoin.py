@@ -1,17 +1,17 @@
-"""A node that had been given up, or may have been superseded, finds out what is still its own.
+"""Verifying that a node is still the primary of its shards after it rejoins, restarts or was paused.
 
-It asks first whose its shards are (`census.py`), and decides nothing about them meanwhile. If a shard is nobody's, it
-goes on with it under its new life; if another member took it over, that one gets what is here (`transfer.py`). Where
-two took over from one another, one of them gives and the other goes on: the lower life gives.
+The node freezes each shard and sends a recovery query (see `recovery_query.py`). The result decides what follows:
 
-A home that is back from a restart answers for its shards, and waits for nobody else's. Its journal may have lost the
-end of one, and a copy elsewhere reach further: whoever has that sends it (`returns.py`), and this node goes on from it,
-and asks once more. Until its own journal has all of it others keep their copies: it says that it has less.
+- No other member has taken the shard over. The node resumes it under its current incarnation.
+- Another member has taken it over. The node hands its copy off to that member (see `handoff.py`). If two nodes have
+  taken over each other's shards, the one with the lower node id hands off.
+- A backup has more entries than the node's journal. The backup sends its replica back (see `returns.py`), and the node
+  restores the shard from it and queries again.
 
-An owner of the delayed queue whose loop was late was not given up, but a backup may have gone on with the queue. It
-asks in the same way; if nobody has, it keeps the name of the queue, and its copies.
+A restarted primary answers queries about its own shards, and does not wait for the shards of other nodes.
 
-State: the shards that are asked about. Bound: two.
+An owner whose event loop was blocked verifies the delayed shard in the same way, although it was never declared dead.
+If no backup has superseded it, the shard keeps its id and its replicas.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from .transfer import Transfer
 
 ASK_AGAIN_MS = 250
 TELLS_AFTER_MS = 5_000
-"""So long it waits for another that has come back; then others hear what that one may have forgotten."""
+"""Time to wait for a successor that has also restarted, before reminding all members that it took the shard over."""
 
 
 class Rejoin:
-    """A node that had been given up finds out what is still its own.
+    """Verifies this node's shards, and then resumes them or hands them off.
 
     Args:
-        before_asked: told of each shard of this process of which it is about to be asked whose it is.
-        on_resumed: told of each shard with which it goes on, under its new name.
+        before_freeze: Called with each shard of the running process just before it is frozen for verification.
+        on_resumed: Called with each shard that this node serves again, under its new id.
     """
 
     def __init__(
@@ -75,31 +75,31 @@ class Rejoin:
         self._outbox = outbox
         self._before_asked = before_asked
         self._on_resumed = on_resumed
-        self._asked: dict[ShardId, ShardLog] = {}  # old id -> the shard
-        self._again_ms: dict[ShardId, int] = {}  # a copy that reaches further is taken over: when to ask again
-        self._heirs: dict[ShardId, tuple[ShardId, int]] = {}  # what took it over, and since when it waits
-        self.reaches: dict[ShardId, int] = {}  # the last entry before it was frozen
-        self._unwritten: dict[ShardId, int] = {}  # it has come back, and is in the journal when that has this entry
+        self._asked: dict[ShardId, ShardLog] = {}  # frozen shards, by their old id
+        self._again_ms: dict[ShardId, int] = {}  # when to repeat a query whose result was not final
+        self._heirs: dict[ShardId, tuple[ShardId, int]] = {}  # shard -> its successor, and when the wait for it began
+        self.reaches: dict[ShardId, int] = {}  # index of each shard's last entry before it was frozen
+        self._unwritten: dict[ShardId, int] = {}  # a restored shard is durable once the journal has this entry
         self.returns = Returns(roster, limits)
-        self.is_wanted = False  # others would take over by now what the journal had
+        self.is_wanted = False  # another node is trying to take over a shard from the journal
 
     def asks(self, shard_id: ShardId) -> bool:
-        """Whether it is not known yet whose that shard is."""
+        """Return whether the shard is frozen until its primary is known."""
         return shard_id in self._asked
 
     def begin(self, now_ms: int) -> None:
-        """This node goes on under a new life. Nothing is lent or decided before it is known whose its shards are."""
+        """Freeze and verify all local shards after this node has rejoined as a new incarnation."""
         self._begin(now_ms, restarted=False)
 
     def recover(self, now_ms: int) -> None:
-        """The same for what a journal had: the process is another one, and what it ran has died with it."""
+        """Freeze and verify the shards loaded from the journal. The runs of the previous process have ended with it."""
         self._begin(now_ms, restarted=True)
 
     def _begin(self, now_ms: int, *, restarted: bool) -> None:
         self.returns.clear()
         for log in self._shards:
             if restarted and log.home == self._roster.mine.life:
-                continue  # it has begun here
+                continue  # created by this process, so there is nothing to verify
             self.reaches.setdefault(log.id, log.last)
             if not restarted:
                 self._before_asked(log, now_ms)
@@ -108,7 +108,7 @@ class Rejoin:
             self._ask(log, now_ms)
 
     def doubt(self, now_ms: int) -> None:
-        """This node's loop has not turned for so long that a backup may have gone on with the delayed queue."""
+        """Freeze and verify the delayed shard, after a pause long enough for a backup to have superseded this node."""
         log = self._shards.delayed
         if log is not None:
             self.reaches[log.id] = log.last
@@ -121,7 +121,7 @@ class Rejoin:
         self.settle(now_ms)
 
     def settle(self, now_ms: int) -> None:
-        """Ask, where that has not been done: where only a majority decides, it has to be there."""
+        """Start the recovery queries that are due. In majority mode they wait for the quorum lease."""
         if not self._asked:
             self.returns.clear()
         if self._majority.holds:
@@ -132,7 +132,7 @@ class Rejoin:
                     self._censuses.begin(shard_id, self._decide, self._takeover.hear_late, now_ms, number)
 
     def close(self) -> None:
-        """This node has left: what it asks about stays as it is, and whoever has a copy goes on with it."""
+        """Stop verifying because this node has left. The shards stay frozen, and their backups take them over."""
         self._asked.clear()
         self._again_ms.clear()
         self.returns.clear()
@@ -143,11 +143,11 @@ class Rejoin:
 
     def _decide(self, census: Census, now_ms: int) -> None:
         if self._majority.is_on and (census.is_between or not self._majority.is_enough(census.loans)):
-            return  # whose it is can't be known yet: ask again
+            return  # the result is not conclusive, so the query is repeated
         log = self._asked.get(census.shard_id)
         if log is None:
             return
-        into = self._loans.latest(census.into or census.shard_id)  # it may have been taken over meanwhile
+        into = self._loans.latest(census.into or census.shard_id)  # the shard may have moved again since the reply
         heir = self._returned(census.into)
         if self._has_less(census, into) or (heir is not None and self._waits_for(heir, into)):
             returned = self.returns.take(census.into)
@@ -159,7 +159,8 @@ class Rejoin:
                 _, since_ms = self._heirs.get(census.shard_id, (heir, now_ms))
                 self._heirs[census.shard_id] = heir, since_ms
                 if now_ms - since_ms >= TELLS_AFTER_MS:
-                    # The journal of its home may have lost its end: who has gone on with it knows only its later name.
+                    # The successor's journal may have lost the record of the takeover, and other members know the shard
+                    # only by its later id.
                     self._takeover.tell_all(ShardMoved(census.shard_id, heir))
             return
         del self._asked[census.shard_id]
@@ -169,26 +170,29 @@ class Rejoin:
         is_anothers = into != census.shard_id and into.home in self._roster and into.home != mine
         if is_anothers and (is_restarted or log.home == mine or not self._is_mutual(into.home)):
             if is_restarted:
-                # What the old process ran is over; else whoever has it would count its death a second time.
+                # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
                 self._takeover.orphans(log, now_ms, of=mine.node)
             self._transfer.give(log, into.home, partial(self._given, log), now_ms)
             return
         self._resume(log, census, now_ms)
-        if heir is not None:  # at once: it is newer than what this node goes on with
+        if heir is not None:  # import at once, because the replica is newer than the resumed shard
             self._takeover.take_in(heir, now_ms)
 
     def _reach(self, shard_id: ShardId) -> int:
-        """Up to which entry this node has that one of its own for good; 0: nothing that others may rely on."""
+        """Return the last index of a local shard that other nodes may rely on, or 0 if there is none.
+
+        A restored shard reports 0 until the journal has all of it, so that the backups keep their replicas.
+        """
         written = self._asked[shard_id].written if shard_id in self._asked else None
         is_written = written is None or written >= self._unwritten.get(shard_id, 0)
         return self.reaches[shard_id] if is_written else 0
 
     def claim(self, sender: Life, message: AskLoans) -> bool:
-        """Whether that is a shard of this node's own from before a restart, and it has all that whoever asks has.
+        """Return whether this node claims the queried shard as its own, which stops the sender's takeover.
 
-        This node may still wait for others that were here, who may have more of it. Whoever asks does not, so there is
-        nothing to wait for any more. Seed 7100012: "nobody has it", a home said then, and it was taken over from a copy
-        that had less.
+        The node claims a shard from before its restart if it has every entry that the sender has. It does so even while
+        it waits for former members, because the sender does not wait for them. Otherwise the sender could take over
+        from a shorter replica (seed 7100012).
         """
         mine, shard_id = self._roster.mine.life, self._loans.latest(message.shard_id)
         if shard_id not in self.reaches or shard_id.home.boot == mine.boot or sender.node == mine.node:
@@ -198,20 +202,20 @@ class Rejoin:
         return has_all and self._majority.holds
 
     def _restore(self, before: ShardLog, name: ShardId, returned: Returned, now_ms: int) -> None:
-        """Go on from a copy that reaches further than the journal did, and ask again whose it is."""
+        """Replace a shard with a longer replica that a backup has returned, and verify it again."""
         self._forget(before.id)
         del self._asked[before.id]
         self._heirs.pop(before.id, None)
         log = ShardLog(Shard(name.name, name.home, before.shard.epoch, before.shard.limits), name.term)
         log.held_back = before.held_back
         self._shards.begin(log)
-        # By the sources the journal knows what a shard is made of, and none is made of itself.
+        # The journal records which shards were imported into a shard, and a shard cannot be its own source.
         source = before.id if before.id != name else ShardId(name.name, name.home, 0)
         for chunk in returned.chunks:
             log.append(Imported(source, chunk))
         to_be, now_to_be = self.name_to_be(before.id), self.name_to_be(name)
         for part in self._loans.parts_of(to_be):
-            log.append(Imported(part, Chunk()))  # so that the journal knows what it is made of
+            log.append(Imported(part, Chunk()))  # record the earlier imports in the journal
         log.append(Rehomed(self._roster.mine.life, restarted=True))
         if name != before.id:
             self._loans.on_shard_moved(ShardMoved(before.id, name))
@@ -223,48 +227,49 @@ class Rejoin:
         self._ask(log, now_ms)
 
     def name_to_be(self, shard_id: ShardId) -> ShardId:
-        """The name under which this node will go on with a shard of before."""
+        """Return the id that a shard of an earlier incarnation will have when this node resumes it."""
         return ShardId(shard_id.name, self._roster.mine.life, shard_id.term + (shard_id.name == "delayed"))
 
     def _forget(self, shard_id: ShardId) -> None:
-        """It is known whose that one is."""
+        """Drop the indexes of a shard whose verification has finished."""
         self._unwritten.pop(shard_id, None)
         del self.reaches[shard_id]
 
     def _has_less(self, census: Census, into: ShardId) -> bool:
-        """Whether somebody takes over a copy that reaches further: of it, or of what it became in a later life."""
+        """Return whether another node has a longer replica of the shard, or a replica of a later incarnation of it."""
         is_later = into.home.node == census.shard_id.home.node and into.home not in self._roster
         return into == census.into and (into == census.shard_id or is_later)
 
     def waits_for(self) -> list[NodeId]:
-        """Members that are back as well, and have to go on with what had taken over a shard of this node's own."""
+        """Return the restarted nodes that took over a local shard and must resume before this node can continue."""
         return [heir.home.node for shard_id, (heir, _) in self._heirs.items() if shard_id in self._asked]
 
     def _returned(self, heir: ShardId | None) -> ShardId | None:
-        """What has taken it over, if the home of that has come back as well, and does not know yet what is its own."""
+        """Return the successor shard if its primary has also returned and not yet verified it, otherwise None."""
         if heir is None or heir.home in self._roster or self._roster.of_node(heir.home.node) is None:
             return None
         return heir
 
     def _waits_for(self, heir: ShardId, into: ShardId) -> bool:
-        """Whether to wait until the home of that goes on with it, or has given it to somebody.
+        """Return whether to wait until the successor's primary has resumed its shard or handed it off.
 
-        Not where that one waits for this node: to have a better copy of it taken over here, as members of the first
-        release do, or as it was taken over here before, and this is the higher node of the two.
+        This node must not wait if the other node is waiting for it. That happens in two cases: a better replica of the
+        successor is about to be taken over here (members of the first release rely on that), or both took over each
+        other's shard and this node has the higher id.
         """
         mine = self._roster.mine.life.node
         is_mutual = into.home.node == mine
         return not (self._takeover.knows_all(heir) or (is_mutual and mine > heir.home.node))
 
     def _is_mutual(self, other: Life) -> bool:
-        """Whether this node took over from that one as well while they were apart, and is the one that goes on."""
+        """Return whether this node also took over a shard of the other node, and has the higher node id."""
         mine = self._roster.mine.life
         moved = self._loans.moved.items()
         took = any(before.home.node == other.node and into.home.node == mine.node for before, into in moved)
         return took and mine.node > other.node
 
     def _resume(self, log: ShardLog, census: Census, now_ms: int) -> None:
-        """Nobody else has it."""
+        """Serve a shard again after the query has shown that no other node took it over."""
         lent: dict[Life, list[JobId]] = {}
         for record in log.shard.records.values():
             if record.executor is not None and record.executor != log.shard.home:
@@ -274,17 +279,18 @@ class Rejoin:
         if log.home != self._roster.mine.life:
             log.home = self._roster.mine.life
             log.term += log.name == "delayed"
-        else:  # it was never given up: its name and its copies stay, unless who had superseded it is gone by now
+        # never declared dead: keep the id and the replicas, unless a node that is now gone had superseded this one
+        else:
             self._transfer.rename(log)
         self._takeover.take_loans(log, census, lent, now_ms)
         self._on_resumed(log, now_ms)
 
     def _given(self, log: ShardLog, into: ShardId | None, now_ms: int) -> None:
-        if into is None:  # whoever had it is gone meanwhile, or has handed it on: ask again
+        if into is None:  # the successor has departed or passed the shard on, so query again
             self._ask(log, now_ms)
         else:
             self._forget(log.id)
 
     def deadline_ms(self) -> int | None:
-        """When to ask again."""
+        """Return the time at which the next query is repeated, or None."""
         return min(self._again_ms.values(), default=None) if self._majority.holds else None

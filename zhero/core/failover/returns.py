@@ -1,12 +1,11 @@
-"""A home whose journal has lost its end gets its shard back from whoever has a copy that reaches further.
+"""Returning a replica to a restarted primary whose journal has lost its last entries.
 
-Power was lost before the end was synced, and the home is back. Nobody takes the shard over then: the home would wait
-until that is done, and whoever does it may wait in the same way, for the same reason (seeds 900022 and 7000283: two
-homes waited for one another for ever). Instead the copy is sent to its home, which goes on from it (`rejoin.py`), and
-is kept until it has (`takeover.py`).
+After a power failure, a backup can have more entries than the primary's journal. The backup does not take the shard
+over in that case: two restarted primaries could then wait for each other's takeover for ever (seeds 900022 and
+7000283). Instead it sends its replica to the primary, which continues from it (see `rejoin.py`). The backup keeps the
+replica until then (see `takeover.py`).
 
-State: pieces that have come, and shards that are whole; of several copies the one that reaches furthest. Bound: those
-of this node's own shards that it asks about, one per member that has a copy.
+At most one replica per backup is buffered for each local shard that is being verified.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ OFFER_BYTES = 128 * 1024
 
 
 def offer(outbox: Outbox, to: Life, shard_id: ShardId, shard: Shard, now_ms: int, number: int = 0) -> None:
-    """Send a shard, all of it, to another home, or back to its own. `number`: see `Offer`."""
+    """Send a whole shard in chunks, to a successor or back to its primary. See `HandoffChunk` for `last_index`."""
     for chunk in export_all(shard):
         outbox.post(to, Offer(shard_id, chunk, False, now_ms, number), OFFER_BYTES)
     outbox.post(to, Offer(shard_id, export_plans(shard), True, now_ms, number))
@@ -34,14 +33,14 @@ def offer(outbox: Outbox, to: Life, shard_id: ShardId, shard: Shard, now_ms: int
 
 @dataclass(slots=True)
 class Returned:
-    """A shard that has come back whole. `number`: of the last entry that it has."""
+    """A complete replica that a backup has sent back, with the index of its last entry."""
 
     number: int
     chunks: list[Chunk]
 
 
 class Returns:
-    """Takes what others send back to this node."""
+    """Collects the replicas that backups send back to this node, and keeps the longest one of each shard."""
 
     def __init__(self, roster: Roster, limits: Limits) -> None:
         self._roster = roster
@@ -50,10 +49,10 @@ class Returns:
         self._whole: dict[ShardId, Returned] = {}
 
     def on_offer(self, sender: Life, message: Offer) -> None:
-        """A piece has come.
+        """Store one chunk of a returned replica.
 
         Raises:
-            ValueError: no shard is made of these; it is as if nothing had come.
+            ValueError: The chunks do not form a valid shard. They are discarded.
         """
         shard_id = message.shard_id
         if shard_id.home.node != self._roster.mine.life.node:
@@ -64,19 +63,19 @@ class Returns:
             return
         del self._pieces[sender, shard_id]
         if not (is_number(message.number) and all(map(is_valid_chunk, chunks))):
-            raise ValueError("no shard has such pieces")
+            raise ValueError("the returned chunks do not form a valid shard")
         tried = Shard(shard_id.name, shard_id.home, 0, self._limits, is_claimed=False)
         for chunk in chunks:
-            tried.take_in(chunk)  # raises here, and not when the home goes on from it
+            tried.take_in(chunk)  # fail now, before the primary depends on this replica
         known = self._whole.get(shard_id)
         if known is None or known.number < message.number:
             self._whole[shard_id] = Returned(message.number, chunks)
 
     def take(self, shard_id: ShardId | None) -> Returned | None:
-        """That shard, if it has come; it is not kept here any more."""
+        """Remove and return the returned replica of a shard, or None if no complete one has arrived."""
         return None if shard_id is None else self._whole.pop(shard_id, None)
 
     def clear(self) -> None:
-        """Nothing is asked about any more, or all is asked anew."""
+        """Discard all returned replicas, including incomplete ones."""
         self._pieces.clear()
         self._whole.clear()

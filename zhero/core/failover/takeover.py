@@ -1,45 +1,27 @@
-"""What was the home of a member that is gone gets another one: the member with the best copy.
+"""Takeover: the backup with the best replica takes over the shard of a departed primary.
 
-Those that have a copy tell one another how far it reaches, and the longest takes over (of equals, the lowest life); one
-that does not answer is waited for `AGREE_MS`. The winner asks everybody what they hold of the shard (`census.py`),
-and only then takes the jobs into a shard of its own: so nothing that runs somewhere is begun a second time, and what
-the dead home itself ran is the only thing that may be repeated. A delayed shard is taken over as it is, by an owner of
-the next term.
+A takeover has three steps:
 
-First comes in what somebody holds or has held, and the schedules; then all are told where the loans belong. What waits
-follows piece by piece, one in each turn, and what is due first first: so the first of many jobs start when their piece
-has its copies, and the loop turns meanwhile. Last comes what is remembered of jobs that have ended. Until then an id
-that was there is known from the copy (`coming`), so that nobody uses it again. When all is in, and has its copies, that
-is said, and only then other copies are dropped. Whatever else concerns the shard, or the one that takes it in, has the
-rest come in first (`finish`): nobody ever meets half a takeover.
+1. Election. The backups exchange the positions of their replicas. The longest replica wins; in a tie, the lowest
+   incarnation wins.
+2. Recovery query. The winner asks all members which jobs of the shard they hold (see `recovery_query.py`). So no job
+   that is still running starts again, and only the runs on the dead primary itself can be repeated.
+3. Import. The winner merges the replica into its own shard (see `reconcile.py`). For the delayed shard it becomes the
+   owner, with the next term. It then broadcasts `ShardMoved`, and the other backups drop their replicas.
 
-What may run at most once and waited there is begun here only if its home has surely not: it has left, or died while it
-was heard. One that fell silent may go on with it, on its side of a split: then the job is doubtful (`reconcile.py`).
+A large replica is imported one chunk per loop iteration, so that the event loop stays responsive and the first jobs
+start early. Assigned jobs and schedules come first, then waiting jobs in order of due time, and finally stored results.
+Any other operation on the two shards calls `finish_imports` first, so it never sees a partial import.
 
-A shard that has another home already, since its old one left or was taken over by somebody else, is dropped here: who
-is asked says so. A member that comes back under a new life takes up its own shard by the same steps, if nobody else
-has: whoever has a copy steps back. If somebody has, it brings what it has there (`transfer.py`).
+A takeover is dropped if the query shows that the shard already has another primary, or if the old primary rejoins and
+verifies the shard itself (see `rejoin.py`). If the primary restarts, the backup keeps its replica until the primary
+resumes, and sends it back if it is longer than the primary's journal (see `returns.py`).
 
-A home that is back from a restart, and has all that a copy has, says so: then the copy is kept until it goes on, and
-nobody takes it over. Where the copy reaches further it is sent back to its home (`returns.py`), and kept in the same
-way. If that home dies, or does not go on within `RETURN_MS`, all is asked anew.
+In majority mode an isolated primary may work until its quorum lease expires. So a member delays its reply while it
+still counts that primary as alive, a majority must reply, and the import waits for the lease to expire (see
+`majority.py`). An import that has started continues without a lease, but none of its jobs start.
 
-Members that were away may come back with copies of earlier lives of a member's shard. It had decided what became of
-an earlier one before a later one began, so a whole copy of the later one has all that the earlier one lacks: whoever
-has that says so when it is asked, and the earlier copy is dropped. One from a damaged journal does not count.
-
-Where only a majority works, a home that is cut off may still be at it until its licence ends. So a member does not
-answer as long as it counts that home itself, a majority has to have answered, and the jobs are taken in when what these
-had vouched for is over (`majority.py`). What has begun to come in goes on coming in without a licence: nothing of it
-starts.
-
-What is to take it in may be frozen, as it is about to have another home itself: what came in now would be in neither.
-So it waits until that is over. A node that leaves takes over all the same, and hands on what it has taken in: nobody
-else may have a copy. Not so from one that has left before it: that one has found nobody to hand over to, so all are
-leaving. What they took in would be in the journals of several when they come back; so copies stay copies.
-
-State: shard -> how far this has come, and what is still to come in. Bound: one per copy; questions that are not
-answered yet: one per member and shard.
+There is at most one takeover per replica, and one deferred query per member and shard.
 """
 
 from __future__ import annotations
@@ -70,37 +52,59 @@ from .reconcile import adopt, follow, merge, orphan, pinned
 from .returns import offer
 
 AGREE_MS = 500
-"""A member that has a copy as well is waited for so long."""
+"""Time to wait for the other backups to report the positions of their replicas."""
 AGAIN_MS = 2_500
-"""Who was to take over has not: the others agree anew."""
+"""Time after which the backups repeat the election if the winner has not taken over."""
 RETURN_MS = 10_000
-"""A home that is back goes on within that time; one of an earlier version does not know what it is sent."""
+"""Time that a restarted primary has to resume before the takeover starts again.
+
+A primary of an earlier release does not understand a returned replica, and never resumes from it.
+"""
 PIECE_FACTOR = 4
-"""Pieces with jobs are so many times as large as others: a few ms of work."""
+"""Size of a chunk of jobs relative to other chunks. Importing one takes a few milliseconds."""
 PATIENCE_MS = 50
-"""What is remembered comes in as fast as it is copied, so that nothing else waits behind it; after so long anyway."""
+"""Maximum time to wait for a chunk of stored results to be replicated before the next one is imported.
+
+The wait keeps other entries from queueing up behind the results.
+"""
 REPORT = Callable[[ShardLog, Life, list[Finished], int], None]
 
 
 @dataclass(slots=True)
 class _Case:
-    """`supersedes`: the home lives, and its loop does not turn."""
+    """The progress of one takeover.
+
+    Attributes:
+        since_ms: When the current step began.
+        is_superseding: Whether the primary is alive but its event loop is blocked.
+        positions: The next index and the completeness of each backup's replica. The highest value wins.
+        elected: The other backup that won the election.
+        returned_to: The restarted primary that is expected to resume the shard.
+        sent_to: The restarted primary to which the replica has been sent back.
+        query_result: The finished recovery query, while the import has to wait.
+        import_at_ms: The earliest time at which the import may start.
+    """
 
     since_ms: int
     supersedes: bool = False
-    said: dict[Life, tuple[int, bool]] = field(default_factory=dict[Life, tuple[int, bool]])  # the higher the better
-    waits_for: Life | None = None  # the member that is to take over
-    returned_to: Life | None = None  # its home, which is back, and is about to go on with it
-    sent_to: Life | None = None  # its home, which had less and has been sent all of it
-    known: Census | None = None  # all is known, and what there is to wait for is waited for
+    said: dict[Life, tuple[int, bool]] = field(default_factory=dict[Life, tuple[int, bool]])
+    waits_for: Life | None = None
+    returned_to: Life | None = None
+    sent_to: Life | None = None
+    known: Census | None = None
     take_at_ms: int = 0
 
 
 @dataclass(slots=True)
 class _Import:
-    """A shard that comes in piece by piece. `count`: live jobs that have. `is_in`: it only lacks copies.
+    """A replica that is being merged into a local shard, chunk by chunk.
 
-    `after`: the next piece waits until so many entries have their copies, or for `until_ms`; 0: for that alone.
+    Attributes:
+        clock_offset_ms: Local clock minus the old primary's clock.
+        job_count: Number of unfinished jobs imported so far.
+        awaited_index: The next chunk is merged as soon as this entry is committed. If 0, only `next_at_ms` applies.
+        next_at_ms: The time at which the next chunk is merged at the latest.
+        is_fully_merged: Whether all chunks are merged, so that only their replication is outstanding.
     """
 
     shard_id: ShardId
@@ -114,11 +118,11 @@ class _Import:
 
 
 class Takeover:
-    """Takes over from those that are gone.
+    """Takes over the shards of departed primaries, and answers the recovery queries of other nodes.
 
     Args:
-        begin_delayed: makes this node the owner, with that term: an empty shard, or the one it has.
-        on_reports: hears how runs ended, as the home of the shard.
+        become_owner: Makes this node the owner with the given term, and returns its new or existing delayed shard.
+        on_reports: Applies a worker's run reports to a local shard.
     """
 
     def __init__(
@@ -144,45 +148,45 @@ class Takeover:
         self._on_reports = on_reports
         self._cases: dict[ShardId, _Case] = {}
         self._imports: dict[ShardId, _Import] = {}
-        self._lent: dict[ShardId, dict[Life, list[JobId]]] = {}  # as imported, for those that answer late
+        self._lent: dict[ShardId, dict[Life, list[JobId]]] = {}  # kept for members that reply late
         self._again_ms = AGAIN_MS + (GIVE_UP_MS + majority.takeover_ms if majority.is_on else 0)
         self._asked: list[tuple[Life, AskLoans]] = []
-        self.closed = False  # the node leaves
-        self.rests = False  # so it does, and its journal keeps copies of those that have left, too
-        self._damaged: dict[ShardId, None] = {}  # of them a damaged copy was taken over; bound: shelves of a journal
-        self.expected: dict[ShardId, None] = {}  # copies from a journal, whose homes may come back
+        self.closed = False  # this node is leaving
+        self.rests = False  # this node is leaving, and its journal keeps the replicas of members that left
+        self._damaged: dict[ShardId, None] = {}  # imported from a damaged replica; at most one per journal segment
+        self.expected: dict[ShardId, None] = {}  # replicas from the journal whose primaries may return
 
     @property
     def is_busy(self) -> bool:
-        """Whether the only copy of something may be the one here, and its home is gone."""
+        """Whether a takeover is in progress, so that this node may hold the only copy of a shard."""
         return bool(self._cases)
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nobody's jobs wait for a home, and none are asked after."""
+        """Whether no replica waits for a primary, no query is deferred, and this node is not leaving."""
         return not (self._cases or self._imports or self._asked or self.expected or self.closed)
 
     def knows(self, job: JobId) -> bool:
-        """Whether a job is in a copy that is about to be taken over, here or by another, or not all of it is yet."""
+        """Return whether the job is in a local replica whose takeover, by any node, has not finished."""
         return any(
             (replica := self._replicas.get(shard_id)) is not None and job in replica.shard
             for shard_id in (*self._cases, *self.expected)
         )
 
     def coming(self) -> list[Shard]:
-        """What is coming in here piece by piece."""
+        """Return the replicas that are being imported. Their job ids must not be reused in the meantime."""
         found = [self._replicas.get(shard_id) for shard_id in self._imports] if self._imports else ()
         return [replica.shard for replica in found if replica is not None]
 
     def is_open(self, name: str) -> bool:
-        """Whether a shard of that name is about to be taken over here."""
+        """Return whether a replica of a shard with this name is waiting for a primary."""
         return any(shard_id.name == name for shard_id in (*self._cases, *self.expected))
 
     def homeless(self) -> Iterator[Shard]:
-        """Shards whose home is gone and that nobody has wholly taken over: to people their jobs are there all the same.
+        """Yield the replicas without a primary whose jobs this node must include in listings and counts.
 
-        Of those that have copies of one, whoever takes it over speaks for it, and before that the lowest life; so where
-        all is known each is said once. What has come in somewhere has left the copy.
+        Only one backup reports each shard: the one that is importing it or, before that, the lowest incarnation. Jobs
+        that are already imported have been removed from the replica.
         """
         for shard_id in dict.fromkeys((*self._cases, *self.expected)):
             replica = self._replicas.get(shard_id)
@@ -194,7 +198,7 @@ class Takeover:
     def _speaks_for(self, shard_id: ShardId) -> bool:
         case = self._cases.get(shard_id)
         if case is None:
-            return self._roster.of_node(shard_id.home.node) is None  # else it is back and speaks for itself
+            return self._roster.of_node(shard_id.home.node) is None  # a primary that has returned reports its own shard
         if shard_id in self._loans.moving and self._loans.latest(shard_id).home in self._roster:
             return False
         nothing: tuple[int, bool] = (0, False)
@@ -202,14 +206,17 @@ class Takeover:
         return all(self._roster.mine.life < life for life in others)
 
     def lacking(self) -> int:
-        """Jobs that have one copy less, as their home is gone."""
+        """Count the jobs that have one copy fewer because their primary is gone."""
         return sum(map(len, self.homeless()))
 
-    # --- who ------------------------------------------------------------------------------------------------------
+    # --- election -----------------------------------------------------------------------------------------------------
 
     def on_gone(self, gone: Gone, now_ms: int) -> None:
-        """That life is over."""
+        """Start takeovers for the shards of a departed member."""
         life = gone.member.life
+        # A leaving node still takes over, because it may have the only replica. The exception is a primary that left
+        # without finding a successor: then all nodes are stopping, and a takeover would put its jobs into several
+        # journals.
         if not (self.rests and gone.standing is Standing.LEFT):
             for shard_id in self._replicas.of(life):
                 self.begin(shard_id, now_ms)
@@ -217,11 +224,11 @@ class Takeover:
             case.said.pop(life, None)
 
     def begin(self, shard_id: ShardId, now_ms: int) -> None:
-        """The home of that shard is gone, or does not turn any more."""
+        """Start the election for a shard whose primary is gone or blocked."""
         if shard_id in self._cases:
             return
         replica = self._replicas.get(shard_id)
-        if replica is None:  # no good to anybody
+        if replica is None:  # no usable replica
             self._replicas.drop(shard_id)
             return
         self._cases[shard_id] = _Case(now_ms, shard_id.home in self._roster)
@@ -237,11 +244,11 @@ class Takeover:
         case = self._cases.get(message.shard_id)
         if case is not None:
             case.said[sender] = _reach(message)
-        elif message.number:  # else it is an answer
+        elif message.number:  # do not answer a message that is itself the reply of a node without a replica
             self._outbox.post(sender, self._replicas.reach(message.shard_id))
 
     def settle(self, now_ms: int) -> None:
-        """Decide where all is known that can be, and take in a piece of what is to come in."""
+        """Import the next chunks, retry deferred queries, and advance each takeover as far as possible."""
         if self.closed:
             self.finish(now_ms)
         for it in [it for it in self._imports.values() if not it.is_in]:
@@ -268,7 +275,7 @@ class Takeover:
                 if case.supersedes:
                     self._step_back(shard_id)
                 else:
-                    self.drop(shard_id, now_ms)  # it has come: its copy was from a journal, and they had not met
+                    self.drop(shard_id, now_ms)  # the replica came from the journal, and its primary is now a member
                 continue
             heir, kept = self._heir(shard_id, infers=True)
             if kept or (heir is not None and heir.home == self._roster.mine.life):
@@ -299,15 +306,16 @@ class Takeover:
                 case.waits_for = best
 
     def _must_wait(self, shard_id: ShardId) -> bool:
-        """Whether all is known, and it can't come in yet."""
+        """Return whether the import must wait although the recovery query has finished."""
         row = self._roster.of_node(shard_id.home.node)
         if self._majority.is_on and row is not None and row.life.boot == shard_id.home.boot:
-            return True  # its home is back, and asks whose it is; another process in its place may have nothing to ask
+            return True  # the primary has rejoined and will verify the shard; a new process might not
         into = self._shards.own if shard_id.name == "own" else self._shards.delayed
+        # A frozen target may be about to move, and jobs imported into it now would be lost.
         return into is not None and into.frozen
 
     def phase(self, shard_id: ShardId) -> Phase | None:
-        """Where the replica here of that shard is on its way to a new home; None: its home lives."""
+        """Return the takeover phase of a local replica, or None if its primary is alive."""
         case = self._cases.get(shard_id)
         if shard_id in self._imports:
             return Phase.ABSORBING
@@ -322,20 +330,20 @@ class Takeover:
         return Phase.AGREEING if case.waits_for is None else Phase.DEFERRING
 
     def holds_up(self) -> list[NodeId]:
-        """Members whose shards are to be taken over here, and can't be yet."""
+        """Return the nodes whose shards this node has to import but cannot import yet."""
         return [it.home.node for it, case in self._cases.items() if case.known is not None and self._must_wait(it)]
 
     def _is_at_it(self, shard_id: ShardId, case: _Case) -> bool:
-        """Whether the member that is to take over has begun to."""
+        """Return whether the winner of the election has started to import the shard."""
         return shard_id in self._loans.moving and self._loans.latest(shard_id).home == case.waits_for
 
-    # --- taking over ----------------------------------------------------------------------------------------------
+    # --- import -------------------------------------------------------------------------------------------------------
 
     def _take(self, census: Census, now_ms: int) -> None:
-        """All have said what they hold: take the shard over, now or when the old home has surely stopped."""
+        """Act on a finished recovery query: import the shard now, or once the old primary must have stopped."""
         case = self._cases.get(census.shard_id)
         is_on = self._majority.is_on
-        if case is not None and census.into == census.shard_id:  # says its home
+        if case is not None and census.into == census.shard_id:  # the restarted primary has claimed the shard
             home = self._roster.of_node(census.shard_id.home.node)
             case.returned_to, case.since_ms = None if home is None else home.life, now_ms
             return
@@ -348,23 +356,23 @@ class Takeover:
             case.since_ms = now_ms
 
     def _give_up(self, shard_id: ShardId) -> None:
-        """It is not taken over here. If its home lives, those who were asked must listen to it again."""
+        """Drop a takeover and its replica. If the primary is alive, direct the members to follow it again."""
         self._cases.pop(shard_id, None)
         self._replicas.drop(shard_id)
         if shard_id.home in self._roster:
             self.tell_all(ShardMoved(shard_id, shard_id))
 
     def _step_back(self, shard_id: ShardId) -> None:
-        """The loop of its home turns again: the copy here stays a copy."""
+        """Cancel the takeover from a primary whose event loop runs again, and keep the replica."""
         home = self._roster.get(shard_id.home)
         if home is not None:
-            home.age_ms = 0  # its next beat says so, too
+            home.age_ms = 0  # its next heartbeat will confirm this
         if self._cases.pop(shard_id, None) is not None:
             self._censuses.cancel(shard_id)
             self.tell_all(ShardMoved(shard_id, shard_id))
 
     def _import(self, census: Census, now_ms: int) -> None:
-        """Begin to take it in, and be through with it at once if it is small."""
+        """Start importing a replica. A small one is imported completely in this call."""
         shard_id = census.shard_id
         replica = self._replicas.get(shard_id)
         if replica is None or census.into is not None:
@@ -385,7 +393,8 @@ class Takeover:
         first.update(*lent.values())
         limits = shard.limits
         is_small = len(shard) - len(first) + len(shard.memory) <= limits.at_once_count
-        # If this node dies on the way, others take over what it has begun already.
+        # Import at-most-once jobs in one step. If this node died during a gradual import, another backup would take
+        # over jobs that had already started here.
         is_small = is_small or any(header.once for header in shard.headers.from_number(0))
         it = _Import(shard_id, target, replica.behind_ms if behind_ms is None else behind_ms, iter(()))
         chunks: Iterable[Chunk] = chain(export_all(shard), (export_plans(shard),))
@@ -410,8 +419,10 @@ class Takeover:
             shard.leave_out([*shard.live(), *shard.dead])
 
     def _is_copied_soon(self, log: ShardLog) -> bool:
-        """Whether its backups have what it takes in before they can hear that it has: none lacks, or will lack, much of
-        the copy that it begins with."""
+        """Return whether the shard's backups will receive an import before its announcement.
+
+        This is not the case while a backup is loading a snapshot, or is about to load a large one.
+        """
         followers = [it for life, it in log.followers.items() if life in self._roster]
         if followers:
             return all(it.loading is None for it in followers)
@@ -419,9 +430,10 @@ class Takeover:
 
     def _put_in(self, it: _Import, chunk: Chunk, now_ms: int) -> None:
         try:
+            # If the primary only became unreachable, it may still start its at-most-once jobs, so they are in doubt.
             surely = self._roster.ended_in_sight(it.shard_id.home)
             it.count += merge(it.target, chunk.shifted(it.behind_ms), it.shard_id, now_ms, surely=surely)
-        except Exception as error:  # whatever its home has said: the other pieces come in
+        except Exception as error:  # one invalid chunk must not stop the import of the others
             self._outbox.tell(misbehaved(it.shard_id.home, chunk, error))
 
     def _put_in_next(self, it: _Import, now_ms: int) -> bool:
@@ -436,9 +448,10 @@ class Takeover:
         return True
 
     def _step(self, it: _Import, now_ms: int) -> None:
-        """Take in the next piece. If there is none, say so as soon as all has its copies: others drop theirs then."""
+        """Merge the next chunk. After the last one, announce the import as soon as it is committed."""
         if not self._put_in_next(it, now_ms):
             it.is_in = True
+            # The other backups drop their replicas on the announcement, so it must wait for the new replicas.
             it.target.when_committed(it.target.shard.limits.backups, partial(self._tell_end, it))
 
     def _tell_end(self, it: _Import) -> None:
@@ -459,7 +472,7 @@ class Takeover:
             self._outbox.tell(Doubted(self._roster.name_of(it.shard_id.home), len(doubted)))
 
     def finish(self, now_ms: int, shard_id: ShardId | None = None) -> None:
-        """What has begun to come in comes in now, all of it. `shard`: only that one."""
+        """Finish all running imports at once, or only the import of `shard_id` if it is given."""
         for its, it in list(self._imports.items()):
             if shard_id in (None, its):
                 while self._put_in_next(it, now_ms):
@@ -467,34 +480,38 @@ class Takeover:
                 self._tell_end(it)
 
     def knows_all(self, shard_id: ShardId) -> bool:
-        """Whether all have said what they hold of it, so that it only waits for the shard here."""
+        """Return whether the recovery query for the shard has finished and the import is waiting to start."""
         case = self._cases.get(shard_id)
         return case is not None and case.known is not None
 
     def take_in(self, shard_id: ShardId, now_ms: int) -> None:
-        """Now that the shard here goes on."""
+        """Start an import that was waiting for the local shard to resume."""
         case = self._cases.get(shard_id)
         if case is not None and case.known is not None:
             self._import(case.known, now_ms)
 
     def is_to_take(self, shard_id: ShardId) -> bool:
-        """Whether there is a copy of it here, and its home is gone."""
+        """Return whether this node has a replica of the shard and its primary is gone."""
         return (shard_id in self._cases or shard_id in self.expected) and shard_id.home not in self._roster
 
     def take_loans(
         self, target: ShardLog, census: Census, lent: dict[Life, list[JobId]], now_ms: int, *, more: bool = False
     ) -> None:
-        """All is known of a shard that is part of `target` now: whose its loans are, and who has died with them.
+        """Announce that a shard is now part of `target`, and apply the results of its recovery query.
+
+        Reported jobs stay with their workers. Jobs that no live worker reported are requeued or finished.
 
         Args:
-            more: what nobody holds is still to come in.
+            assigned_by_worker: The jobs that the shard shows as assigned to each worker.
+            more: Whether unassigned jobs remain to be imported.
         """
         shard_id = census.shard_id
         took = ShardMoved(shard_id, target.id, more)
         self.tell_all(took)
         for source in self._loans.moved:
             if source.home in self._roster and self._loans.latest(source) == shard_id:
-                self._outbox.post(source.home, ShardMoved(source, target.id, more))  # whoever was to tell it is gone
+                # its first successor may not have notified it
+                self._outbox.post(source.home, ShardMoved(source, target.id, more))
         latest: dict[JobId, int] = {}
         for loans in census.loans.values():
             for it in loans:
@@ -515,21 +532,21 @@ class Takeover:
             self._lent[shard_id] = lent
 
     def tell_all(self, took: ShardMoved) -> None:
-        """Each member hears whose a shard is."""
+        """Send the new location of a shard to all other members."""
         for row in self._roster.others:
             self._outbox.post(row.life, took)
 
     def orphans(self, target: ShardLog, now_ms: int, *, of: NodeId | None = None) -> None:
-        """What came into a shard as held by somebody who is gone, or for that one alone, is held by nobody.
+        """Requeue or finish the jobs in a shard that are assigned or pinned to departed members.
 
-        But for what has ended: it may have said so before it left, while the home here was not sure that it is one.
+        Reports that those members sent while the shard was frozen are applied first, so finished jobs do not run again.
 
         Args:
-            of: only what lives of that node held.
+            only_node: If given, handle only the incarnations of this node.
         """
         held_back, target.held_back = target.held_back, {}
         for executor, report in held_back.values():
-            if report is not None and executor not in self._roster:  # the others say it again
+            if report is not None and executor not in self._roster:  # live workers send their reports again
                 self._on_reports(target, executor, [report], now_ms)
         members = pinned(target.shard) | target.shard.lent.keys()
         for life in sorted(it for it in members if it not in self._roster and of in (None, it.node)):
@@ -540,7 +557,7 @@ class Takeover:
                 follow(target, life, now)
 
     def hear_late(self, census: Census, sender: Life, now_ms: int) -> None:
-        """A member was lagging or suspect, and tells what it holds when the shard has its new home."""
+        """Apply a reply to a recovery query that arrived after the shard got its new primary."""
         self.finish(now_ms, census.shard_id)
         target = self._shards.get(self._loans.latest(census.shard_id))
         if target is None or target.frozen:
@@ -554,10 +571,10 @@ class Takeover:
         if not census.open:
             self._lent.pop(census.shard_id, None)
 
-    # --- others take over -----------------------------------------------------------------------------------------
+    # --- queries from other nodes -------------------------------------------------------------------------------------
 
     def on_ask_loans(self, sender: Life, message: AskLoans, now_ms: int) -> None:
-        """Somebody takes that shard over, or up again."""
+        """Reply to a node that is taking over a shard or verifying its own, or defer the reply."""
         self.finish(now_ms, message.shard_id)
         home = self._roster.get(message.shard_id.home)
         if sender == message.shard_id.home:
@@ -570,20 +587,20 @@ class Takeover:
                 return
             self.drop(message.shard_id, now_ms)
             if self.is_to_take(self._loans.latest(message.shard_id)):
-                self._asked.append((sender, message))  # what has taken it in gets a home soon: that is the answer
+                self._asked.append((sender, message))  # reply when the successor shard has a new primary
                 return
         elif self._majority.is_on and home is not None and not home.lagging:
-            self._asked.append((sender, message))  # this node counts that home: it answers when it does not any more
+            self._asked.append((sender, message))  # reply when the primary no longer counts as alive here
             return
         heir, kept = self._heir(message.shard_id, infers=sender.node != message.shard_id.home.node)
         if heir is not None and heir.home == self._roster.mine.life and self._shards.get(heir) is None:
-            # This node has come back itself, and does not know yet whether it goes on with that one.
+            # This node has returned too, and has not yet verified the successor shard.
             before = self._shards.own if heir.name == "own" else self._shards.delayed
             heir, kept = (heir, False) if before is None else (before.id, True)
         self._loans.answer_loans(sender, message.ref, message.shard_id, heir, kept=kept)
 
     def _return(self, shard_id: ShardId, home: Life, now_ms: int) -> None:
-        """Its home is back and has less: it gets the copy, once, and goes on from that."""
+        """Send the replica, once, to a restarted primary whose journal has fewer entries."""
         self.begin(shard_id, now_ms)
         case, replica = self._cases[shard_id], self._replicas.get(shard_id)
         if case.sent_to == home or replica is None:
@@ -597,10 +614,9 @@ class Takeover:
         offer(self._outbox, home, shard_id, replica.shard, now_ms, replica.number)
 
     def _further(self, sender: Life, message: AskLoans) -> ShardId | None:
-        """What of it nobody has taken over, where its home has come back with less than the copy here.
+        """Return the id of a local replica that is ahead of the restarted primary's journal, or None.
 
-        That may have another name: of a later life, of which the journal of its home knows nothing.
-        A copy from a journal may be of members that are gone as well: whoever else has one is asked, too.
+        The replica may belong to a later incarnation of the shard, which the primary's journal does not know.
         """
         shard_id = message.shard_id if message.shard_id in self._loans.moving else self._loans.latest(message.shard_id)
         replica = self._replicas.get(shard_id)
@@ -613,14 +629,18 @@ class Takeover:
         if not is_further:
             return None
         if shard_id in self.expected:
+            # The backups listed in a replica from the journal may be gone, so include all members in the election.
             replica.followers = [row.life for row in self._roster.others]
         return shard_id
 
     def _heir(self, shard_id: ShardId, *, infers: bool) -> tuple[ShardId | None, bool]:
-        """What that shard is part of by now; whether the home of that is gone as well, and a copy of it is here.
+        """Return the shard into which a shard has been merged, or None, and whether it is an orphaned local replica.
+
+        A node finishes with an earlier incarnation of its shard before it starts a later one. A complete replica of the
+        later one therefore replaces the earlier one, unless it comes from a damaged journal.
 
         Args:
-            infers: also from later lives of the same member; not where that member itself asks.
+            infer: Whether a later incarnation of the shard counts as its successor. False if its primary is asking.
         """
         into = None if shard_id in self._loans.moving else self._loans.latest(shard_id)
         if not infers or into is None or (into != shard_id and into.home in self._roster):
@@ -636,7 +656,7 @@ class Takeover:
         return (None if into == shard_id else into), False
 
     def drop(self, shard_id: ShardId, now_ms: int) -> None:
-        """It has another home."""
+        """Drop the replica and the takeover of a shard that has another primary now."""
         self.finish(now_ms, shard_id)
         self._replicas.drop(shard_id)
         self._cases.pop(shard_id, None)
@@ -644,7 +664,7 @@ class Takeover:
         self._censuses.cancel(shard_id)
 
     def be_reborn(self) -> None:
-        """All links begin anew."""
+        """Restart all takeovers and drop the replicas of live primaries, because the links have restarted."""
         self._asked.clear()
         for case in self._cases.values():
             case.waits_for = case.known = case.returned_to = case.sent_to = None
@@ -655,7 +675,7 @@ class Takeover:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int | None:
-        """When to stop waiting for others that have a copy; at once where more is to come in."""
+        """Return the time of the next election timeout or import step, or None."""
         least = min((it.until_ms for it in self._imports.values() if not it.is_in), default=None)
         for shard_id, case in self._cases.items():
             if self._censuses.is_open(shard_id) or shard_id in self._imports or not self._majority.holds:
@@ -678,12 +698,12 @@ class Takeover:
 
 
 def _only_waits(record: Record) -> bool:
-    """Whether nobody holds it, and it is nobody's alone."""
+    """Return whether the job is waiting, is not pinned to a member, and has no parent job."""
     return record.state in (State.READY, State.DELAYED) and record.target is None and not record.parent
 
 
 def _is_later(one: ShardId, other: ShardId) -> bool:
-    """Whether one member had both, that one in a later life, or later in the same."""
+    """Return whether the first shard is a later incarnation or term of the other shard, on the same node."""
     same = (one.name, one.home.node) == (other.name, other.home.node)
     return same and (one.home, one.term) > (other.home, other.term)
 

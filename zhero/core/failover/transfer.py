@@ -1,20 +1,19 @@
-"""A shard changes its home while both homes live: one leaves, or two that had been apart meet.
+"""Handoff: a live primary (the source) moves its shard to another member (the successor).
 
-The giver freezes the shard (nothing of it is lent or decided any more), sends it piece by piece, and forgets it when
-the receiver says that it has taken all in and that copies exist; until then its own copies stay. A backup that has all
-of it is promoted in place of that: with the last entry it needs no piece. The receiver takes in a whole or nothing, by
-the rules of `reconcile.py`, and tells everybody where the loans belong. If either dies in between the other has all.
+A handoff happens when a node leaves, or when two nodes meet again after a network partition. The source freezes the
+shard and sends it in chunks; a successor that already has a complete replica needs no chunks. The successor merges the
+whole shard or nothing (see `reconcile.py`), and broadcasts where the shard has moved. The source keeps the shard and
+its replicas until the successor confirms that the merge is replicated. So if either node dies, the other has all jobs.
 
-A long delayed queue comes to a node that has none. So it is built beside the shards there, a piece in each turn, and
-begins when it is whole: nobody meets half of it, and it can be dropped until then.
+If a large delayed shard goes to a node that has none, that node builds it separately, one chunk per loop iteration. It
+starts serving the shard only when it is complete, and can discard it until then.
 
-Two that did not see one another may both have taken in the shard of a third: one from its copy, the other as a gift or
-from a copy of its own. Whoever takes in tells all members, and those that arrive later; so one of the two hears of it.
-Then the lower life gives its own shard to the other, all of it, and begins a new one: the rules of `reconcile.py`
-compare record by record, and no account is needed of which job has come from where.
+During a partition, two nodes can both import the shard of a third: a *duplicate import*. Each import is announced to
+all members, including those that arrive later, so at least one of the two notices. The lower incarnation then hands off
+its whole shard to the other and starts a new one. The merge compares job by job, so the origin of each job does not
+need to be tracked.
 
-State: what is being given, the pieces that have come, and shards that another has taken in as well. Bound: two shards;
-the pieces of one shard per giver; `DOUBLES_MAX_COUNT`.
+A node has at most two outgoing handoffs, and remembers at most `DUPLICATES_MAX_COUNT` duplicate imports.
 """
 
 from __future__ import annotations
@@ -43,14 +42,14 @@ from .takeover import Takeover
 
 DOUBLES_MAX_COUNT = 1_000
 ARRIVES_MS = 1_000
-"""A member that holds jobs of a shard which another gives, and that is not known here, is waited for so long."""
+"""Time to wait for an unknown worker to become a member, if an incoming shard has jobs assigned to it."""
 TOLD_MAX_COUNT = 100
-"""A member that arrives is told of so many shards that were taken in here, the latest."""
+"""Number of recent imports that are announced to a new member."""
 
 
 @dataclass(slots=True)
 class _Gift:
-    """`ended`: called with the new shard, or None: it was not taken."""
+    """A shard that this node is handing off. `on_done` receives the successor's shard id, or None on failure."""
 
     log: ShardLog
     to: Life
@@ -59,7 +58,11 @@ class _Gift:
 
 @dataclass(slots=True)
 class _Double:
-    """A shard that is part of the own one here, and of another one. `tried`: that one was offered all, in vain."""
+    """A shard that was imported both into the local shard and into `other_shard`.
+
+    Attributes:
+        last_offered_to: The shard to which a handoff was already attempted, so that it is not attempted again.
+    """
 
     into: ShardId
     tried: ShardId | None = None
@@ -67,9 +70,15 @@ class _Double:
 
 @dataclass(slots=True)
 class _Coming:
-    """A shard that another home gives. `copy`: the replica here that is all of it, on a clock `behind_ms` behind.
+    """A shard that another primary is handing off to this node.
 
-    `log`: what is built of it, of the first of its pieces; `rest`: the others; `at_ms`: when the next one is put in.
+    Attributes:
+        chunks: The chunks received so far.
+        replica: A complete local replica that is used instead of chunks.
+        clock_offset_ms: Local clock minus the source's clock.
+        log: The new delayed shard, if it is being built gradually.
+        remaining_chunks: The chunks that are not yet merged into `log`.
+        next_at_ms: When to merge the next chunk into `log`.
     """
 
     pieces: list[Chunk] = field(default_factory=list[Chunk])
@@ -80,37 +89,37 @@ class _Coming:
     at_ms: int = 0
 
     def __iter__(self) -> Iterator[Chunk]:
-        """All of it in pieces, on the clock of this node."""
+        """Yield the shard as chunks, with timestamps on the local clock."""
         if self.copy is None:
             return iter(self.pieces)
         return (it.shifted(self.behind_ms) for it in chain(export_all(self.copy), (export_plans(self.copy),)))
 
     def __len__(self) -> int:
-        """Live jobs."""
+        """Return the number of unfinished jobs."""
         return sum(len(it.jobs) for it in self.pieces) if self.copy is None else len(self.copy)
 
     def records(self) -> Iterator[Record]:
-        """Jobs that were claimed."""
+        """Yield the job records. Jobs that are still stored in packed form have none."""
         if self.copy is not None:
             return iter(self.copy.records.values())
         return (record for chunk in self.pieces for record in chunk.records)
 
     def knows(self, job: JobId) -> bool:
-        """Whether it says anything of that job."""
+        """Return whether the shard has the job or a record that it finished."""
         if self.copy is not None:
             return job in self.copy or job in self.copy.memory
         return any(it.knows(job) for it in self.pieces)
 
 
 class Transfer:
-    """Gives shards away and takes them.
+    """Hands off local shards, and accepts the shards of other primaries.
 
     Args:
-        target: the shard that takes in what was that shard, maybe one that was prepared; or None: this node can't.
-        prepare: makes a delayed queue of that term, which is none of this node's yet.
-        before_given: told of each shard that is about to be frozen for that.
-        on_given: told of each shard that has another home now, and of its jobs.
-        on_kept: told of each shard that was not taken, and goes on here.
+        choose_target: Returns the local shard into which an incoming shard is merged, or None to refuse it.
+        prepare_shard: Creates a delayed shard with the given term, without making this node the owner.
+        before_freeze: Called with each shard just before it is frozen for a handoff.
+        on_handed_off: Called with each shard that a successor has accepted.
+        on_failed: Called with each shard whose handoff failed and that this node serves again.
     """
 
     def __init__(
@@ -142,14 +151,14 @@ class Transfer:
         self._on_kept = on_kept
         self._gifts: dict[ShardId, _Gift] = {}
         self._coming: dict[ShardId, _Coming] = {}
-        self._whole: list[tuple[Life, ShardId, int]] = []  # all pieces are here since then
+        self._whole: list[tuple[Life, ShardId, int]] = []  # source, shard, and arrival time of the last chunk
         self._look_at_ms: int | None = None
         self._doubles: dict[ShardId, _Double] = {}
-        self.closed = False  # nothing is taken: the node leaves
+        self.closed = False  # this node is leaving and refuses handoffs
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing is given or taken."""
+        """Whether no handoff is in progress and no duplicate import is unresolved."""
         return not (self._gifts or self._coming or self._whole or self._doubles)
 
     @property
@@ -157,29 +166,29 @@ class Transfer:
         return bool(self._gifts)
 
     def gives(self, shard_id: ShardId) -> bool:
-        """Whether that shard of this node is on its way to another home."""
+        """Return whether the local shard is being handed off."""
         return shard_id in self._gifts
 
     @property
     def receiving(self) -> Collection[ShardId]:
-        """Shards of others of which pieces have come."""
+        """The ids of the shards that are being handed off to this node."""
         return self._coming.keys()
 
     def knows(self, job: JobId) -> bool:
-        """Whether a job is on its way into a shard here, or maybe out of it: whoever asks for it is to ask again."""
+        """Return whether the job is in a shard that is moving, so that a caller should ask about it again later."""
         coming = self._coming.values()
         frozen = (log.shard for log in self._shards if log.frozen)
         return any(job in it for it in frozen) or any(it.knows(job) for it in coming) or self._takeover.knows(job)
 
-    # --- giving ---------------------------------------------------------------------------------------------------
+    # --- source -------------------------------------------------------------------------------------------------------
 
     def give(self, log: ShardLog, to: Life, ended: Callable[[ShardId | None, int], None], now_ms: int) -> None:
-        """Send it there, all of it."""
+        """Freeze a shard and send it to the successor. See `_OutgoingHandoff` for `on_done`."""
         self._takeover.finish(now_ms)
         self._before_given(log, now_ms)
         log.frozen = True
         self._gifts[log.id] = _Gift(log, to, ended)
-        if to not in self._roster:  # it has gone meanwhile, or there never was such a one: nobody would answer
+        if to not in self._roster:  # a successor that is not a member would never reply
             self._fail(log.id, now_ms)
             return
         row = self._roster.get(to)
@@ -213,16 +222,16 @@ class Transfer:
         gift.log.frozen = False
         into = self._loans.latest(shard_id)
         if into != shard_id and into.home in self._roster and into.home not in (gift.to, self._roster.mine.life):
-            self.give(gift.log, into.home, gift.ended, now_ms)  # whoever was to have it has handed it on meanwhile
+            self.give(gift.log, into.home, gift.ended, now_ms)  # the successor has passed its shard on
             return
         gift.ended(None, now_ms)
-        if not gift.log.frozen:  # else it is asked again whose it is
+        if not gift.log.frozen:  # otherwise `on_done` has frozen it to verify it again
             self._loans.thaw(gift.log.id)
             self.rename(gift.log)
             self._on_kept(gift.log, now_ms)
 
     def rename(self, log: ShardLog) -> None:
-        """Others may believe that it is part of one which is gone: from now on it is another one, if so."""
+        """Give a shard a new id if other members may believe that it was merged into a shard that is now gone."""
         before = log.id
         into = self._loans.latest(before)
         if into == before:
@@ -234,14 +243,14 @@ class Transfer:
             self._outbox.post(row.life, took)
         self._loans.on_shard_moved(took)
 
-    # --- taking ---------------------------------------------------------------------------------------------------
+    # --- successor ----------------------------------------------------------------------------------------------------
 
     def on_offer(self, sender: Life, message: Offer, now_ms: int) -> None:
         if message.shard_id.home.node != sender.node:
             return
         if not is_valid_chunk(message.chunk):
-            raise ValueError("no shard has such a piece")
-        # Never too little, or something would run too early: the message was on its way for a while.
+            raise ValueError("the handoff chunk is invalid")
+        # Both estimates of the offset include transit time, so they are never too small, and no job runs early.
         behind_ms = now_ms - message.at_ms
         said_ms = self._roster.behind_ms(sender)
         if said_ms is not None:
@@ -251,7 +260,7 @@ class Transfer:
             if replica is None or replica.number != message.copy or not replica.is_complete:
                 self._outbox.post(sender, OfferRefused(message.shard_id, lacks=True))
                 return
-            replica.is_still = True  # should its home go on with it after all, it begins a new copy
+            replica.is_still = True  # if the source keeps the shard after all, it sends a new snapshot
             self._coming[message.shard_id] = _Coming(copy=replica.shard, behind_ms=behind_ms)
         else:
             # One offset for all chunks keeps their timestamps in order.
@@ -261,10 +270,12 @@ class Transfer:
             self._whole.append((sender, message.shard_id, now_ms))
 
     def settle(self, now_ms: int, *, waits: bool = True) -> None:
-        """Take in what is whole, unless what takes it in is about to move itself; refuse it where this node leaves.
+        """Accept or refuse the handoffs that have arrived completely, and resolve duplicate imports.
+
+        A handoff waits while its target shard is frozen. A node that is leaving refuses all handoffs.
 
         Args:
-            waits: for those who hold jobs of it.
+            may_wait: Whether a handoff may also wait for unknown workers, or be built over several loop iterations.
         """
         whole, self._whole, self._look_at_ms = self._whole, [], None
         for sender, shard_id, since_ms in whole:
@@ -285,14 +296,14 @@ class Transfer:
         self._settle_doubles(now_ms)
 
     def _lacks_executor(self, shard_id: ShardId) -> bool:
-        """Whether a member that runs some of it has still to arrive: it was on the same side of a split as its home."""
+        """Return whether a job is assigned to a worker that is not a member yet, as happens just after a partition."""
         it = self._coming.get(shard_id)
         if it is None or it.log is not None:
             return False
         return any(one.executor is not None and self._roster.now(one.executor) is None for one in it.records())
 
     def _builds(self, sender: Life, shard_id: ShardId, now_ms: int) -> bool:
-        """Put the next piece into a long queue that this node is to own; False: there is none, or it is whole."""
+        """Merge the next chunk of a large delayed shard. Return whether this gradual build is still in progress."""
         it = self._coming.get(shard_id)
         is_for_here = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._roster
         if it is None or self.closed or not is_for_here:
@@ -310,14 +321,14 @@ class Transfer:
         return True
 
     def deadline_ms(self) -> int | None:
-        """When to wait no longer for those who hold jobs of what is to be taken in."""
+        """Return the time at which a waiting handoff needs attention again, or None."""
         return self._look_at_ms
 
     def _crosses(self, log: ShardLog, sender: Life) -> bool:
-        """Whether givers may wait for one another in a ring, and it is here that one is refused.
+        """Return whether to refuse a handoff because the sources may be waiting for one another in a cycle.
 
-        Two see that they do. More that leave at once, each giving to its backup, see only their neighbours; but in each
-        ring somebody is given to by a lower life.
+        A cycle of two nodes is visible to both. In a longer cycle of leaving nodes, each sees only its two neighbours.
+        But every cycle has a node that receives from a lower incarnation, and that node refuses.
         """
         gift = self._gifts.get(log.id)
         if gift is None or self._roster.mine.life <= sender:
@@ -343,12 +354,12 @@ class Transfer:
             self._outbox.post(row.life, ShardMoved(shard_id, into))
         self._takeover.orphans(target, now_ms)
         self._loans.on_shard_moved(ShardMoved(shard_id, into))
-        staying = sum(not row.leaves for row in self._roster.peers)  # whoever gives may be the last of the others
+        staying = sum(not row.leaves for row in self._roster.peers)  # the source may be the only other member
         copies = min(target.shard.limits.backups, staying)
         target.when_committed(copies, lambda: self._confirm(sender, shard_id, into))
 
     def _merge(self, target: ShardLog, chunks: Iterable[Chunk], sender: Life, shard_id: ShardId, now_ms: int) -> bool:
-        """Put these in. Whatever makes no sense its home keeps, with all the rest."""
+        """Merge chunks into the target, and return whether that succeeded. If not, the source keeps its whole shard."""
         try:
             for chunk in chunks:
                 merge(target, chunk, shard_id, now_ms)
@@ -363,13 +374,13 @@ class Transfer:
         if sender in self._roster:
             self._outbox.post(sender, OfferTaken(shard_id, into))
 
-    # --- two that took in the same --------------------------------------------------------------------------------
+    # --- duplicate imports --------------------------------------------------------------------------------------------
 
     def tell_taken(self, to: Life) -> None:
-        """A member arrives, maybe from the other side of a split: this is part of the own shard here.
+        """Announce to a new member which shards this node has imported, and where its own earlier shards went.
 
-        It may also be one that has just come back, and has not heard then what became of this node's own earlier ones.
-        And who has come while owners met may take for the owner one whose queue was taken in here before.
+        The member may come from the other side of a partition or from a restart. It may also still follow an owner
+        whose delayed shard was merged into this node's.
         """
         own, latest = self._shards.own, self._loans.latest
         known = [it for it in self._loans.moved if it.name == "own"]
@@ -379,19 +390,22 @@ class Transfer:
         queues = [it for it, into in self._loans.moved.items() if it.name == "delayed" and into.home == mine]
         queue = self._shards.delayed
         if queue is not None and queue.frozen:
-            queues = []  # it is not known yet under which name it goes on, if at all
+            queues = []  # the shard's future id is not known yet
         for shard_id in (*taken[-TOLD_MAX_COUNT:], *queues[-TOLD_MAX_COUNT:]):
             self._outbox.post(to, ShardMoved(shard_id, latest(shard_id)))
 
     def is_double(self, sender: Life, message: ShardMoved) -> bool:
-        """Whether what has another home is part of the own shard here too. Then loans stay as they are for now."""
+        """Return whether a shard that moved elsewhere was also imported here, and if so start to resolve that.
+
+        The caller must leave the assignments of such a shard unchanged for now.
+        """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
         latest = self._loans.latest(shard_id)
         comes = latest.name == "own" and latest != shard_id and self._takeover.is_to_take(latest)
         if shard_id in (own, into) or not (comes or latest == own) or self._loans.latest(into) == own:
             return False
         if not comes and self._roster.mine.life > into.home:
-            self._outbox.post(sender, ShardMoved(shard_id, own))  # it is the one that gives
+            self._outbox.post(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
         elif shard_id not in self._doubles:
             self._doubles[shard_id] = _Double(into)
             if len(self._doubles) > DOUBLES_MAX_COUNT:
@@ -399,11 +413,11 @@ class Transfer:
         return True
 
     def _settle_doubles(self, now_ms: int) -> None:
-        """Give the own shard to whoever has taken in a part of it as well."""
+        """Hand off the local shard to a higher incarnation that has imported one of the same shards."""
         for shard_id, double in list(self._doubles.items()):
             own, into, latest = self._shards.own, self._loans.latest(double.into), self._loans.latest(shard_id)
             if self._takeover.is_to_take(latest):
-                continue  # it is part of one that comes in here soon
+                continue  # it is part of a shard that this node is about to import
             if latest != own.id or into == own.id:
                 del self._doubles[shard_id]
             elif into.home in self._roster and self._roster.mine.life > into.home:
@@ -413,14 +427,15 @@ class Transfer:
                 double.tried = into
                 self.give(own, into.home, lambda into, at_ms: None, now_ms)
 
-    # --- lives ----------------------------------------------------------------------------------------------------
+    # --- membership changes -------------------------------------------------------------------------------------------
 
     def on_gone(self, life: Life, now_ms: int) -> None:
-        """That life is over: what was given to it is not, what it was giving others take over."""
+        """Fail or redirect the handoffs to a departed member, and drop the handoffs from it."""
         now = self._roster.now(life)
         for shard_id, gift in list(self._gifts.items()):
             if gift.to == life and now is not None:
-                del self._gifts[shard_id]  # it goes on, maybe with what it was given: nobody else may have that
+                # the process has rejoined and may already have the shard, so send it there again
+                del self._gifts[shard_id]
                 self.give(gift.log, now, gift.ended, now_ms)
             elif gift.to == life:
                 self._fail(shard_id, now_ms)
@@ -429,7 +444,7 @@ class Transfer:
             del self._coming[shard_id]
 
     def be_reborn(self, now_ms: int) -> None:
-        """All links begin anew."""
+        """Drop all handoffs and unfreeze their shards, because the links have restarted."""
         self._coming.clear()
         self._whole.clear()
         gifts, self._gifts = self._gifts, {}
