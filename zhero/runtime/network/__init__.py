@@ -1,1 +1,1 @@
-"""Sockets, heartbeats, and who is let in."""
+"""The ZeroMQ network layer: sockets, heartbeats, authentication and protection against connection floods."""

@@ -1,12 +1,10 @@
-"""Speaking to one node: frames out, and frames back on the same connection.
+"""A client's connection to one node. Requests and replies use the same DEALER socket.
 
-A DEALER, living on the loop of its owner: watched by its descriptor and drained with plain non-blocking calls, as the
-inbox of a node is (`transport`), and for the same reasons. libzmq connects in the background and again after a loss;
-what is sent meanwhile waits, or is lost. So nothing here says that a frame has arrived: the answer does.
+libzmq connects in the background and reconnects after a loss. Frames that are sent in the meantime are queued or lost,
+so only a reply proves that a frame has arrived.
 
-Nothing that arrives can raise: bytes that are no frame, and frames of or for another life, are dropped.
-
-Bounds: `FRAME_MAX_BYTES` a frame; libzmq's own queues by high-water marks.
+Incoming data never raises an exception: invalid bytes, and frames from or for another incarnation, are dropped. A frame
+is limited to `FRAME_MAX_BYTES`, and libzmq's queues are limited by high-water marks.
 """
 
 from __future__ import annotations
@@ -30,25 +28,25 @@ _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 1_000
 _QUEUED_FRAMES_MAX = 10_000
 _GATHERED_MAX = 100
-"""Messages of `send_soon` in one frame; the next ones are another."""
+"""Maximum number of messages that `send_soon` puts into one frame."""
 
 
 class Connection:
-    """A DEALER to one node, on the running loop.
+    """A DEALER socket that is connected to one node and read on the running event loop.
 
     Args:
-        context: that the socket belongs to.
-        endpoint: of the node.
-        me: who speaks.
-        tag: of the cluster.
-        keyring: what nodes are spoken to with.
-        key: names the one of it that this node listens with.
+        context: The ZeroMQ context for the socket.
+        endpoint: The node's address.
+        local: The client's own incarnation, used as the sender of frames.
+        tag: The cluster tag.
+        keyring: The keys for encrypting the connection.
+        key: The id of the key with which the node listens.
 
     Attributes:
-        peer: whom to speak to and hear; None: not known yet, so anybody at that endpoint.
+        peer: The node's incarnation. While it is None, frames from any node at the endpoint are accepted.
 
     Raises:
-        NotReached: there can be no such endpoint.
+        NotReached: The endpoint is invalid.
     """
 
     def __init__(
@@ -59,7 +57,7 @@ class Connection:
         self._me = me
         self._tag = tag
         self._loop = asyncio.get_running_loop()
-        self._gathered: list[Message] = []  # until the next turn of the loop
+        self._gathered: list[Message] = []  # sent in the next loop iteration
         self._closed = False
         self._lost: Callable[[], None] | None = None
         self._keyring, self._key = keyring, key
@@ -93,24 +91,28 @@ class Connection:
         refuse: Callable[[str], None],
         lost: Callable[[], None] | None = None,
     ) -> None:
-        """Call `hear` with each frame of the peer, `refuse` when it speaks for another cluster or version, `lost` when
-        a connection was up and is not any more; it is tried again all the while.
+        """Start reading from the socket.
+
+        Args:
+            on_frame: Called with each frame from the node.
+            on_rejected: Called with the reason if the node has another cluster name, version or secret.
+            on_lost: Called when an established connection is lost. libzmq keeps trying to reconnect.
         """
         self._hear, self._refuse, self._lost = hear, refuse, lost
         self._socket.start()
 
     def close(self, linger_ms: int) -> None:
-        """End it; what has been said gets that long to leave."""
+        """Close the connection, and give queued frames up to `linger_ms` to be sent."""
         self._send_gathered()
         self._closed = True
         self._complaints.close()
         self._socket.close(linger_ms)
 
     def send(self, messages: list[Message]) -> None:
-        """Say something; what does not leave at once is lost, and repeated by whoever needs it.
+        """Send messages in one frame. If the queue is full the frame is dropped, and the caller has to retry.
 
         Raises:
-            WireInvalid: it is too large for a frame.
+            WireInvalid: The messages are too large for a frame.
         """
         if self._gathered:
             self._send_gathered()
@@ -119,7 +121,7 @@ class Connection:
             self._socket.send(data)
 
     def send_soon(self, message: Message) -> None:
-        """The same for a small message, in one frame with others of this turn, and before all later ones."""
+        """Send a small message in one frame with the others of this loop iteration, keeping the order of all sends."""
         if not self._gathered:
             self._loop.call_soon(self._send_gathered)
         self._gathered.append(message)
@@ -129,7 +131,7 @@ class Connection:
     def _send_gathered(self) -> None:
         gathered, self._gathered = self._gathered, []
         if gathered:
-            with contextlib.suppress(wire.WireInvalid):  # they are lost, and each is repeated alone
+            with contextlib.suppress(wire.WireInvalid):  # the batch is lost, and each message is retried separately
                 self.send(gathered)
 
     def _on_lost(self) -> None:

@@ -1,7 +1,7 @@
-"""Descriptors: whether this process may open as many files as a node needs.
+"""Checking and raising the process's limit on open file descriptors.
 
-A node takes about 35 for itself and 6 per member. At the limit libzmq can't take a connection, and may end the process
-where it can't wake its own thread; so it is asked before the start, and the soft limit raised where the hard one lets.
+A node needs about 35 descriptors for itself and 6 per member. At the limit libzmq cannot accept connections, and it may
+abort the process if it cannot wake its own thread. So the limit is checked before the node starts.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import sys
 from ...errors import ConfigError
 
 NEEDED_COUNT = 128
-"""What must be free at the start: a node and a dozen members."""
+"""Number of descriptors that must be free at startup: enough for a node with a dozen members."""
 WANTED_COUNT = 4_096
-"""What the soft limit is raised to, if the hard one allows."""
+"""The value to which the soft limit is raised, if the hard limit allows it."""
 
 
 def limit() -> int:
-    """How many this process may have open now; many, where the system does not say."""
+    """Return the soft limit on open descriptors, or `TARGET_LIMIT_COUNT` if the system has none."""
     if sys.platform == "win32":
         return WANTED_COUNT
     import resource
@@ -28,10 +28,10 @@ def limit() -> int:
 
 
 def ensure_descriptors() -> None:
-    """See to it that a node can start, and meet others.
+    """Raise the soft limit on open descriptors if possible, and check that enough of them are free.
 
     Raises:
-        ConfigError: the system allows too few.
+        ConfigError: Too few descriptors are free.
     """
     if sys.platform == "win32":
         return
@@ -54,6 +54,6 @@ def ensure_descriptors() -> None:
         used = 0
     if limit - used < NEEDED_COUNT:
         raise ConfigError(
-            f"this process may have {limit} files open, and has {used}: a node needs {NEEDED_COUNT} more. Raise the "
-            f"limit (ulimit -n {WANTED_COUNT}; LimitNOFILE= of a service)"
+            f"too few file descriptors: the limit is {limit}, {used} are in use, and a node needs {NEEDED_COUNT} more. "
+            f"Raise the limit with `ulimit -n {WANTED_COUNT}`, or with LimitNOFILE= in a systemd service"
         )

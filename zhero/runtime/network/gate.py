@@ -1,26 +1,23 @@
-"""The door: who is let in, and who was turned away.
+"""The gate: it authenticates incoming connections, counts denied ones, and limits unauthenticated ones.
 
-libzmq asks here (ZAP) about each connection that has proved to hold a client key, and tells (monitors) of each that
-failed before. One thread, the heart's, answers: a loop that a job blocks would let handshakes of members run out.
-While nobody has answered, nobody is in.
+libzmq sends a ZAP request for each connection that has proved to hold a client key, and reports earlier failures
+through socket monitors. The heartbeat thread handles both, so that a job that blocks the event loop does not make
+handshakes time out. No connection is admitted without a reply from the gate.
 
-What was turned away is counted by name, for `stats`, and told in the log at most every `TELL_S` seconds:
+Denied connections are counted by reason for `zhero stats`, and each reason is logged at most every `LOG_INTERVAL_S`:
 
-    wrong secret            it spoke CURVE, with keys of another secret
-    not encrypted           it spoke NULL or PLAIN; which, libzmq does not tell
-    bad handshake           its handshake makes no sense
-    unfinished handshake    it went away, or was silent, in the middle; also who found out first that the two do not
-                            speak alike, and a probe of somebody's that only asked whether the port is open
-    no ZMTP                 its bytes are of another protocol
-    turned away             there were too many of the others
-    message without end     it was let in, and is cut off (`inflow`)
+    wrong secret            the peer used CURVE with the keys of another secret
+    not encrypted           the peer used NULL or PLAIN (libzmq does not report which)
+    bad handshake           the handshake was malformed
+    unfinished handshake    the peer disconnected or timed out during the handshake; this includes port checks, and
+                            peers that were the first to notice a mismatch
+    no ZMTP                 the peer used another protocol
+    turned away             there were too many unauthenticated connections
+    message without end     an authenticated peer did not finish a message (see `inflow.py`)
 
-Whoever has connected and not proved itself takes a descriptor for up to `HANDSHAKE_MS`. With `strangers_max` of them,
-or with no descriptor left, the listeners are paused (`listening`) until half of them are gone and descriptors are free:
-who is in notices nothing, and the node keeps what it needs for itself.
-
-State: counts by these names; who was taken in each of the last seconds. Bound: those seven; `SETTLED_S`. Events wait
-without limit, as libzmq would wait in them for us.
+An unauthenticated connection holds a file descriptor for up to `HANDSHAKE_MS`. If there are too many of them, or no
+descriptor is left, the gate pauses the listeners (see `listening.py`) until half of them are gone and descriptors are
+free. Established connections are not affected.
 """
 
 from __future__ import annotations
@@ -46,17 +43,18 @@ from .watched import Socket
 
 TELL_S = 60.0
 SETTLED_S = HANDSHAKE_MS / 1000 + 1
-"""After so long a connection is in, or it has ended."""
+"""Time after which an accepted connection has either authenticated or ended."""
 STRANGERS_MAX_COUNT = 1_024
-"""Connections that have not proved themselves; a quarter of the descriptors, if that is less."""
+"""Maximum number of unauthenticated connections. A quarter of the descriptor limit applies if that is less."""
 STRANGERS_MIN_COUNT = 16
 LOOK_AGAIN_S = 0.25
-"""Between two looks whether a paused listener can be resumed."""
+"""Interval between attempts to resume paused listeners."""
 LOOK_S, LOOK_SOON_S = 0.5, 0.05
-"""Between two looks for messages without end; while one may be there. A look may take a `LOOK_SHARE` of the time."""
+"""Interval between checks for unfinished messages: normally, and while a connection is suspicious."""
 LOOK_SHARE = 1 / 200
+"""Maximum fraction of the time that the checks for unfinished messages may take."""
 TURN_MAX_COUNT = 100
-"""Questions and events that are read from one socket before the clock is looked at."""
+"""Maximum number of requests or events that are read from one socket before the clock is checked."""
 _ZAP = "inproc://zeromq.zap.01"
 _WRONG_SECRET, _NOT_ENCRYPTED, _BAD = "denied: wrong secret", "denied: not encrypted", "denied: bad handshake"
 _UNFINISHED, _NO_ZMTP = "denied: unfinished handshake", "denied: no ZMTP"
@@ -68,10 +66,13 @@ _TABLE_FULL = (errno.EMFILE, errno.ENFILE)
 
 
 class Gate:
-    """The door of one context. Made by one thread, then waited in and closed by one other; `ring` from any.
+    """Authenticates the incoming connections of one ZeroMQ context.
+
+    One thread creates the gate. After that, a single other thread calls `wait` and `close`. Any thread may call `wake`
+    and `counts`.
 
     Args:
-        keyring: who is let in.
+        keyring: The keys that are admitted.
     """
 
     def __init__(self, context: Context, keyring: Keyring, logger: logging.Logger) -> None:
@@ -81,14 +82,14 @@ class Gate:
         self._counts: dict[str, int] = {}
         self._told_at: dict[str, float] = {}
         self._accepted = self._succeeded = self._failed = 0
-        # Accepted, and ended one way or the other: once a second, for `SETTLED_S`.
+        # One sample per second of (time, accepted connections, ended handshakes), kept for `HANDSHAKE_WINDOW_S`.
         self._accepted_at: deque[tuple[float, int, int]] = deque()
         self._last_at = 0.0
         self._strangers_max = max(STRANGERS_MIN_COUNT, min(STRANGERS_MAX_COUNT, limit() // 4))
         self._listeners: list[Listening] = []
         self._reserve = Reserve()
         self._paused = False
-        self._look_at = 0.0  # while paused
+        self._look_at = 0.0  # used only while paused
         self._monitors: dict[Socket, Inflow] = {}
         self._ports: dict[Inflow, int] = {}
         self._inflows_at = 0.0
@@ -106,14 +107,15 @@ class Gate:
 
     @contextlib.contextmanager
     def watching(self, listening: Socket, inflow: Inflow) -> Generator[None]:
-        """Around its bind: count who is turned away by this socket, and pause it when there are too many.
+        """Start monitoring a listening socket. Bind the socket inside the `with` block.
 
         Args:
-            inflow: what comes in there.
+            inflow: Tracks the bytes that the socket's connections receive.
         """
         endpoint = f"inproc://zhero-gate-{len(self._monitors)}"
         listening.monitor(endpoint, _EVENTS)
         monitor = self._context.socket(zmq.PAIR)
+        # With a limit, libzmq's I/O thread would block until the events are read.
         monitor.setsockopt(zmq.RCVHWM, 0)
         monitor.setsockopt(zmq.LINGER, 0)
         monitor.connect(endpoint)
@@ -127,9 +129,9 @@ class Gate:
         self._poller.register(monitor, zmq.POLLIN)
 
     def counts(self) -> dict[str, int]:
-        """Why -> how many were turned away. Any thread."""
+        """Return the number of denied connections by reason. Any thread may call this."""
         counts = dict(self._counts)
-        # What was taken so long ago is in, or has failed, or ended without a word about it.
+        # An old connection with neither a success nor a failure event did not use the ZeroMQ protocol.
         now = time.monotonic()
         if now - self._last_at > SETTLED_S:
             settled = self._accepted
@@ -140,17 +142,17 @@ class Gate:
         return counts
 
     def ring(self) -> None:
-        """Have `wait` return soon. Any thread."""
+        """Make `wait` return soon. Any thread may call this."""
         try:
             self._rope.send(b"!")
-        except OSError:  # it rings already, or nobody waits any more
+        except OSError:  # a wake-up is already pending, or the gate is closed
             pass
 
     def wait(self, seconds: float, *, rung: bool = True) -> None:
-        """Answer at the door for so long.
+        """Handle authentication requests and connection events for the given time.
 
         Args:
-            rung: return when somebody rings.
+            interruptible: Whether to return early when `wake` is called.
         """
         until = time.monotonic() + seconds
         while True:
@@ -178,7 +180,7 @@ class Gate:
                 self._quiet()
 
     def close(self) -> None:
-        """Answer nobody any more: who has no answer yet stays out."""
+        """Close the gate. Connections that are still waiting for authentication are not admitted."""
         for it in (self._zap, *self._monitors):
             if it is not None:
                 it.close(0)
@@ -192,10 +194,10 @@ class Gate:
         self._rope.close()
 
     def let_go(self) -> None:
-        """In a child that was forked: close what it has of listeners and of connections that were taken.
+        """Close the inherited listeners and accepted connections in a forked child process.
 
-        Others would reach them when the parent is dead, and take it for alive. Of libzmq's state nothing is touched: in
-        the child it is never used again.
+        Otherwise peers could still connect after the parent has died, and would consider it alive. libzmq's own state
+        is not touched, because the child never uses it.
         """
         for listener in self._listeners:
             listener.close()
@@ -218,11 +220,14 @@ class Gate:
         except zmq.Again:
             pass
 
-    # --- who may come in ------------------------------------------------------------------------------------------
+    # --- authentication -----------------------------------------------------------------------------------------------
 
     def _answer(self, parts: list[bytes]) -> None:
-        """One question of libzmq's: the way back, an empty part, then version, id, domain, address, identity,
-        mechanism and credentials (rfc 27)."""
+        """Answer one ZAP request (ZeroMQ RFC 27).
+
+        Its parts are the routing envelope, an empty delimiter, version, request id, domain, address, identity,
+        mechanism and credentials.
+        """
         if b"" not in parts or self._zap is None:
             return
         middle = parts.index(b"") + 1
@@ -238,10 +243,10 @@ class Gate:
         status = (b"400", b"not a member's key", b"") if user is None else (b"200", b"OK", user.encode())
         try:
             self._zap.send_multipart([*way, b"1.0", number, *status, b""], zmq.NOBLOCK)
-        except zmq.ZMQError:  # it has not waited
+        except zmq.ZMQError:  # the connection is already gone
             pass
 
-    # --- who was turned away --------------------------------------------------------------------------------------
+    # --- connection events --------------------------------------------------------------------------------------------
 
     def _note(self, inflow: Inflow, parts: list[bytes]) -> None:
         event, value = struct.unpack("=hi", parts[0])
@@ -251,7 +256,7 @@ class Gate:
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._succeeded += 1
         elif event == zmq.EVENT_LISTENING:
-            with contextlib.suppress(OSError):  # none left so early: it can't be paused
+            with contextlib.suppress(OSError):  # without a spare descriptor the listener cannot be paused
                 listening = Listening(value)
                 self._listeners.append(listening)
                 self._ports[inflow] = listening.port
@@ -277,7 +282,7 @@ class Gate:
             self._accepted_at.popleft()
 
     def _strangers(self) -> int:
-        """How many have connected, and neither proved themselves nor failed nor run out of time; rather too many."""
+        """Estimate the number of connections whose handshake is still in progress. The estimate may be too high."""
         if not self._accepted_at:
             return 0
         at, accepted, ended = self._accepted_at[0]
@@ -285,7 +290,7 @@ class Gate:
             return 0
         return max(0, self._accepted - accepted + 1 - (self._succeeded + self._failed - ended))
 
-    # --- too many of them -----------------------------------------------------------------------------------------
+    # --- pausing the listeners ----------------------------------------------------------------------------------------
 
     def _pause(self) -> None:
         if not self._paused:
@@ -296,7 +301,7 @@ class Gate:
         self._look_after_paused()
 
     def _look_after_paused(self) -> None:
-        """Send away who waits, and see whether it is over."""
+        """Reject waiting connections, and resume the listeners if the flood is over."""
         self._look_at = now = time.monotonic()
         self._look_at += LOOK_AGAIN_S
         self._forget(now)
@@ -304,14 +309,14 @@ class Gate:
             count = listener.turn_away()
             if count:
                 self._counts[_TURNED_AWAY] = self._counts.get(_TURNED_AWAY, 0) + count
-        self._reserve.release()  # after that, or they would have these too
+        self._reserve.release()  # only now, or the waiting connections would use up the reserve too
         if self._strangers() <= self._strangers_max // 2 and has_room():
             self._paused = False
             self._reserve.fill()
             for listener in self._listeners:
                 listener.resume()
 
-    # --- messages that do not end -----------------------------------------------------------------------------------
+    # --- unfinished messages ------------------------------------------------------------------------------------------
 
     def _look_at_inflows(self) -> None:
         began = time.monotonic()
@@ -324,14 +329,15 @@ class Gate:
 
     def _count(self, why: str, address: str = "") -> None:
         self._counts[why] = self._counts.get(why, 0) + 1
-        if why != _UNFINISHED:  # anybody who looks whether the port is open
+        if why != _UNFINISHED:  # every port check causes one, so it is not logged
             self._tell(why, address)
 
     def _tell(self, why: str, address: str) -> None:
         now = time.monotonic()
         if now - self._told_at.get(why, -TELL_S) >= TELL_S:
             self._told_at[why] = now
-            self._log.warning("! %s%s; `zhero stats` counts them", why, f", from {address}" if address else "")
+            source = f" from={address}" if address else ""
+            self._log.warning("! %s%s; see `zhero stats` for counts", why, source)
 
 
 def _name_of(event: int, value: int) -> str:

@@ -1,23 +1,17 @@
-"""Beats for a loop that may be blocked, and says by which job it is.
+"""The heartbeat thread: it publishes heartbeats and reports a blocked event loop.
 
-The loop leaves a mark with each turn of the driver and four times a second (`mark`, a chain of `call_later`); a small
-daemon thread looks twice a second how old it is. One warning when the mark is older than `warn_ms`, naming what is on
-the loop then, and one line when the loop turns again. It is the loop itself that says how long it was blocked, from the
-age of its last mark: so a job that never lets the thread run either (an extension that holds the interpreter's lock) is
-reported at least afterwards.
+The event loop records a timestamp, the *mark*, in each step of the driver and four times a second. A daemon thread
+checks the age of the mark twice a second. If it is older than `warn_ms`, the thread logs one warning that names the
+running job. The loop itself logs how long it was blocked when it resumes, so a block is reported even if an extension
+held the GIL and the thread could not run.
 
-The same thread publishes the snapshot that the loop has left, as often as it wants (`show`), with a number and with the
-age of the mark filled in. So a member whose loop a job blocks is seen to be late, not dead. A snapshot that has news is
-published at once, but not within `NEWS_MS` of the last beat. After `stuck_after_ms` without a turn the heart falls
-silent, until the loop turns: who can do nothing must not be counted on for ever.
+The thread also publishes the latest heartbeat snapshot, and adds a sequence number and the age of the mark. So other
+members see a node with a blocked loop as lagging, not as dead. After `stuck_after_ms` the thread stops publishing until
+the loop resumes, so that the others eventually take over the node's work.
 
-Between beats it waits in the gate, where it answers who may come in (`gate`): so a blocked loop fails no handshake. A
-flood of strangers there delays no beat.
-
-Publisher and gate are this thread's alone from `start` on; they are closed when the thread ends.
-
-A node without a heartbeat is dead to others, which run its jobs again. So whoever is responsible for the node is told
-where the thread ends though nobody has stopped it: there was an error, or the loop was closed, as that of a notebook.
+Between heartbeats the thread runs the gate (see `gate.py`), so a blocked loop fails no handshake. A flood of
+connections does not delay heartbeats. After `start`, only this thread uses the publisher and the gate, and it closes
+them when it ends.
 """
 
 from __future__ import annotations
@@ -40,17 +34,19 @@ from .heartbeats import Publisher
 MARK_S = 0.25
 LOOK_S = 0.5
 NEWS_MS = 50
-"""At least so long between two beats, whatever the news."""
+"""Minimum time between two heartbeats, even if an update is urgent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pulse:
-    """What a heart publishes with.
+    """The resources and callbacks that the heartbeat thread needs for publishing.
 
     Attributes:
-        on_mark: called on the loop with each mark of the chain.
-        on_failure: called by the thread if it ends though nobody has stopped it.
-        gate: where it waits between beats, and answers who may come in.
+        on_mark: Called on the event loop every `MARK_INTERVAL_S`.
+        stuck_after_ms: Time for which the loop may be blocked before heartbeats stop.
+        gate: The gate that the thread runs between heartbeats.
+        on_failure: Called in the thread if it ends without `stop`, because of an error or a closed loop (as in a
+            notebook). The node must then stop: without heartbeats, the others declare it dead and run its jobs again.
     """
 
     publisher: Publisher
@@ -61,12 +57,12 @@ class Pulse:
 
 
 class Heart:
-    """Watches one loop, and beats for it.
+    """Watches one event loop from a separate thread, and publishes heartbeats for it.
 
     Args:
-        who: what is on the loop right now, or None; called from the thread.
-        warn_ms: how old the last mark must be for a warning.
-        pulse: None: it only watches.
+        describe_running: Returns a description of the job that is running on the loop, or None. Called in the thread.
+        warn_ms: Time for which the loop must be blocked before a warning is logged.
+        config: How to publish heartbeats. If None, the thread only watches the loop.
     """
 
     def __init__(
@@ -86,34 +82,34 @@ class Heart:
         self._snapshot: Frame | None = None
         self._beat_s = LOOK_S
         self._number = 0
-        self._stuck_of = -1.0  # the mark at which it fell silent
+        self._stuck_of = -1.0  # the mark for which heartbeats were last suspended
         self._marked_at = 0.0
         self._chained_at = 0.0
         self.lags_ms: deque[int] = deque(maxlen=round(15 / MARK_S))  # lateness of the timer over about 15 s
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = threading.Event()
-        self._bell = threading.Event()  # news, or the end
+        self._bell = threading.Event()  # set for an urgent snapshot and on stop
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Begin; on the loop."""
+        """Start the thread. Call this on the event loop."""
         self._marked_at = self._chained_at = time.monotonic()
         self._timer = self._loop.call_later(MARK_S, self._chain)
         self._thread = threading.Thread(target=self._live, name="zhero-heart", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        """End; on the loop. The thread is gone at return, and the publisher closed."""
+        """Stop the thread, and wait until it has closed the publisher and ended. Call this on the event loop."""
         if self._timer is not None:
             self._timer.cancel()
         self._stopped.set()
         self._ring()
         if self._thread is not None:
             self._thread.join()
-            self._thread = None  # not for the garbage collector, in which an interrupt can get lost
+            self._thread = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     def show(self, snapshot: Frame, beat_ms: int, *, news: bool) -> None:
-        """Publish this from now on, every `beat_ms`; with news, at once. On the loop."""
+        """Set the heartbeat to publish every `interval_ms`, and publish it at once if it is urgent."""
         self._snapshot = snapshot
         self._beat_s = beat_ms / 1000
         if news:
@@ -125,12 +121,12 @@ class Heart:
             self._pulse.gate.ring()
 
     def mark(self) -> None:
-        """The loop turns: leave a mark, and say so if that was long in coming."""
+        """Record that the event loop is running, and log a warning if it was blocked."""
         now = time.monotonic()
         blocked_s = now - self._marked_at
         self._marked_at = now
         if blocked_s > self._warn_s:
-            self._log.warning("the event loop turns again: it was blocked for %.1f s", blocked_s)
+            self._log.warning("event loop resumed blocked_s=%.1f", blocked_s)
 
     def _chain(self) -> None:
         self.mark()
@@ -146,7 +142,7 @@ class Heart:
         try:
             self._beat_on()
         except BaseException:
-            self._log.exception("! bug: the heart of this node has failed")
+            self._log.exception("! bug: heartbeat thread failed")
         finally:
             if self._pulse is not None:
                 self._pulse.publisher.close()
@@ -168,7 +164,7 @@ class Heart:
             if now >= look_at:
                 warned_of = self._look(now, warned_of)
                 look_at = now + LOOK_S
-            if news:  # too soon after the last beat: it has to wait, and the bell rings already
+            if news:  # too soon after the last heartbeat; the wake-up event is already set, so wait on the other one
                 self._wait(NEWS_MS / 1000 - (now - beaten_at), self._stopped)
             elif not self._stopped.is_set():
                 self._wait(min(look_at, beat_at) - time.monotonic(), self._bell)
@@ -188,7 +184,10 @@ class Heart:
         if age_ms > pulse.stuck_after_ms:
             if mark != self._stuck_of:
                 self._stuck_of = mark
-                self._log.error("! no turn of the event loop for %d s: others will give this node up", age_ms // 1000)
+                self._log.error(
+                    "! heartbeats stopped blocked_s=%d: the event loop is stuck, and peers will declare this node dead",
+                    age_ms // 1000,
+                )
             return
         self._number += 1
         messages: list[Message] = [
@@ -197,15 +196,15 @@ class Heart:
         ]
         try:
             pulse.publisher.publish(Frame(snapshot.sender, None, messages))
-        except Exception:  # the thread has to live on, whatever is wrong with one snapshot
-            self._log.exception("! a beat can't be published")
+        except Exception:  # one bad snapshot must not end the thread
+            self._log.exception("! heartbeat could not be published")
 
     def _look(self, now: float, warned_of: float) -> float:
-        """Warn of a mark that is too old, once; returns which one was warned of last."""
+        """Log one warning for each time that the loop is blocked. Return the mark of the latest warning."""
         mark = self._marked_at
         blocked_s = now - mark
         if blocked_s <= self._warn_s or mark == warned_of:
             return warned_of
-        who = self._who() or "something that is no job"
-        self._log.warning("the event loop has been blocked for %.1f s by %s", blocked_s, who)
+        who = self._who() or "code outside any job"
+        self._log.warning("event loop blocked blocked_s=%.1f by=%s", blocked_s, who)
         return mark

@@ -1,22 +1,13 @@
-"""Beats: what every member publishes, and hears of all others.
+"""The sockets that publish this node's heartbeats and receive those of all other members.
 
-A PUB socket drops what a subscriber does not take in time, and all that is published before it has subscribed: right
-for what is said again half a second later, and wrong for anything else. A queue of `_BEHIND_MAX` beats a subscriber
-bounds what is kept here; the buffers of TCP hold more, so after a long stop a member first hears old beats, and of each
-other member only the last one.
+A PUB socket drops messages for a subscriber that is slow or not yet subscribed. That is acceptable for heartbeats,
+which are repeated twice a second, and for nothing else.
 
-Each member hears each other one twice a second, so in a large cluster most of what an idle node does is to wake up for
-beats. Those that arrive within `REST_S` after others are read together, which halves its CPU time with 50 members; a
-hint is given only after all beats that came before it.
+One SUB socket receives from all members. Its monitor reports a lost connection within milliseconds of a kill. This is
+only a hint that the member has died: a proxy, the network or a full descriptor table can have the same effect.
 
-One SUB socket hears all members. Several lives may have one endpoint (a restart on the same port), so connections are
-counted. Its monitor tells of connections that were up and are lost: a hint that those lives may be over, told within
-milliseconds of a kill. It is no more than a hint (a proxy, a network, a full table of descriptors may be the cause), so
-it is given at most every `HINT_S` per endpoint; one that comes sooner waits, since it may be the one that matters.
-
-State: life -> endpoint of its beats, and back; endpoint -> the hint that waits. Bound: the lives that the engine
-connects to. The monitor's queue has no limit, as libzmq would wait in it for a loop that is blocked; it holds one event
-per lost connection.
+The subscriber keeps one entry for each incarnation to which the engine connects. The monitor's queue has no limit, so
+that libzmq never waits for a blocked event loop; it holds one event per lost connection.
 """
 
 from __future__ import annotations
@@ -40,30 +31,34 @@ from .sockets import ANOTHERS_NAME, Context, Drops, Messages, bind, connect, mon
 from .watched import Socket, WatchedSocket
 
 HINT_S = 0.25
+"""Minimum time between two reports of a lost connection to one endpoint. An earlier one is delayed, not dropped."""
 REST_S = 0.1
-"""Beats that arrive within this span after others are read together."""
+"""Heartbeats that arrive within this time after a read are read together.
+
+Waking up for heartbeats is most of the work of an idle node. With 50 members, batching halves its CPU time.
+"""
 READ_TOGETHER_COUNT = 1_000
 SENDER_BYTES = 47
-"""A frame with a beat says within so many bytes who its sender is, and nothing else that changes."""
+"""Length of the prefix of a heartbeat frame that identifies its sender and contains nothing else that varies."""
 _BEHIND_MAX = 8
 _QUEUED_BEATS_MAX = 10_000
 _MONITOR = "inproc://zhero-beats"
 
 
 class Publisher:
-    """The PUB socket. Made by one thread, then used and closed by one other.
+    """The PUB socket for heartbeats. One thread creates it, and a single other thread then uses and closes it.
 
     Args:
-        tag: of the cluster.
-        endpoint: where to publish.
-        keyring: who may listen.
-        gate: counts who may not.
+        tag: The cluster tag.
+        endpoint: The address to bind.
+        keyring: The keys that may subscribe.
+        gate: Counts the subscribers that are denied.
 
     Attributes:
-        endpoint: with the port that the system chose.
+        endpoint: The bound address, with the actual port.
 
     Raises:
-        BindFailed: it is in use.
+        BindFailed: The address is in use.
     """
 
     def __init__(
@@ -72,7 +67,7 @@ class Publisher:
         self._tag = tag
         self._socket = new_socket(context, zmq.PUB, send_max=_BEHIND_MAX, receive_max=_BEHIND_MAX, linger_ms=0)
         keyring.serve(self._socket)
-        what = "can't publish beats (they need a port besides that of the inbox, one above it where that is set) at"
+        what = "can't publish heartbeats (they need a second port: if the node's port is set, the next one) at"
         try:
             with nullcontext() if gate is None else gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
                 self.endpoint = bind(self._socket, endpoint, what)
@@ -81,7 +76,7 @@ class Publisher:
             raise
 
     def publish(self, frame: Frame) -> None:
-        """To all who listen. Never blocks."""
+        """Send a frame to all subscribers without blocking."""
         try:
             self._socket.send(wire.encode(frame, self._tag), zmq.NOBLOCK)
         except zmq.Again:
@@ -92,14 +87,14 @@ class Publisher:
 
 
 class Listener:
-    """The SUB socket, on the running loop.
+    """The SUB socket that receives the heartbeats of other members, on the running event loop.
 
     Args:
-        tag: of the cluster.
-        keyring: what members are spoken to with.
-        receive: called with each frame that holds a beat.
-        lost: called with each life whose connection was up and is lost.
-        mark: of the one key that may be heard here, where keys are of one node each.
+        tag: The cluster tag.
+        keyring: The keys for connecting to members.
+        on_frame: Called with each heartbeat frame, and with whether more frames follow.
+        on_lost: Called with each incarnation whose established connection was lost.
+        key_id: If each node has its own key, the one key whose heartbeats this socket accepts.
     """
 
     def __init__(
@@ -122,6 +117,7 @@ class Listener:
         self._lost = lost
         self._loop = asyncio.get_running_loop()
         self._endpoint_of: dict[Life, str] = {}
+        # Several incarnations share an endpoint after a restart on the same port.
         self._lives_at: dict[str, list[Life]] = {}
         self._hinted_at: dict[str, float] = {}
         self._hints: dict[str, asyncio.TimerHandle] = {}
@@ -133,13 +129,13 @@ class Listener:
         self._beats.start()
 
     def connect(self, life: Life, endpoint: str, key: str = "") -> None:
-        """Hear this life; again: it has moved, if the endpoint is another. `key`: see `Member`."""
+        """Subscribe to a member's heartbeats, or follow it to a new endpoint. `key` is its `MemberInfo.secret_id`."""
         if self._endpoint_of.get(life) == endpoint:
             return
         self.disconnect(life)
         with self._beats.access() as socket:
             if endpoint in self._lives_at:
-                # Another process may listen there by now, and the next reconnect may be seconds away.
+                # A new process may listen there, and the next automatic reconnect may be seconds away.
                 socket.disconnect(endpoint)
             self._keyring.speak(socket, key)
             if not connect(socket, endpoint, self._rng):
@@ -149,7 +145,7 @@ class Listener:
         self._lives_at.setdefault(endpoint, []).append(life)
 
     def disconnect(self, life: Life) -> None:
-        """Do not hear it any more, unless another life is there."""
+        """Unsubscribe from a member. The connection stays open if another incarnation has the same endpoint."""
         endpoint = self._endpoint_of.pop(life, None)
         if endpoint is None:
             return
@@ -165,11 +161,10 @@ class Listener:
                 socket.disconnect(endpoint)
 
     def catch_up(self) -> None:
-        """Read at once what has arrived."""
+        """Read all heartbeats that have arrived, without waiting for the next batch."""
         self._beats.drain()
 
     def close(self) -> None:
-        """Hear nothing any more."""
         for hint in self._hints.values():
             hint.cancel()
         with self._beats.access() as socket:
@@ -180,8 +175,10 @@ class Listener:
         self._lives_at.clear()
 
     def _read(self, socket: Socket) -> None:
-        """All that has arrived, of each member only the last: a loop that is late would else hear old news for as long
-        as it takes to catch up, and ask others about what is long settled.
+        """Read the waiting heartbeats, and deliver only the latest one from each member.
+
+        After a pause, the TCP buffers hold many old heartbeats. Acting on them would make the node ask about changes
+        that are long resolved.
         """
         last: dict[bytes, bytes] = {}
         try:
@@ -211,7 +208,7 @@ class Listener:
             self._drop("no beat")
 
     def _read_event(self, socket: Socket) -> None:
-        """Only one kind of event is asked for, so its endpoint is all there is to know."""
+        """Handle a disconnect, which is the only event that the monitor reports."""
         endpoint = read_parts(socket, 2)[-1].decode(errors="replace")
         if endpoint not in self._lives_at or endpoint in self._hints:
             return
@@ -224,6 +221,6 @@ class Listener:
     def _hint(self, endpoint: str) -> None:
         self._hints.pop(endpoint, None)
         self._hinted_at[endpoint] = self._loop.time()
-        self._beats.drain()  # what was said before the loss must not be taken for what was said after it
+        self._beats.drain()  # heartbeats from before the loss must not count as signs that the member is still alive
         for life in list(self._lives_at.get(endpoint, ())):
             self._lost(life)

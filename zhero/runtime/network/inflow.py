@@ -1,28 +1,21 @@
-"""Messages that do not end: what a connection has brought of which nobody has got anything.
+"""Protection against peers that never finish a multipart message.
 
-libzmq limits a frame, and how many messages wait; it hands a message over when the last of its parts is there, and
-what it keeps until then it counts nowhere. So somebody who is in could send parts for ever. All that the node sees of
-them is what the system knows: how many bytes each connection has brought (`TCP_INFO`).
+libzmq limits the size of a part and the number of queued messages, but it buffers the parts of an unfinished message
+without any limit. An authenticated peer could therefore fill the memory. The node cannot see those parts, so it reads
+from the kernel how many bytes each connection has received (`TCP_INFO`). This works only on Linux.
 
-    pending    bytes that came since the last message which was read of this connection
-    unended    more than `NOTICED_BYTES` of them, and since then what was there to read has been read, or every
-               connection has had its turn: so what is pending is no whole message that waits for a busy loop
+The *pending* bytes of a connection are those received since its last complete message was read. They count as an
+*unfinished message* if they exceed `SUSPICIOUS_BYTES` and the event loop has since had a chance to read them.
 
-An unended message of more than `UNENDED_MAX_BYTES` is cut off, as are the largest where all together have more than
-`UNENDED_ALL_MAX_BYTES`, whoever sends `PENDING_MAX_BYTES` while the loop reads nothing, and whoever has sent a message
-of very many parts that did end. The connection is shut
-down, so that libzmq finds it lost, throws away what it has of that message, and closes it.
+A connection is shut down, which makes libzmq discard its buffer, in these cases:
 
-A subscriber has nothing to say but what it subscribes to, which is kept for as long as it is here: it may bring
-`SUBSCRIBER_MAX_BYTES` in all (`Inflow(SUBSCRIBER_MAX_BYTES)`).
+- Its unfinished message exceeds `UNFINISHED_MAX_BYTES`.
+- All unfinished messages together exceed `UNFINISHED_TOTAL_MAX_BYTES`. The largest are closed first.
+- It has more than `PENDING_MAX_BYTES` pending while the event loop reads nothing.
+- It has sent a complete message with very many parts.
+- It is a heartbeat subscriber and has sent more than `SUBSCRIBER_MAX_BYTES` in total.
 
-Descriptors are libzmq's, and may be closed and given to another file meanwhile: each look makes sure that it is still
-a connection at that port. Only Linux tells; elsewhere nothing is cut.
-
-State: descriptor -> what is known of it; bound: the connections of one socket. Descriptor -> messages that were read of
-it, and who is to be cut off; bound: the descriptors of the process. The loop reads, another thread looks.
-
-Source: tcp(7); linux/tcp.h.
+The state has at most one entry per file descriptor. See tcp(7) and linux/tcp.h.
 """
 
 from __future__ import annotations
@@ -38,25 +31,32 @@ from ...core.limits import FRAME_MAX_BYTES, MIB
 
 NOTICED_BYTES = 4 * FRAME_MAX_BYTES
 UNENDED_MAX_BYTES = 32 * MIB
-"""Of one message that has not ended; an honest one has `FRAME_MAX_BYTES`."""
+"""Maximum size of one unfinished message. A valid message has at most `FRAME_MAX_BYTES`."""
 UNENDED_ALL_MAX_BYTES = 256 * MIB
-"""Of all of them together."""
+"""Maximum size of all unfinished messages together."""
 PENDING_MAX_BYTES = 512 * MIB
-"""Of one connection, while the loop reads nothing."""
+"""Maximum pending bytes of one connection while the event loop reads nothing."""
 SUBSCRIBER_MAX_BYTES = 16 * 1024
-"""A handshake and one subscription take 700."""
+"""Maximum total bytes from a subscriber, whose subscriptions libzmq stores. A normal one sends about 700."""
 _INFO_BYTES, _RECEIVED_AT = 136, 128
-"""Of `struct tcp_info`, up to and with `tcpi_bytes_received`."""
+"""Size of `struct tcp_info` up to and including `tcpi_bytes_received`, and the offset of that field."""
 
 
 @dataclass(slots=True)
 class _Connection:
-    """What is known of one. `read`: messages, at the last look; `base`: its bytes when that last grew."""
+    """The input counters of one connection.
+
+    Attributes:
+        received_bytes: Total bytes received, as of the last check.
+        message_count: Complete messages read, as of the last check.
+        base_bytes: The value of `received_bytes` when `message_count` last increased.
+        suspicious_since: The socket's drain count and message count when the pending bytes first became suspicious.
+    """
 
     bytes: int = 0
     read: int = 0
     base: int = 0
-    noticed: tuple[int, int] | None = None  # when `pending` was first large: how often all was read, messages read
+    noticed: tuple[int, int] | None = None
 
     @property
     def pending(self) -> int:
@@ -64,13 +64,15 @@ class _Connection:
 
 
 class Inflow:
-    """What comes in at one socket that listens.
+    """Tracks the incoming bytes of each connection of one listening socket.
+
+    The event loop records the messages that it reads, and the heartbeat thread enforces the limits.
 
     Args:
-        bytes_max: what one connection may bring in all; 0: what it likes, in messages that end.
+        max_bytes: Maximum total bytes per connection. If 0, only unfinished messages are limited.
 
     Attributes:
-        emptied: how often the loop has found nothing more to read; counted by whoever reads.
+        drain_count: How often the event loop has read the socket until it was empty. The reader increments it.
     """
 
     def __init__(self, bytes_max: int = 0) -> None:
@@ -81,46 +83,46 @@ class Inflow:
         self._condemned: set[int] = set()
         self._connections: dict[int, _Connection] = {}
 
-    # --- of the loop ----------------------------------------------------------------------------------------------
+    # --- called on the event loop -------------------------------------------------------------------------------------
 
     def read(self, descriptor: int) -> None:
-        """A whole message has come from there."""
+        """Record that a complete message was read from a connection."""
         self._messages += 1
         self._read[descriptor] = self._read.get(descriptor, 0) + 1
 
     def condemn(self, descriptor: int) -> None:
-        """Cut that one off, with the next look."""
+        """Mark a connection to be shut down by the next call of `enforce_limits`."""
         self._condemned.add(descriptor)
 
-    # --- of the thread that looks ---------------------------------------------------------------------------------
+    # --- called in the heartbeat thread -------------------------------------------------------------------------------
 
     @property
     def is_odd(self) -> bool:
-        """Whether to look again soon."""
+        """Whether a connection has suspiciously many pending bytes, so that the next check should come soon."""
         return any(it.noticed is not None for it in self._connections.values())
 
     def opened(self, descriptor: int) -> None:
-        """There is a new connection."""
+        """Start tracking a newly accepted connection."""
         if sys.platform == "linux":
             self._connections[descriptor] = _Connection(read=self._read.get(descriptor, 0))
 
     def let_go(self, port: int) -> None:
-        """In a child that was forked: close what it has of the connections."""
+        """Close the inherited connections in a forked child process."""
         for descriptor in self._connections:
             close_inherited(descriptor, port)
         self._connections.clear()
 
     def look(self, port: int) -> list[str]:
-        """Cut off whoever does not end; returns their addresses.
+        """Shut down the connections that exceed a limit, and return the addresses of their peers.
 
         Args:
-            port: where the socket listens.
+            port: The port on which the socket listens.
         """
         unended: list[tuple[int, int]] = []
         condemned, self._condemned = self._condemned, set()
         for descriptor, known in list(self._connections.items()):
             received = _received(descriptor, port)
-            if received is None or received < known.bytes:  # it has ended; another one there will be told of
+            if received is None or received < known.bytes:  # closed; a new connection is reported separately
                 del self._connections[descriptor]
                 continue
             known.bytes = received
@@ -143,12 +145,12 @@ class Inflow:
             known.noticed = self.emptied, self._messages
             return False
         emptied, messages = known.noticed
-        # Connections are read in turn, so that many messages later it would have had its own.
+        # libzmq reads connections round robin, so a complete message would have been read by now.
         had_its_turn = self.emptied > emptied or self._messages - messages > 2 * len(self._connections)
         return had_its_turn or known.pending > PENDING_MAX_BYTES
 
     def _cut(self, unended: list[tuple[int, int]], port: int) -> list[str]:
-        """The largest first."""
+        """Shut down connections, given as (size, descriptor) from largest to smallest, until the limits are met."""
         addresses: list[str] = []
         left = sum(size for size, _ in unended if size < sys.maxsize)
         for size, descriptor in unended:
@@ -165,7 +167,11 @@ class Inflow:
 
 @contextlib.contextmanager
 def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
-    """The connection behind that descriptor, which stays libzmq's; None: there is none at this port (any more)."""
+    """Provide a socket object for one of libzmq's descriptors, without taking ownership of it.
+
+    libzmq may close the descriptor at any time, and another file may reuse the number. The value is None unless the
+    descriptor is still a socket on this port.
+    """
     try:
         it = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
     except OSError:
@@ -178,14 +184,14 @@ def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
 
 
 def close_inherited(descriptor: int, port: int) -> None:
-    """In a child that was forked: close a socket of the parent's libzmq, if it is still one at this port."""
+    """Close an inherited libzmq socket in a forked child process, if it is still a socket on this port."""
     with _borrowed(descriptor, port) as it:
         if it is not None:
             it.close()
 
 
 def _port_of(it: socket.socket) -> int:
-    """Where it is; 0: it is no connection."""
+    """Return the socket's local port, or 0 if it has none."""
     try:
         return int(it.getsockname()[1])
     except (OSError, IndexError, ValueError, TypeError):
@@ -193,7 +199,7 @@ def _port_of(it: socket.socket) -> int:
 
 
 def _received(descriptor: int, port: int) -> int | None:
-    """How many bytes that connection has brought; None: it is none at this port."""
+    """Return the total bytes that a connection has received, or None if it is no longer a connection on this port."""
     if sys.platform != "linux":
         return None
     with _borrowed(descriptor, port) as it:
@@ -205,7 +211,7 @@ def _received(descriptor: int, port: int) -> int | None:
 
 
 def _shut_down(descriptor: int, port: int) -> str | None:
-    """End that connection, which is then libzmq's to close; its other end, or None where it was gone already."""
+    """Shut down a connection so that libzmq closes it. Return the peer's address, or None if it was already closed."""
     with _borrowed(descriptor, port) as it:
         if it is None:
             return None

@@ -1,25 +1,17 @@
-"""A listening socket of libzmq's that can be told to take nobody for a while.
+"""Pausing a listening socket of libzmq during a flood of connections.
 
-libzmq takes whoever connects. Where the process has no descriptor left it can't, and tries again at once, for ever: the
-connection waits, so the socket stays ready. And each connection of a stranger is a descriptor for as long as its
-handshake may last. So the gate counts, and pauses what it watches:
+libzmq accepts every connection, and each unauthenticated one holds a file descriptor until its handshake times out.
+When no descriptor is left, libzmq retries `accept` in a busy loop. The gate therefore pauses the listener.
 
-    pause     the system drops each packet that would begin a connection (a filter of one instruction, "keep 0 bytes");
-              whoever connects tries again by itself, a second later. It is not refused: others would take the node
-              for dead. Who has been taken in by the system and not by libzmq is sent away (`turn_away`); where libzmq
-              has the last descriptor, it tries on until the first handshakes have run out of time
-    resume    the filter is taken off
+Pausing attaches a socket filter that drops all packets that would start a connection. The peer's TCP stack retries a
+second later. The connection is not refused, because members would take a refusal as proof that this node is dead.
+Established connections are not affected.
 
-The connections that are open notice nothing of it. Where the system has no such filters (macOS), nobody can be kept
-from knocking, and whoever waits is sent away again and again.
+Connections that are already in the accept queue are accepted and closed. If libzmq has taken the last descriptor, that
+is not possible until the first handshakes time out. On systems without socket filters (macOS), emptying the accept
+queue repeatedly is the only defence.
 
-Meanwhile the node itself needs descriptors, and the strangers have them all until their time is over: so some are kept
-(`Reserve`) from the start, and given up when the listeners are paused.
-
-What names the socket is its descriptor, which libzmq tells when it begins to listen; here is a copy of it, which has to
-be closed when the node ends, or the port would seem to be open.
-
-Source: Linux's Documentation/networking/filter.rst; accept(2).
+See Linux's Documentation/networking/filter.rst and accept(2).
 """
 
 from __future__ import annotations
@@ -32,60 +24,60 @@ import sys
 from array import array
 
 RESERVE_COUNT = 16
-"""Descriptors that a node keeps for itself."""
+"""Number of descriptors that a node reserves for its own use during a flood."""
 FREE_COUNT = 2 * RESERVE_COUNT
-"""So many descriptors have to be free before connections are taken again."""
+"""Number of descriptors that must be free before a listener resumes."""
 _ATTACH_FILTER, _DETACH_FILTER = 26, 27
-"""Of Linux's `setsockopt`; Python does not name them."""
+"""Linux's `SO_ATTACH_FILTER` and `SO_DETACH_FILTER`, which the `socket` module does not define."""
 _DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
-"""BPF: return 0."""
+"""A BPF program with one instruction, "return 0", which drops every packet."""
 _TURNED_AWAY_MAX = 10_000
-"""In one go; the system keeps fewer waiting."""
+"""Maximum number of connections rejected in one call. The kernel's accept queue is shorter than this."""
 
 
 class Listening:
-    """One socket that listens.
+    """A duplicate of one of libzmq's listening sockets, through which it can be paused.
 
     Args:
-        descriptor: of libzmq's.
+        descriptor: libzmq's file descriptor for the socket.
 
     Attributes:
-        descriptor: the same.
-        port: where it does.
+        descriptor: libzmq's file descriptor, not the duplicate.
+        port: The port on which the socket listens.
 
     Raises:
-        OSError: there is none left for the copy.
+        OSError: No descriptor is left for the duplicate.
     """
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self.port: int = self._socket.getsockname()[1]
-        self._socket.setblocking(False)  # both: libzmq must not wait for somebody who was turned away
-        self._spare: int | None = None  # a descriptor that is kept, so that there is one to send people away with
+        self._socket.setblocking(False)  # also affects libzmq, which must not block on a connection rejected here
+        self._spare: int | None = None  # released to accept and reject connections when no descriptor is left
         self._keep_spare()
 
     def pause(self) -> None:
-        """Let nobody in from now on; who waits is sent away."""
+        """Drop all new connection attempts. This works only on Linux."""
         if sys.platform == "linux":
             kept = array("B", _DROP_ALL)
             address, _ = kept.buffer_info()
             program = struct.pack("HL", 1, address)
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, program)
-            except OSError:  # a system that has no filters
+            except OSError:  # the kernel does not support socket filters
                 pass
 
     def resume(self) -> None:
-        """Let people in again."""
+        """Allow new connections again."""
         if sys.platform == "linux":
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
-            except OSError:  # there was none
+            except OSError:  # no filter was attached
                 pass
 
     def turn_away(self) -> int:
-        """Take whoever waits, and close at once; how many. They would keep libzmq trying."""
+        """Accept and close all waiting connections, so that libzmq stops retrying them. Return their number."""
         count = 0
         if self._spare is not None:
             os.close(self._spare)
@@ -97,15 +89,15 @@ class Listening:
                 break
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    break  # libzmq was quicker, and has the last one
-                continue  # gone already
+                    break  # libzmq has taken the spare descriptor
+                continue  # the connection is already gone
             taken.close()
             count += 1
         self._keep_spare()
         return count
 
     def close(self) -> None:
-        """Before libzmq closes its own."""
+        """Close the duplicate. Call this before libzmq closes the socket, or the port would stay open."""
         self._socket.close()
         if self._spare is not None:
             os.close(self._spare)
@@ -120,14 +112,14 @@ class Listening:
 
 
 class Reserve:
-    """Descriptors that are kept for bad times."""
+    """File descriptors that are held open, so that they can be released when a flood has used up all others."""
 
     def __init__(self) -> None:
         self._kept: list[int] = []
         self.fill()
 
     def fill(self) -> None:
-        """Keep as many as there should be, as far as there are any."""
+        """Open descriptors until the reserve is full or none are left."""
         try:
             while len(self._kept) < RESERVE_COUNT:
                 self._kept.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
@@ -135,13 +127,13 @@ class Reserve:
             pass
 
     def release(self) -> None:
-        """Let the process have them."""
+        """Close the reserved descriptors, so that the process can use them."""
         while self._kept:
             os.close(self._kept.pop())
 
 
 def has_room(count: int = FREE_COUNT) -> bool:
-    """Whether so many descriptors are free, of the process and of the system."""
+    """Return whether the process can open `count` more descriptors."""
     taken: list[int] = []
     try:
         for _ in range(count):

@@ -1,12 +1,11 @@
-"""All of a node that meets the network: its sockets, its place, its seeds, and what the engine wants of them.
+"""The network side of a node: its sockets, its advertised address, and the discovery of seeds.
 
-The engine's effects go in (`Send`, `Knock`, `Connect`, `Disconnect`, `Probe`); what comes of them goes to `Hears`, on
-the loop. Endpoints with names are looked up before a socket sees them; meanwhile what is to be said is lost, as it may
-be. A name that is not known is looked up again for as long as the member is wanted.
+`Network` executes the engine's network effects, and passes what arrives to a `NetworkHandler` on the event loop.
 
-The heart publishes with `publisher` and waits in `gate`, and has to be stopped before these are closed.
+Host names are resolved before an endpoint is given to a socket. Frames that are sent in the meantime are lost, which
+the protocol tolerates. A name that does not resolve is retried until the member is disconnected.
 
-State: tasks that look for seeds, try a connect, look up a name. Bound: one, and what the engine has asked for.
+One background task discovers seeds, and there is one more for each probe or name lookup that the engine requests.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ from .shared_port import is_neighbours
 from .transport import Transport
 
 NAME_AGAIN_S = 2.0
-"""Between two look-ups of a member's name."""
+"""Interval between attempts to resolve a member's host name."""
 
 Wanted = Send | Knock | Connect | Disconnect | Probe
 
 
 class Hears(Protocol):
-    """Who is told what the network brings."""
+    """The receiver of frames and other network events. All methods are called on the event loop."""
 
     def receive(self, frame: Frame, more: bool) -> None: ...
 
@@ -56,13 +55,13 @@ class Hears(Protocol):
     def rejected(self, endpoint: str, why: str) -> None: ...
 
     def known(self) -> Collection[tuple[NodeId, int]]:
-        """Node and boot of each member that is alive."""
+        """Return the node id and boot time of each live member."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where a node is, and whom it looks for, as settings say."""
+    """The settings that determine a node's name, cluster and addresses."""
 
     name: str
     cluster: Cluster
@@ -72,7 +71,12 @@ class Site:
 
 
 class Network:
-    """The network side of one node."""
+    """The sockets and background tasks of one node.
+
+    Attributes:
+        publisher: The heartbeat socket. The heartbeat thread uses it, and must stop before it is closed.
+        gate: The authentication gate, which the heartbeat thread also uses.
+    """
 
     publisher: Publisher
     gate: Gate
@@ -83,23 +87,28 @@ class Network:
         self._hears = hears
         self._log = logger
         self._rng = rng
-        self.cluster = site.cluster  # since `open`: under the name that it has at present
+        self.cluster = site.cluster  # `open` replaces this if the running local nodes use another name
         self._looking: asyncio.Task[None] | None = None
         self._naming: dict[Life, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._open = False
-        self._door = ""  # a port that a neighbour has, and this node wants after it
+        self._door = ""  # the configured endpoint, while another local node holds its port
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- starting and stopping ----------------------------------------------------------------------------------------
 
     async def open(self, stack: AsyncExitStack) -> tuple[Member, list[str]]:
-        """Listen, show this node to its neighbours, and look for seeds. What ends all that is left on `stack`.
+        """Bind the sockets, register the node on this host, and look for seeds. Nothing is read until `listen`.
+
+        Args:
+            stack: Receives the callbacks that undo these steps.
 
         Returns:
-            This node as others see it, and the seeds. Nothing is heard before `listen`.
+            This node's details as other members will see them, and the seed endpoints.
 
         Raises:
-            BindFailed, RuntimeDirInvalid, ConfigError: and how to mend it.
+            BindFailed: A port is in use, or the address does not belong to this host.
+            RuntimeDirInvalid: The runtime directory cannot be used.
+            ConfigError: A setting is invalid, or too few file descriptors are free.
         """
         self._loop = asyncio.get_running_loop()
         ensure_descriptors()
@@ -108,14 +117,18 @@ class Network:
             return await self._show_itself(stack)
 
     def _say_why(self) -> None:
-        """Which cluster this node is of, where nobody has said it."""
+        """Log how the cluster name was chosen, if the user did not set it."""
         chosen = self.cluster
         if chosen.doubt:
-            self._log.warning("! cluster %s is a guess, as %s: %s", chosen.name, chosen.doubt, NAME_IT)
+            self._log.warning("! cluster name was guessed cluster=%s: %s; %s", chosen.name, chosen.doubt, NAME_IT)
         elif chosen.name != self._site.cluster.name:
-            self._log.info("· cluster %s, as nodes that run here call %s", chosen.name, self._site.cluster.name)
+            self._log.info(
+                "· using the cluster name of the running local nodes cluster=%s instead_of=%s",
+                chosen.name,
+                self._site.cluster.name,
+            )
         elif chosen.why:
-            self._log.info("· cluster %s: %s", chosen.name, chosen.why)
+            self._log.info("· cluster name chosen cluster=%s: %s", chosen.name, chosen.why)
 
     async def _show_itself(self, stack: AsyncExitStack) -> tuple[Member, list[str]]:
         site, life = self._site, self._life
@@ -141,27 +154,27 @@ class Network:
         stack.callback(self.leave)
         self._announce(shown)
         self._seeds = Seeds(self.cluster.join, self._meeting, life.node, life.boot, self._log, self._rng)
-        # First it shows itself, then it looks: of two that start at once, one sees the other.
+        # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
         seeds = await self._seeds.look(())
         place = place_of(inbox, self.publisher.endpoint, site.advertise, seeds)
         host, _ = address_of(inbox) or ("", 0)
         if host in ANY_HOST and is_loopback((address_of(place.endpoint) or ("", 0))[0]):
             self._log.warning(
-                "! no other host can reach this node: none of its interfaces has an address yet. Start it when the "
-                "network is up, or set advertise"
+                "! no other host can reach this node: no network interface has an address yet. Start the node after "
+                "the network is up, or set advertise"
             )
         where = place.endpoint, pid, site.version, place.beats, place.advertised, keyring.mark
         member = Member(life, site.name, *where)
         return member, seeds
 
     async def _bind(self) -> tuple[str, str]:
-        """Listen where it was said; at a free port, if that one is a neighbour's.
+        """Bind the configured endpoint, or a free port if another local node of the cluster holds that one.
 
         Returns:
-            What was bound, and the endpoint with the port that the system chose.
+            The endpoint that was requested, and the bound endpoint with its actual port.
 
         Raises:
-            BindFailed: somebody else has the port, or only this port leads here.
+            BindFailed: Another program holds the port, or `advertise` names a port, so that no other port would work.
         """
         asked = self._site.bind
         try:
@@ -174,64 +187,65 @@ class Network:
         self._door = asked
         free = endpoint_of(host, 0)
         inbox = self._transport.open(free, self._life)
-        self._log.info("· port %d is a neighbour's: this node listens at %s", port, inbox)
+        self._log.info("· port is held by another local node, using a free one port=%d endpoint=%s", port, inbox)
         return free, inbox
 
     def _take_door(self) -> None:
-        """Answer at the known port, now that no neighbour does."""
+        """Bind the configured port as well, if the local node that held it has released it."""
         if self._door and self._transport.open_door(self._door):
             self._shown, self._door = replace(self._shown, door=self._door), ""
             self._announce(self._shown)
 
     def _announce(self, shown: Entry) -> None:
-        """Show this node to its neighbours on this host; one that knows whom to join, and how, can do without."""
+        """Register this node in the runtime directory, so that other nodes on this host find it."""
         try:
             self._meeting.announce(shown)
         except RuntimeDirInvalid as error:
+            # A node that has explicit seeds, and needs no key from the directory, can work without registering.
             if not self.cluster.join or self.cluster.shares_user_key:
                 raise
-            self._log.info("· this node shows itself to nobody on this host: %s", error)
+            self._log.info("· not registered for discovery on this host error=%s", error)
 
     @property
     def has_elder(self) -> bool:
-        """Whether one of the seeds is known to have been there before this node; since `open`."""
+        """Whether one of the seeds is a local node that started before this one. Valid after `open`."""
         return self._seeds.has_elder
 
     def listen(self) -> None:
-        """Hear others from now on, and go on looking for them."""
+        """Start reading the sockets, and keep looking for seeds in the background."""
         self._transport.listen()
         self._open = True
         self._looking = self._spawn(self._look())
 
     def leave(self) -> None:
-        """This node is about to go: it shows itself to nobody new, and looks for nobody."""
+        """Unregister this node and stop looking for seeds, because it is about to leave."""
         self._meeting.withdraw()
         if self._looking is not None:
             if not self._loop.is_closed():
                 self._looking.cancel()
-            self._looking = None  # or it would wait for the garbage collector, in which an interrupt can get lost
+            self._looking = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     async def _close(self) -> None:
-        """End all; what has been said gets a moment to leave. Publisher and gate have been closed before."""
+        """Close the sockets, and give queued frames a moment to be sent. The publisher and gate are already closed."""
         self._open = False
-        if not self._loop.is_closed():  # else they have ended with it
+        if not self._loop.is_closed():  # otherwise the tasks have ended with the loop
             for task in self._tasks:
                 task.cancel()
         self._transport.close()
         await in_thread("zhero-linger", self._transport.term)
 
     def dropped(self) -> dict[str, int]:
-        """Why -> how often somebody was turned away, or something that arrived, or was to be sent, was dropped."""
+        """Return the number of denied connections and dropped frames, by reason."""
         return {**self.gate.counts(), **self._transport.dropped}
 
     def catch_up(self) -> None:
-        """Hear at once all beats that have arrived."""
+        """Read all heartbeats that have arrived, without waiting for the next batch."""
         self._transport.catch_up()
 
-    # --- what the engine wants ------------------------------------------------------------------------------------
+    # --- effects ------------------------------------------------------------------------------------------------------
 
     def carry_out(self, effect: Wanted) -> None:
-        """Do one thing of those that the engine wants of the network."""
+        """Execute one network effect of the engine. Effects are ignored before `listen` and after closing."""
         if not self._open:
             return
         if isinstance(effect, Send):
@@ -296,7 +310,7 @@ class Network:
                 told = ""
             except (RuntimeDirInvalid, OSError) as error:
                 if str(error) != told:
-                    self._log.warning("! new neighbours can't find this node: %s", error)
+                    self._log.warning("! new local nodes cannot discover this node error=%s", error)
                 told = str(error)
             self._hears.seeds(await self._seeds.look(self._hears.known()))
 
@@ -313,19 +327,19 @@ class Network:
 
 
 def _is_named(endpoint: str) -> bool:
-    """Whether it has a name where an address could stand."""
+    """Return whether the endpoint has a host name instead of an IP address."""
     address = address_of(endpoint)
     return address is not None and not is_ip(address[0])
 
 
 def _beats_bind(asked: str, inbox: str) -> str:
-    """Where to publish: one port above a port that was asked for, else at a free one.
+    """Return the endpoint for heartbeats: the port after the configured one, or a free port if none is configured.
 
     Raises:
-        BindFailed: there is no port above.
+        BindFailed: The configured port is the highest possible one.
     """
     host, port = address_of(inbox) or ("", 0)
     _, asked_port = address_of(asked) or ("", 0)
     if asked_port == PORT_MAX:
-        raise BindFailed(f"can't listen at {asked}: beats need the port above it; choose another port")
+        raise BindFailed(f"can't listen at {asked}: heartbeats need the next port too; choose a lower port")
     return endpoint_of(host, port + 1 if asked_port else 0)

@@ -1,17 +1,15 @@
-"""Speaking to members: one send-only DEALER each, and short-lived ones to knock where a member may be.
+"""Outgoing connections: one send-only DEALER socket per member, and temporary ones for addresses such as seeds.
 
-A handshake takes milliseconds of CPU, so a connection is made when there is something to say, and one that has knocked
-is the member's from then on.
+A handshake costs milliseconds of CPU time. So a connection is opened only when there is a frame to send, and a
+temporary connection is reused if its peer becomes a member.
 
-A DEALER keeps what is said while there is no connection, and may deliver it to the next process on that port: a frame
-says to which life it is, and the engine there looks. It never speaks back, with one exception: a node of another
-cluster or version says so (`Rejected`), which is told once per endpoint. All else that arrives is dropped.
+A DEALER queues frames while it is disconnected, and may deliver them to the next process on the same port. Each frame
+names its receiver, and the receiving engine checks that. The only reply that is expected on these sockets is
+`Rejected`, from a node of another cluster or version. All other input is dropped.
 
-A send never blocks. Where a queue is full the frame is dropped and counted; the link above repeats what matters.
+Sending never blocks. If a queue is full, the frame is dropped and counted, and the link resends reliable messages.
 
-State: life -> its DEALER, or where it is to connect; several lives may have one endpoint. Bound: what the engine
-connects to, so its roster. Endpoint -> a DEALER that has knocked there and is closed some seconds after the last time;
-bound: `KNOCKS_MAX_COUNT`, beyond which the oldest is closed.
+There is one socket per member, and at most `TEMPORARY_CONNECTIONS_MAX_COUNT` temporary ones.
 """
 
 from __future__ import annotations
@@ -33,31 +31,31 @@ from .sockets import Complaints, Context, Drops, Messages, connect, encoded, new
 from .watched import WatchedSocket
 
 KNOCK_S = 5.0
-"""How long a connection stays that was only made to knock."""
+"""Time for which a temporary connection stays open after its last use."""
 REFUSED_COUNT = 2
-"""So often somebody has to refuse a handshake: a node that ends just then breaks off one."""
+"""Number of failed handshakes before a rejection is reported. A single one may come from a node that is stopping."""
 KNOCKS_MAX_COUNT = 256
 _QUEUED_FRAMES_MAX = 1_000
 _ANSWERS_MAX = 100
-"""Frames that wait unread; there is nothing in them for us."""
+"""Maximum number of unread replies per socket. None of them is essential."""
 _TOLD_MAX_COUNT = 256
 
 Rejection = Callable[[str, str], None]
-"""Endpoint, why: who listens there wants nothing to do with this node."""
+"""A callback that receives an endpoint and the reason why the node there rejects this one."""
 
 
 class _Dealer:
-    """One connection, to speak only."""
+    """A send-only connection to one endpoint."""
 
     def __init__(self, socket: WatchedSocket, endpoint: str, complaints: Complaints | None) -> None:
         self.endpoint = endpoint
-        self.closes: asyncio.TimerHandle | None = None  # only of one that has knocked
+        self.closes: asyncio.TimerHandle | None = None  # set only for a temporary connection
         self._complaints = complaints
         self._socket = socket
         socket.start()
 
     def send(self, data: bytes) -> bool:
-        """False: the queue is full."""
+        """Send a frame, and return False if the queue is full."""
         try:
             self._socket.send(data)
         except zmq.Again:
@@ -65,7 +63,7 @@ class _Dealer:
         return True
 
     def stay(self) -> None:
-        """It has knocked, and is a member's now."""
+        """Cancel the close timer and stop monitoring handshakes, because the peer is now a member."""
         if self.closes is not None:
             self.closes.cancel()
             self.closes = None
@@ -79,12 +77,12 @@ class _Dealer:
 
 
 class Peers:
-    """The connections of one node to others, on the running loop.
+    """The outgoing connections of one node, on the running event loop.
 
     Args:
-        tag: of the cluster.
-        keyring: what members are spoken to with.
-        rejected: told once of an endpoint where a node of another cluster, version or secret listens.
+        tag: The cluster tag.
+        keyring: The keys for connecting to members.
+        on_rejected: Called once for each endpoint whose node has another cluster name, version or secret.
     """
 
     def __init__(
@@ -96,21 +94,21 @@ class Peers:
         self._rng = rng
         self._drop = drop
         self._rejected = rejected
-        self._told: set[str] = set()  # endpoints that were told of; emptied when there are too many
+        self._told: set[str] = set()  # endpoints whose rejection was reported; cleared when full
         self._peers: dict[Life, _Dealer] = {}
-        self._waiting: dict[Life, tuple[str, str]] = {}  # with no connection yet: endpoint and key
-        # Endpoint and key -> who knocks, the one that was used longest ago first.
+        self._waiting: dict[Life, tuple[str, str]] = {}  # endpoint and key of members without a connection yet
+        # Temporary connections by endpoint and key, least recently used first.
         self._knocks: dict[tuple[str, str], _Dealer] = {}
-        self._refused: dict[str, Counter[str]] = {}  # endpoint -> key -> how often it was refused; bound: `_knocks`
+        self._refused: dict[str, Counter[str]] = {}  # endpoint -> key -> failed handshakes
 
     def __contains__(self, life: Life) -> bool:
         return life in self._peers or life in self._waiting
 
     def connect(self, life: Life, endpoint: str, key: str = "") -> None:
-        """From now on there are frames for this life; again: it has moved, if the endpoint is another.
+        """Register a member, or change its endpoint. The connection is opened when the first frame is sent.
 
         Args:
-            key: see `Member`.
+            key: The member's `MemberInfo.secret_id`.
         """
         known = self._peers.get(life)
         if known is not None and known.endpoint == endpoint:
@@ -119,7 +117,7 @@ class Peers:
         self._waiting[life] = endpoint, key
 
     def _try(self, life: Life) -> _Dealer | None:
-        """A connection for one that has none; again with the next frame where there is no descriptor for it."""
+        """Open the connection to a member. If no descriptor is left, return None; the next frame tries again."""
         place = self._waiting[life]
         try:
             dealer = self._take_over(place) or self._dealer(*place)
@@ -132,7 +130,7 @@ class Peers:
         return dealer
 
     def _take_over(self, place: tuple[str, str]) -> _Dealer | None:
-        """The connection that has knocked there: to make one costs milliseconds of CPU."""
+        """Make the temporary connection to an address permanent and return it, or return None if there is none."""
         dealer = self._knocks.pop(place, None)
         if dealer is not None:
             dealer.stay()
@@ -140,14 +138,14 @@ class Peers:
         return dealer
 
     def disconnect(self, life: Life) -> None:
-        """No more of this one; what has been said gets a moment to leave."""
+        """Close the connection to a member, and give queued frames a moment to be sent."""
         self._waiting.pop(life, None)
         dealer = self._peers.pop(life, None)
         if dealer is not None:
             dealer.close()
 
     def send(self, to: Life, frame: Frame) -> bool:
-        """Say this to a connected life. False: it is none."""
+        """Send a frame to a member. Return False if the receiver is not registered."""
         dealer = self._peers.get(to)
         if dealer is None:
             if to not in self._waiting:
@@ -158,7 +156,7 @@ class Peers:
         return True
 
     def knock(self, endpoint: str, frame: Frame) -> None:
-        """Say this to whoever listens there, with each key: nobody knows which one it is."""
+        """Send a frame to any node at an endpoint. Each key is tried, because the node's key is not known."""
         for key in self._keyring.marks:
             place = endpoint, key
             try:
@@ -177,7 +175,7 @@ class Peers:
                 self._end_knock(next(iter(self._knocks)))
 
     def close(self) -> None:
-        """End all; what has been said gets a moment to leave."""
+        """Close all connections, and give queued frames a moment to be sent."""
         for dealer in (*self._peers.values(), *self._knocks.values()):
             dealer.close()
         self._peers.clear()
@@ -189,10 +187,10 @@ class Peers:
         self._refused.pop(place[0], None)
 
     def _dealer(self, endpoint: str, key: str, *, knocks: bool = False) -> _Dealer | None:
-        """A new connection; None: there can be no such endpoint.
+        """Open a new connection, or return None if the endpoint is invalid.
 
         Raises:
-            zmq.ZMQError: no descriptor is left.
+            zmq.ZMQError: No file descriptor is left.
         """
         messages = Messages(1)
         socket = WatchedSocket(
@@ -223,7 +221,7 @@ class Peers:
                 self._drop("receiver is slow")
 
     def _hear(self, endpoint: str, parts: list[bytes]) -> None:
-        """What comes back: nothing, or that we are not wanted."""
+        """Drop a reply on a send-only connection, and report it if it is a rejection."""
         if not parts:
             return
         self._drop("answer to a member")
@@ -246,7 +244,7 @@ class Peers:
         self._rejected(endpoint, why)
 
     def _rejection(self, parts: list[bytes]) -> str | None:
-        """Why whoever sent this can't be talked to: what it says, or that its frames are of another cluster."""
+        """Return why the sender of a reply is incompatible with this node, or None if the reply does not show that."""
         try:
             frame = wire.decode(parts[0], self._tag)
         except wire.WireInvalid:

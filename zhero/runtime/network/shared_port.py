@@ -1,11 +1,12 @@
-"""One port for all nodes of a host: the one that other hosts know.
+"""Sharing one configured port among the nodes of a host.
 
-All processes of an application read the same settings, and only one process can have a port. So of several nodes with
-the same `bind`, as the workers of a web server are, the first one listens there and the others at free ports. Members
-tell one another where each is. Only who comes from another host needs the known port, and any node that answers there
-will do. So when the one that has it ends, another one listens there, too, besides its own port.
+All processes of an application, such as the workers of a web server, read the same `bind` setting, but only one can
+bind the port. The first node binds it, and the others use free ports, which members learn from one another. Only a node
+that joins from another host needs the configured port, and any local node can answer it. When the node that holds the
+port stops, another one binds it in addition to its own.
 
-Who has the port shows that to its neighbours (`Entry.door`): a port that anybody else has taken is an error.
+The holder records the port in its entry in the runtime directory. If any other program holds the port, that is an
+error.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from collections.abc import Callable, Iterable
 from ...cluster.directory import Entry, address_of
 
 PATIENCE_S = 1.0
-"""A node has its port for a moment before it shows itself, and many start at once."""
+"""Time to wait for the holder of a port to register. A node binds first and registers shortly afterwards."""
 LOOK_S = 0.02
 
 
 async def is_neighbours(endpoint: str, entries: Callable[[], Iterable[Entry]]) -> bool:
-    """Whether it is a node of this cluster on this host that listens at that port."""
+    """Return whether a node of this cluster on this host holds the endpoint's port."""
     until_s = time.monotonic() + PATIENCE_S
     while not any(_port(endpoint) in (_port(entry.endpoint), _port(entry.door)) for entry in entries()):
         if time.monotonic() > until_s:

@@ -1,11 +1,14 @@
-"""What all sockets of a node have in common: options, handshake errors, and reading and encoding messages.
+"""Code shared by all sockets of a node: options, handshake errors, and reading and encoding messages.
 
-The options are the answers to what is known of libzmq: a frame has a limit, or a peer could fill the memory; a
-connection is given up that does not get through in time; the first try to connect again comes after a random span, or
-all would come at once after a split; keepalive lets connections to vanished hosts end. There are no heartbeats of
-libzmq's own, which can end the process (libzmq 3937, 4767), and no routing ids, which can be taken twice (2019).
+The options guard against known problems of libzmq:
 
-Sockets are used with plain non-blocking calls, which cost a tenth of `zmq.asyncio` per message. See `watched`.
+- Frames have a size limit, so that a peer cannot fill the memory.
+- Connects and handshakes time out, and TCP keepalive ends connections to hosts that have vanished.
+- The first reconnect has a random delay, so that nodes do not all reconnect at once after a network partition.
+- libzmq's own heartbeats are not used, because they can abort the process (libzmq issues 3937 and 4767).
+- Routing ids are not set, because two connections can claim the same one (libzmq issue 2019).
+
+Sockets are used with plain non-blocking calls, which cost a tenth of `zmq.asyncio` per message. See `watched.py`.
 """
 
 from __future__ import annotations
@@ -26,31 +29,32 @@ from .inflow import Inflow
 from .watched import Socket, WatchedSocket
 
 ANOTHERS_NAME = "denied: another's name"
-"""A frame of somebody who has proved to be another."""
+"""Drop reason for a frame whose sender is not the node that authenticated on the connection."""
 
 Context = zmq.Context[Socket]
 
 MESSAGE_MAX_BYTES = FRAME_MAX_BYTES + 64
-"""What libzmq lets in: it counts a frame as it is encrypted, which is 33 bytes more."""
+"""Size limit for libzmq, which applies to the encrypted frame. Encryption adds 33 bytes."""
 SOCKETS_MAX_COUNT = 8_192
-"""Of one context: a member takes one, a knock another."""
+"""Maximum number of sockets in a context. Each member and each temporary connection needs one."""
 LINGER_MS = 200
-"""How long what has been said may take to leave, after the end."""
+"""Time for which queued frames may still be sent after a socket is closed."""
 RECONNECT_MS = (100, 300)
 RECONNECT_MAX_MS = 5_000
 CONNECT_TIMEOUT_MS = 3_000
 UNHEARD_MS = 3_000
-"""A connection whose other end confirms nothing for so long is made anew.
+"""Time without a TCP acknowledgement after which a connection is closed and opened again.
 
-TCP repeats itself less and less often: after a cut it would be silent for as long again. Only Linux and Windows know
-such a limit. Linux also counts the time in which the other end confirms and takes nothing, as a stopped process does.
+TCP retransmits with exponential backoff, so after an outage a connection could stay silent for as long again. Only
+Linux and Windows support this limit. On Linux it also applies while the peer acknowledges packets but reads nothing, as
+a stopped process does.
 """
 HANDSHAKE_MS = 5_000
 BACKLOG = 1_024
 SKIPPED_COUNT = 100
-"""Parts of a message of too many that are thrown away at once."""
+"""Number of excess parts of a message that are discarded in one call."""
 CONNECTIONS_MAX_COUNT = 10_000
-"""Whose descriptors are remembered."""
+"""Maximum number of connections whose file descriptors a `MessageReader` caches."""
 _HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )
@@ -58,18 +62,19 @@ KEEPALIVE_IDLE_S, KEEPALIVE_EVERY_S, KEEPALIVE_COUNT = 60, 30, 3
 
 
 def new_context() -> Context:
-    """A context with room for the sockets of a large cluster."""
+    """Create a context that allows enough sockets for a large cluster."""
     context: Context = zmq.Context()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX_COUNT)
     return context
 
 
 def new_socket(context: Context, kind: int, *, send_max: int, receive_max: int, linger_ms: int = LINGER_MS) -> Socket:
-    """A socket with the options that all have.
+    """Create a socket with the common options.
 
     Args:
-        kind: `zmq.ROUTER`, ...
-        send_max, receive_max: frames that may wait per connection.
+        kind: The socket type, such as `zmq.ROUTER`.
+        send_max: Maximum number of queued outgoing frames per connection.
+        receive_max: Maximum number of queued incoming frames per connection.
     """
     made = context.socket(kind)
     for option, value in (
@@ -88,16 +93,13 @@ def new_socket(context: Context, kind: int, *, send_max: int, receive_max: int, 
 
 
 def bind(socket: Socket, endpoint: str, what: str) -> str:
-    """Listen.
+    """Bind a socket, and return the bound endpoint with its actual port.
 
     Args:
-        what: is listened for; begins the error.
-
-    Returns:
-        The endpoint, with the port that the system chose.
+        error_prefix: The beginning of the error message, which the endpoint follows.
 
     Raises:
-        BindFailed: the address is in use, or not of this host.
+        BindFailed: The address is in use, or does not belong to this host.
     """
     socket.setsockopt(zmq.BACKLOG, BACKLOG)
     socket.setsockopt(zmq.IPV6, 1 if "[" in endpoint else 0)
@@ -110,13 +112,9 @@ def bind(socket: Socket, endpoint: str, what: str) -> str:
 
 
 def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
-    """Connect in the background, and again whenever the connection is lost.
-
-    Returns:
-        False if there can be no such endpoint.
-    """
+    """Connect in the background, with automatic reconnects. Return False if the endpoint is invalid."""
     for option, value in (
-        (zmq.RECONNECT_IVL, rng.randint(*RECONNECT_MS)),  # libzmq spreads it only where there is no maximum
+        (zmq.RECONNECT_IVL, rng.randint(*RECONNECT_MS)),  # libzmq adds jitter only if there is no maximum
         (zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS),
         (zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS),
         (zmq.TCP_MAXRT, UNHEARD_MS),
@@ -146,12 +144,12 @@ def monitor(
 
 
 class Complaints:
-    """Tells when whoever listens refuses a handshake, or speaks another way; on the running loop.
+    """Reports failed handshakes and lost connections of an outgoing socket, on the running event loop.
 
     Args:
-        socket: connects somewhere, later.
-        hear: called with what is wrong, for people.
-        lost: called when a connection that was up is lost.
+        socket: The socket to monitor, which must not be connected yet.
+        on_refused: Called with an explanation for users when a handshake fails.
+        on_lost: Called when an established connection is lost.
     """
 
     _numbers = itertools.count()
@@ -183,15 +181,15 @@ class Complaints:
                 self._lost()
             return
         if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and value == errno.EAGAIN:
-            return  # silence
+            return  # a timeout, not a refusal
         if value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
-            self._hear("one of the two encrypts and the other does not: give both the same secret")
+            self._hear("only one side uses encryption: give both the same secret")
         else:
-            self._hear("it holds another secret, or is no node")
+            self._hear("the peer has a different secret, or is not a zhero node")
 
 
 class Drops:
-    """Counts what was dropped: why -> how often. Bound: one entry per reason that stands in the code."""
+    """Counts dropped frames by reason. The reasons are a fixed set of strings."""
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
@@ -201,10 +199,10 @@ class Drops:
 
 
 def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
-    """One message; parts beyond `parts_max` are read and thrown away, all but one that shows that they were there.
+    """Read one multipart message, and keep at most `parts_max + 1` parts, so that the caller can detect an excess.
 
     Raises:
-        zmq.Again: there is none.
+        zmq.Again: No message is waiting.
     """
     parts = [socket.recv(zmq.NOBLOCK)]
     while socket.getsockopt(zmq.RCVMORE):
@@ -215,18 +213,17 @@ def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
 
 
 class Messages:
-    """Messages of a socket, one after the other. A message of very many parts keeps nobody waiting: those beyond the
-    limit are thrown away, some at each call, and whoever sent it is cut off.
+    """Reads the multipart messages of a socket, without letting a message with very many parts block the loop.
+
+    Excess parts are discarded over several calls. A sender of very many parts is marked to be disconnected.
 
     Args:
-        parts_max: one part beyond it shows that there were more.
-        inflow: is told of each message, by the connection that it came from; the first part says which that is.
-        named: whether to look who has proved to be at the other end of each message.
+        parts_max: The expected number of parts. One more is returned if there are too many.
+        inflow: Records each message for its connection. The first part must be the routing id.
+        identify_sender: Whether to look up the authenticated user of each message.
 
     Attributes:
-        user: who that was, of the last message; "": nobody.
-
-    State: routing id -> descriptor of its connection; bound: `CONNECTIONS_MAX_COUNT`, beyond which all are asked anew.
+        user: The authenticated user of the last message, or "" if there is none.
     """
 
     def __init__(self, parts_max: int, inflow: Inflow | None = None, *, named: bool = False) -> None:
@@ -239,10 +236,10 @@ class Messages:
         self.user = ""
 
     def read(self, socket: Socket) -> list[bytes]:
-        """The next one; empty where there was only the rest of one to throw away.
+        """Return the next message, or an empty list if this call only discarded excess parts.
 
         Raises:
-            zmq.Again: there is none.
+            zmq.Again: No message is waiting.
         """
         if self._has_rest:
             self._skip(socket)
@@ -283,7 +280,7 @@ class Messages:
 
 
 def _user_of(part: zmq.Frame) -> str:
-    """What the gate said of the connection."""
+    """Return the user id that the gate assigned to the part's connection, or ""."""
     try:
         return str(part.get("User-Id"))
     except (zmq.ZMQError, UnicodeDecodeError):
@@ -291,7 +288,7 @@ def _user_of(part: zmq.Frame) -> str:
 
 
 def encoded(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[bytes]:
-    """A frame as bytes; one that is too large as several, with one message each; what can't be sent is left out."""
+    """Encode a frame. If it is too large, encode each message as its own frame, and drop any that still do not fit."""
     try:
         return (wire.encode(frame, tag),)
     except wire.WireInvalid:

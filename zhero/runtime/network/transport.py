@@ -1,16 +1,16 @@
-"""Sockets: bytes between processes, frames between the transport and the network.
+"""The transport: it owns a node's sockets, and converts between frames and bytes.
 
-One ROUTER hears everybody. It sets no routing ids: libzmq gives each connection a random one, which is only "this
-connection"; who speaks stands in the frame. Members are spoken to over connections of our own (`peers`), and publish
-their beats (`beats`). A client, which is no member, is answered on the connection it last spoke on; what can't be sent
-is dropped (a `Send` is a wish).
+One ROUTER socket, the *inbox*, receives from all members and clients. A routing id identifies only a connection; the
+sender is named in the frame. Frames to members go over separate connections (see `peers.py`), and heartbeats have their
+own sockets (see `heartbeats.py`). A client gets its replies on the connection that it used last. A frame that cannot be
+sent is dropped.
 
-Nothing that arrives can raise here: it is counted (`dropped`: why -> frames) and dropped. A frame of another cluster
-or version is answered with `Rejected`, so that whoever sent it can be told what is wrong. To which life a frame speaks
-is for the engine to judge.
+Incoming data never raises an exception: invalid frames are counted and dropped. A frame from another cluster or version
+is answered with `Rejected`, so that the sender can report the problem. The engine checks whether a frame is addressed
+to this incarnation.
 
-Bounds: `FRAME_MAX_BYTES` a frame, `CLIENTS_MAX_COUNT` connections remembered; libzmq's own queues by high-water marks,
-and messages that do not end by `inflow`.
+A frame is limited to `FRAME_MAX_BYTES`, and at most `CLIENTS_MAX_COUNT` client connections are remembered. High-water
+marks limit libzmq's queues, and `inflow.py` limits unfinished messages.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ def _ignore_rejection(endpoint: str, why: str) -> None:
 
 
 class Transport:
-    """All sockets of one node but the one that publishes, and the gate, which is waited in by the heart.
+    """The sockets of one node, except the heartbeat publisher and the gate, which the heartbeat thread owns.
 
     Args:
-        cluster: name of the cluster; frames of others are refused.
-        receive: called on the loop with each frame, and whether more of them wait behind it.
-        keyring: who is let in, and what others are spoken to with.
-        lost: called with each life whose connection was up and is lost; a hint.
-        rejected: see `Peers`.
+        cluster: The cluster name. Frames from other clusters are rejected.
+        on_frame: Called on the event loop with each frame, and with whether more frames are waiting.
+        on_lost: Called with each incarnation whose established connection was lost. It may still be alive.
+        on_rejected: See `PeerConnections`.
+        keyring: The keys for admitting peers and for connecting to them.
     """
 
     def __init__(
@@ -75,32 +75,29 @@ class Transport:
         self._rng = rng
         self._lost = lost
         self._rejected = rejected
-        self.gate: Gate  # since `open`; the caller's to wait in, and to close before `term`
+        self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
         self._drop = Drops()
-        self._connections: dict[Life, bytes] = {}  # client -> routing id; the one silent for longest first
+        self._connections: dict[Life, bytes] = {}  # by client, least recently active first
         self._open = False
 
     @property
     def dropped(self) -> Mapping[str, int]:
-        """Why -> how often something was dropped."""
+        """The number of dropped frames, by reason."""
         return self._drop.counts
 
     def catch_up(self) -> None:
-        """Hear at once all beats that have arrived."""
+        """Read all heartbeats that have arrived, without waiting for the next batch."""
         for listener in self._listeners.values():
             listener.catch_up()
 
     def open(self, endpoint: str, me: Life) -> str:
-        """Bind the inbox; nothing is read before `listen`.
+        """Bind the inbox, and return the bound endpoint with its actual port. Nothing is read until `listen`.
 
         Args:
-            me: the sender of what is said to strangers.
-
-        Returns:
-            The endpoint, with the port that the system chose.
+            local: This node's incarnation, used as the sender of rejections.
 
         Raises:
-            BindFailed: the address is in use, or not of this host.
+            BindFailed: The address is in use, or does not belong to this host.
         """
         self._me = me
         self._context = new_context()
@@ -125,7 +122,7 @@ class Transport:
             raise
 
     def open_door(self, endpoint: str) -> bool:
-        """Listen there, too, and hear the same. Returns False if somebody else does."""
+        """Bind the inbox to a second endpoint as well. Return False if the endpoint is in use."""
         try:
             with self._inbox.access() as socket:
                 bind(socket, endpoint, "can't listen at")
@@ -134,25 +131,25 @@ class Transport:
         return True
 
     def publisher(self, endpoint: str) -> Publisher:
-        """What publishes for this node; the caller's to close, before `term`.
+        """Create the heartbeat publisher. The caller must close it before `term`.
 
         Raises:
-            BindFailed: the endpoint is in use.
+            BindFailed: The endpoint is in use.
         """
         return Publisher(self._context, self._tag, endpoint, self._keyring, self.gate)
 
     def listen(self) -> None:
-        """Read what arrives, on the running loop."""
+        """Start reading the sockets on the running event loop."""
         common = self._context, self._tag, self._keyring, self._rng, self._drop
         self._peers = Peers(*common, self._rejected)
-        self._listeners: dict[str, Listener] = {}  # by key; bound: those that are allowed
+        self._listeners: dict[str, Listener] = {}  # at most one per allowed key
         if not self._keyring.named:
             self._listener("")
         self._inbox.start()
         self._open = True
 
     def close(self) -> None:
-        """Close all sockets; what has been said gets a moment to leave, until `term` returns."""
+        """Close all sockets. Queued frames may still be sent until `term` returns."""
         if self._open:
             self._open = False
             for listener in self._listeners.values():
@@ -163,21 +160,21 @@ class Transport:
         self._inbox.close()
 
     def term(self) -> None:
-        """Wait until what has been said has left, or its moment is over. Any thread; after `close`."""
+        """Block until queued frames are sent or have timed out. Call this after `close`, in any thread."""
         self._context.term()
 
     def _listener(self, key: str) -> Listener:
-        """What hears beats: one socket for all, or, where keys are of one node each, one for each key."""
+        """Return the heartbeat subscriber for a key. All members share one, unless each node has its own key."""
         key = key if self._keyring.named else ""
         if key not in self._listeners:
             common = self._context, self._tag, self._keyring, self._rng, self._drop
             self._listeners[key] = Listener(*common, self._receive, self._lost, key)
         return self._listeners[key]
 
-    # --- out ------------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def connect(self, member: Member) -> None:
-        """There will be frames for this member, and its beats are wanted; again: with other endpoints."""
+        """Register a member as a receiver and subscribe to its heartbeats, or update its endpoints."""
         if self._open:
             self._connections.pop(member.life, None)
             key = self._keyring.mark_of(member.life.node, member.key)
@@ -189,19 +186,19 @@ class Transport:
                 self._listener(key).connect(member.life, member.beats, key)
 
     def disconnect(self, life: Life) -> None:
-        """No more of this one."""
+        """Close the connections to a member."""
         if self._open:
             self._peers.disconnect(life)
             for listener in self._listeners.values():
                 listener.disconnect(life)
 
     def knock(self, endpoint: str, frame: Frame) -> None:
-        """Say this to whoever listens there."""
+        """Send a frame to any node that listens at the endpoint."""
         if self._open:
             self._peers.knock(endpoint, frame)
 
     def send(self, to: Life, frame: Frame) -> None:
-        """Say this to a connected member, or to a client that has spoken to us."""
+        """Send a frame to a connected member, or to a client from which a frame has arrived."""
         if not self._open or self._peers.send(to, frame):
             return
         connection = self._connections.get(to)
@@ -220,10 +217,10 @@ class Transport:
             self._drop("receiver is gone")
             self._connections.pop(to, None)
 
-    # --- in -------------------------------------------------------------------------------------------------------
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
     def _read(self, socket: Socket) -> None:
-        """One message: the routing id of its connection, then one part."""
+        """Read one message, which must consist of a routing id and exactly one frame."""
         connection, *parts = self._messages.read(socket) or (b"",)
         if len(parts) > 1:
             self._drop("extra parts")

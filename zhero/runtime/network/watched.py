@@ -89,7 +89,7 @@ class WatchedSocket:
             self._check()
 
     def drain(self) -> None:
-        """Read all waiting messages, for a limited time. Any that remain are read in the next turn of the loop."""
+        """Read all waiting messages, for a limited time. Any that remain are read in the next loop iteration."""
         has_read, until = False, time.monotonic() + DRAIN_TURN_MAX_MS / 1000
         while self._is_reading:
             self._more = None
