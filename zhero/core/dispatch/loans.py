@@ -40,15 +40,14 @@ from ..schema.messages import (
     LoansHeld,
     NotHeld,
     NotYours,
-    NoWork,
     Recall,
     Reported,
     Settled,
     ShardMoved,
-    WindowUpdate,
-    WorkAvailable,
 )
 from ..schema.values import Finished, JobId, Life, Progress, Run, ShardId
+from .flow_control import FlowControl
+from .shard_moves import ShardMoves
 from .starts import Starts
 
 UNSETTLED_MAX_COUNT = 100_000
@@ -85,6 +84,8 @@ class Loans:
 
     def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, shards: Shards, starts: Starts) -> None:
         self.starts = starts
+        self.moves = ShardMoves()
+        self.flow_control = FlowControl(roster, outbox)
         self._roster = roster
         self._majority = majority
         self._deciding = shards.deciding
@@ -94,20 +95,20 @@ class Loans:
         self._unsettled: dict[JobId, Loan] = {}
         self._waits: dict[JobId, Loan] = {}  # to be begun when an earlier run of the same job has ended
         self._refused: dict[JobId, None] = {}  # given back when it was lent for the first time, the latest last
-        self._counts: dict[Life, int] = {}  # home -> loans held
-        self._line: dict[Life, None] = {}  # homes that found no room, the next one first
-        self._offered: dict[Life, int] = {}  # home -> slots that it was offered, and has not said anything of yet
-        self._narrow: dict[Life, None] = {}  # homes whose window is not open
-        self._own_turn = True
         self.rounds: dict[str, int] = {}  # task -> highest number of a round that was ever held here
         self._late: set[ShardId] = set()  # of this node by now: runs of theirs may have ended before
         self._reports: dict[ShardId, list[Finished]] = {}
         self._begun: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
-        self.moved: dict[ShardId, ShardId] = {}  # shards that have another home now; bound: OVER_MAX_COUNT
-        self.moving: dict[ShardId, None] = {}  # those of them of which not all is there yet; the same bound
         self._over: dict[ShardId, Life] = {}  # old homes are not heard: who takes it over; bound: OVER_MAX_COUNT
         self.closed = False  # nothing new is taken: the node leaves
+        # Shortcuts for callers that do not use `moves` and `flow_control` directly.
+        self.moved = self.moves.moved
+        self.moving = self.moves.moving
+        self.latest = self.moves.latest
+        self.parts_of = self.moves.parts_of
+        self.on_no_work = self.flow_control.on_no_work
+        self.on_work_available = self.flow_control.on_work_available
 
     # --- room -----------------------------------------------------------------------------------------------------
 
@@ -120,21 +121,14 @@ class Loans:
         """How many jobs of this node's own may begin now."""
         if self.closed or not self._majority.holds:
             return 0
-        offered = sum(self._offered.values()) if self._offered else 0
+        offers = self.flow_control.offered
+        offered = sum(offers.values()) if offers else 0
         return self._roster.mine.capacity - len(self._held) - len(self._waits) - offered
 
     @property
     def has_line(self) -> bool:
         """Whether any home found no room."""
-        return bool(self._line)
-
-    def _window(self, home: Life) -> int | None:
-        """What to tell a home about its window, where its loans have become fewer."""
-        if home in self._narrow or self._line:
-            self._narrow[home] = None
-            return self._counts.get(home, 0)
-        mine = self._roster.mine
-        return mine.capacity if mine.capacity > mine.slots and not self.closed else None
+        return bool(self.flow_control.waiting)
 
     def settle(self, own_waits: bool) -> None:
         """Offer free slots to those in line. `own_waits`: jobs of this node's own stand in it too."""
@@ -142,33 +136,10 @@ class Loans:
         if self._waits:
             for job in [job for job in self._waits if job not in self._held]:
                 self._begin_next(job)
-        if self._line or self._narrow:
-            self._offer(own_waits)
-        self._agenda.loans = bool(self._line or self._narrow or self._waits)
-
-    def _offer(self, own_waits: bool) -> None:
-        room = self.own_room
-        mine = self._roster.mine
-        share = 1
-        if mine.capacity > mine.slots and self._line:  # jobs are short: one each time would be a round trip per job
-            share = max(1, room // (len(self._line) + own_waits))
-        while room > 0 and self._line:
-            if own_waits and self._own_turn:
-                self._own_turn = False
-                room -= share  # these are for own jobs
-                continue
-            self._own_turn = True
-            home = next(iter(self._line))
-            del self._line[home]
-            count = min(share, room)
-            self._offered[home] = count
-            self._narrow[home] = None
-            self._outbox.post(home, WindowUpdate(self._counts.get(home, 0) + count))
-            room -= count
-        if not self._line and not self._offered and self._narrow and self.own_room > 0 and not self.closed:
-            for home in self._narrow:
-                self._outbox.post(home, WindowUpdate(None))
-            self._narrow.clear()
+        flow_control = self.flow_control
+        if flow_control.waiting or flow_control.throttled:
+            flow_control.offer_slots(self.own_room, own_waits)
+        self._agenda.loans = bool(flow_control.waiting or flow_control.throttled or self._waits)
 
     def _say(self) -> None:
         if self._begun or self._progress:
@@ -176,7 +147,8 @@ class Loans:
         reports, self._reports = self._reports, {}
         for shard_id, ended in reports.items():
             size = 100 + 30 * len(ended) + sum([len(it.outcome.result) for it in ended])
-            self._outbox.post(shard_id.home, Reported(shard_id, ended, self._window(shard_id.home)), size)
+            window = self.flow_control.next_window(shard_id.home, is_closed=self.closed)
+            self._outbox.post(shard_id.home, Reported(shard_id, ended, window), size)
 
     def _say_begun(self) -> None:
         for shard_id, jobs in self._begun.items():
@@ -191,7 +163,7 @@ class Loans:
     def take(self, shard_id: ShardId, runs: list[Run]) -> None:
         """Own jobs: begin them."""
         held = self._held
-        self._count(shard_id.home, len(runs))
+        self.flow_control.add_count(shard_id.home, len(runs))
         begun: list[Run] = []
         if self._refused:
             self.take_refused([run.job for run in runs])
@@ -221,11 +193,12 @@ class Loans:
         shard_id = message.shard_id
         if shard_id.home != sender:
             return
-        self._offered.pop(sender, None)
+        flow_control = self.flow_control
+        flow_control.offered.pop(sender, None)
         back: list[JobId] = []
         begun: list[Run] = []
         specs, held, waits, unsettled = self._roster.mine.specs, self._held, self._waits, self._unsettled
-        is_over = shard_id in self.moved or shard_id in self._over
+        is_over = shard_id in self.moves.moved or shard_id in self._over
         free = room = self.own_room
         runs = message.runs
         if self._refused:
@@ -247,17 +220,16 @@ class Loans:
                     begun.append(run)
             else:
                 back.append(job)
-        self._count(sender, free - room)
+        flow_control.add_count(sender, free - room)
         self.starts.begin(begun, shard_id, message.after)
         if back:
             self._note_refused(runs, back)
             self._agenda.loans = True
-        if back and shard_id not in self.moved:
-            self._narrow[sender] = None
-            self._outbox.post(sender, GiveBack(shard_id, back, self._counts.get(sender, 0)))
-        stands_in_line = back or (message.more and (self._line or sender in self._narrow))
+        if back and shard_id not in self.moves.moved:
+            self._outbox.post(sender, GiveBack(shard_id, back, flow_control.throttle(sender)))
+        stands_in_line = back or (message.more and (flow_control.waiting or sender in flow_control.throttled))
         if stands_in_line and not self.closed:
-            self._line[sender] = None
+            flow_control.waiting[sender] = None
 
     def _note_refused(self, runs: Sequence[Run], back: Collection[JobId]) -> None:
         """Of a later attempt another home may have an older record, and that one did begin."""
@@ -282,22 +254,13 @@ class Loans:
         if before != shard_id and before.home.node != self._roster.mine.life.node and before.home in self._roster:
             return False
         self._uncount(loan)
-        self._count(shard_id.home, 1)
+        self.flow_control.add_count(shard_id.home, 1)
         loan.begun_as = loan.begun_as or loan.run.attempt
         loan.shard_id, loan.run = shard_id, run
         if loan.started:
             self._begun.setdefault(shard_id, []).append(run.job)
             self._agenda.loans = True
         return True
-
-    def on_no_work(self, sender: Life, message: NoWork) -> None:
-        self._offered.pop(sender, None)
-        self._line.pop(sender, None)
-
-    def on_work_available(self, sender: Life, message: WorkAvailable) -> None:
-        if sender not in self._offered:
-            self._line[sender] = None
-            self._agenda.loans = True
 
     # --- ends -----------------------------------------------------------------------------------------------------
 
@@ -365,7 +328,7 @@ class Loans:
                 loan.report = report
                 self._unsettled[report.job] = loan
         for shard_id, its, decides in ended:
-            self._count(shard_id.home, -len(its))
+            self.flow_control.add_count(shard_id.home, -len(its))
             if decides:
                 own.setdefault(shard_id, []).extend(its)
             elif shard_id.home.node != self._roster.mine.life.node:  # else it is not known yet whose that is
@@ -383,15 +346,9 @@ class Loans:
             loan = self._held[job] = self._waits.pop(job)
             self._outbox.start([loan.run])
 
-    def _count(self, home: Life, more: int) -> None:
-        """That home has lent so many more, or fewer."""
-        held = self._counts.pop(home, 0) + more
-        if held:
-            self._counts[home] = held
-
     def _uncount(self, loan: Loan) -> None:
         if loan.shard_id is not None:
-            self._count(loan.shard_id.home, -1)
+            self.flow_control.add_count(loan.shard_id.home, -1)
 
     def on_settled(self, sender: Life, message: Settled) -> None:
         unsettled = self._unsettled
@@ -410,7 +367,8 @@ class Loans:
                 del self._waits[job]
                 self._uncount(waits)
                 self._note_refused([waits.run], [job])
-                self._outbox.post(sender, GiveBack(message.shard_id, [job], self._window(sender)))
+                window = self.flow_control.next_window(sender, is_closed=self.closed)
+                self._outbox.post(sender, GiveBack(message.shard_id, [job], window))
                 continue
             loan = self._held.get(job)
             if loan is not None and loan.shard_id == message.shard_id:
@@ -452,7 +410,8 @@ class Loans:
                 gone.append(job)
         back = self.take_refused(gone)
         if back:
-            self._outbox.post(sender, GiveBack(message.shard_id, back, self._window(sender)))
+            window = self.flow_control.next_window(sender, is_closed=self.closed)
+            self._outbox.post(sender, GiveBack(message.shard_id, back, window))
             gone = [job for job in gone if job not in back]
         if gone:
             self._outbox.post(sender, NotHeld(message.shard_id, gone))
@@ -479,18 +438,6 @@ class Loans:
                     told.append(LoanHeld(loan.run, loan.started, loan.report))
         return told
 
-    def latest(self, shard_id: ShardId) -> ShardId:
-        """What that shard is part of by now, as far as is known; itself if it has not moved."""
-        seen = {shard_id}
-        while (into := self.moved.get(shard_id)) is not None and into not in seen:
-            seen.add(into)
-            shard_id = into
-        return shard_id
-
-    def parts_of(self, shard_id: ShardId) -> list[ShardId]:
-        """What has become part of that shard, and not only in part, as far as is known."""
-        return [it for it in self.moved if it != shard_id and it not in self.moving and self.latest(it) == shard_id]
-
     def answer_loans(self, to: Life, ref: int, shard_id: ShardId, heir: ShardId | None, *, kept: bool) -> None:
         """Say it to whoever takes that shard over. `heir`, `kept`: what it is part of, as in `LoansHeld`."""
         told = self.held_of(shard_id)
@@ -515,22 +462,13 @@ class Loans:
     def on_shard_moved(self, message: ShardMoved) -> None:
         """A shard has another home: so have its loans, and what is not settled is told there."""
         before = message.shard_id
-        self.moved[before] = message.into
-        into = self.latest(before)  # the word of its next move may have come first, from another member
-        if message.more:
-            self.moving[before] = None
-        else:
-            self.moving.pop(before, None)
-        if len(self.moved) > OVER_MAX_COUNT:
-            oldest = next(iter(self.moved))
-            del self.moved[oldest]
-            self.moving.pop(oldest, None)
+        into = self.moves.record(before, message.into, is_partial=message.more)
         for table in (self._held, self._waits):
             for loan in table.values():
                 if loan.shard_id == before:
                     self._uncount(loan)
                     loan.shard_id = into
-                    self._count(into.home, 1)
+                    self.flow_control.add_count(into.home, 1)
                     loan.apart = False
         self._begun.pop(before, None)
         self._progress.pop(before, None)
@@ -563,8 +501,7 @@ class Loans:
         if now is None:
             for loan in self._held.values():
                 loan.apart = loan.apart or (loan.shard_id is not None and loan.shard_id.home == home)
-        for table in (self._line, self._offered, self._narrow):
-            table.pop(home, None)
+        self.flow_control.forget(home)
         for shard_id, asker in list(self._over.items()):
             if asker == home and shard_id.home in self._roster:
                 del self._over[shard_id]
@@ -600,14 +537,12 @@ class Loans:
             if loan.shard_id is not None and loan.report is not None and loan.shard_id.home.node != before.node:
                 self._reports.setdefault(loan.shard_id, []).append(loan.report)
         self._refused.clear()
-        for line in (self._line, self._offered, self._narrow):
-            line.clear()
+        self.flow_control.reset_after_rejoin()
 
     def give_all_back(self) -> None:
         """The node leaves: nobody lends it anything more."""
         self.closed = True
-        self._line.clear()
-        self._offered.clear()
+        self.flow_control.cancel_offers()
 
     def interrupt_all(self) -> None:
         """Stop every run so that its job can continue on another node, and start no more."""
@@ -635,7 +570,9 @@ class Loans:
         """Raises:
         Bug: loans are miscounted, or something is to be done and would not be.
         """
-        left = (self._begun, self._progress, self._reports, self._waits, self._line, self._narrow, self._late)
+        flow_control = self.flow_control
+        left = (self._begun, self._progress, self._reports, self._waits, self._late)
+        left += (flow_control.waiting, flow_control.throttled)
         if any(left) and not (self._agenda.loans or self._agenda.cluster):
             raise Bug(f"loans are not on the agenda: {left}")
         counts: dict[Life, int] = {}
@@ -643,5 +580,5 @@ class Loans:
             for loan in table.values():
                 if loan.shard_id is not None:
                     counts[loan.shard_id.home] = counts.get(loan.shard_id.home, 0) + 1
-        if counts != self._counts:
-            raise Bug(f"loans {counts}, counted {self._counts}")
+        if counts != flow_control.counts:
+            raise Bug(f"loans {counts}, counted {flow_control.counts}")
