@@ -1,6 +1,7 @@
-"""The state machine that each copy of a shard runs alike.
+"""The state machine of a shard, which the primary, its backups and journal replay all run in the same way.
 
-`transitions.py` has the life of a job on one page, and `shard.py` what each entry does. `store.py` keeps the jobs,
-`queue.py` their order, `schedules.py` the rounds of periodic tasks, `history.py` what is known of jobs that have
-ended. Nothing here asks for the time or who is here: the same entries make the same shard everywhere.
+`transitions.py` lists the state changes of a job, and `shard.py` applies each kind of log entry. `store.py` stores the
+jobs, `queue.py` orders them, `schedules.py` tracks periodic tasks, and `result_store.py` keeps the results of finished
+jobs. Applying an entry never reads the clock or the member list, so the same entries produce the same shard on every
+node.
 """

@@ -1,15 +1,15 @@
-"""A batch of jobs, cut into entries that fit into frames."""
+"""Splitting of a large batch of jobs into log entries that fit into network frames."""
 
 from __future__ import annotations
 
 from ..schema.values import JobId
 
 PART_BYTES = 128 * 1024
-"""A batch is put in entries of about this size."""
+"""Approximate maximum size of one log entry of a batch."""
 
 
 def in_parts(jobs: list[tuple[JobId, bytes]], size: int) -> list[list[tuple[JobId, bytes]]]:
-    """These jobs, with so many bytes of params, in their order: no part is empty."""
+    """Split `jobs`, whose arguments total `size_bytes`, into non-empty parts. Preserve their order."""
     if size + 25 * len(jobs) <= PART_BYTES:
         return [jobs]
     parts: list[list[tuple[JobId, bytes]]] = [[]]

@@ -1,11 +1,11 @@
-"""A snapshot of a shard that is told piece by piece, while the shard goes on.
+"""A consistent snapshot of a shard that is produced in chunks while the shard keeps changing.
 
-A shard may have a million jobs, and a node is a guest in its program: so a turn tells one piece. All pieces together
-are the shard as it was when the snapshot began, since the entries from then on follow them. What an entry is about to
-change is put aside first, as it is (copy-on-write); all else is still as it was when its turn comes.
+A shard may hold a million jobs, and the node shares its event loop with the application, so each loop iteration
+produces only one chunk. Together, the chunks must show the shard as it was when the snapshot began, because the backup
+applies all later entries on top of them. The snapshot therefore saves the original state of a job just before an entry
+changes it (copy-on-write).
 
-State: the ids of what was live; what entries were about since, as it was before. Bound: the jobs of the shard, and
-those of the entries that come while it is told.
+Memory use is bounded by the jobs of the shard plus the jobs in the entries that are appended during the snapshot.
 """
 
 from __future__ import annotations
@@ -38,32 +38,32 @@ from .snapshot import Piece, export_memory, export_plans
 
 
 class Snapshot:
-    """A shard as it is now; `before` is owed before each entry that it takes.
+    """A point-in-time view of a shard. Call `preserve_before` before each entry is applied to the shard.
 
     Args:
-        size_bytes: about how large a piece is.
-        remembered: jobs that have ended, and of which it is told, too, what is remembered.
+        size_bytes: Approximate size of one chunk.
+        finished_jobs: The finished jobs whose stored results the snapshot includes.
 
     Attributes:
-        is_void: an entry has changed everything at once: another snapshot has to be begun.
-        plans: to be told after the last piece.
+        is_invalid: Whether an entry has changed all jobs at once, so that a new snapshot must be started.
+        schedules_chunk: The schedules of the shard. Send this chunk after all others.
     """
 
     def __init__(self, shard: Shard, size_bytes: int, remembered: Iterable[JobId]) -> None:
         self._shard = shard
         self._piece = Piece(shard, size_bytes)
         self._ready, self._delayed, self._claimed = list(shard.ready), list(shard.delayed), shard.claimed_jobs()
-        self._parts = {part for parts in shard.parts.values() for part in parts.open}  # told with what they are part of
+        self._parts = {part for parts in shard.parts.values() for part in parts.open}  # exported with their parent
         self._dead = dict(shard.dead)
         self._ended = [it for it in export_memory(shard, remembered) if it != Chunk(epoch=shard.epoch)]
-        self._held: dict[JobId, bytes | None] = {}  # what was queued, as it was; None: it was not there
-        self._records: dict[JobId, Chunk] = {}  # the same of what had been claimed
-        self._keyed: set[JobId] = set()  # of those that are in `_held`
+        self._held: dict[JobId, bytes | None] = {}  # packed jobs before they changed; None: added later
+        self._records: dict[JobId, Chunk] = {}  # job records before they changed
+        self._keyed: set[JobId] = set()  # the jobs in `_original_packed` that had a caller-chosen id
         self.is_void = False
         self.plans = export_plans(shard)
 
     def before(self, entry: Entry) -> None:
-        """The shard is about to take that entry: put aside what it changes."""
+        """Save the current state of the jobs that `entry` is about to change."""
         if isinstance(entry, Put):
             self._is_new([job for job, _ in entry.jobs])
         elif isinstance(entry, Advanced):
@@ -80,7 +80,8 @@ class Snapshot:
             self._keep(entry.jobs)
 
     def _is_new(self, jobs: list[JobId]) -> None:
-        """Nothing has to be kept of these, whatever becomes of them; but of those that had ended, as they were here."""
+        """Mark jobs as added after the snapshot began, so that later changes to them need not be saved."""
+        # An id can be reused after its job has finished. Keep the original that was saved for the earlier job.
         if not self._held.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._held]
         self._held.update(dict.fromkeys(jobs))
@@ -105,7 +106,7 @@ class Snapshot:
                 self._dead[job] = replace(self._dead[job])
 
     def pieces(self) -> Iterator[Chunk]:
-        """All but the plans; each piece is made when it is asked for."""
+        """Yield the chunks of the snapshot, except `schedules_chunk`. Each chunk is built on demand."""
         shard, piece = self._shard, self._piece
         for queue, jobs in (("ready", self._ready), ("delayed", self._delayed)):
             now: dict[JobId, bytes] = getattr(shard, queue)

@@ -1,11 +1,11 @@
-"""The order in which delayed jobs become ready: the one due first first, then by id.
+"""A priority queue of delayed jobs, ordered by due time and then by id.
 
-A job's place is one number that has both. The latest stand in a small heap; when that is full it becomes a *run*, a
-sorted tuple, and the runs stand in a heap by their first places. So a million places are some hundred objects to the
-garbage collector, which looks at no number in a tuple, and holds up the program for no longer because of them.
+Each job is one integer *key* that combines its due time and its id. New keys go into a small heap. When that heap is
+full, it becomes a *run* (a sorted tuple), and the runs form a second heap. The garbage collector does not scan tuples
+of integers, so a million delayed jobs look like a few hundred objects and do not lengthen its pauses.
 
-Removal is lazy: a place whose job has moved on is stale, and stays until it is met or `prune`d. Whether a job waits for
-that instant only the shard knows. Bounds: the delayed jobs of the shard, and the stale places that it suffers.
+Removal is lazy. A key whose job is no longer delayed is *stale*, and stays until it reaches the front or `prune` is
+called.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ _JOB_BITS = 128
 _JOB = (1 << _JOB_BITS) - 1
 
 _Run = tuple[int, int, tuple[int, ...]]
-"""Its first place that has not been taken, where that stands, and all its places."""
+"""A sorted run of keys: the smallest remaining key, its offset in the run, and all keys of the run."""
 
 
 class DueQueue:
-    """Delayed jobs by the instant each waits for, in ms on the home's clock.
+    """Delayed jobs ordered by due time, in milliseconds on the primary's clock.
 
     Args:
-        waits: whether a job is delayed until that instant.
+        is_delayed_until: Returns whether a job is still delayed until the given time. If not, its key is stale.
     """
 
     __slots__ = ("_latest", "_runs", "_waits")
@@ -36,17 +36,17 @@ class DueQueue:
     def __init__(self, waits: Callable[[int, JobId], bool]) -> None:
         self._waits = waits
         self._latest: list[int] = []  # a heap
-        self._runs: list[_Run] = []  # the same; none is empty
+        self._runs: list[_Run] = []  # a heap of non-empty runs
 
     def __len__(self) -> int:
-        """Places, stale ones included."""
+        """Return the number of keys, including stale ones."""
         count = len(self._latest)
         for _, at, places in self._runs:
             count += len(places) - at
         return count
 
     def __iter__(self) -> Iterator[tuple[int, JobId]]:
-        """Due at ms, job."""
+        """Iterate over `(due_at_ms, job)` pairs in no particular order, including stale ones."""
         return ((place >> _JOB_BITS, JobId(place & _JOB)) for place in self._places())
 
     def _places(self) -> Iterator[int]:
@@ -60,7 +60,7 @@ class DueQueue:
             self._begin_run()
 
     def push_all(self, places: Iterable[tuple[int, JobId]]) -> None:
-        """The same for many (due at ms, job)."""
+        """Add many `(due_at_ms, job)` pairs at once."""
         self._latest += [due_at_ms << _JOB_BITS | job for due_at_ms, job in places]
         self._put_in_order()
 
@@ -75,13 +75,13 @@ class DueQueue:
         heappush(self._runs, (run[0], 0, run))
 
     def _first(self) -> int | None:
-        """The place that comes first."""
+        """Return the smallest key, which may be stale, or None if the queue is empty."""
         if self._runs and not (self._latest and self._latest[0] < self._runs[0][0]):
             return self._runs[0][0]
         return self._latest[0] if self._latest else None
 
     def _pop(self) -> None:
-        """Take out the place that comes first."""
+        """Remove the smallest key."""
         if not self._runs or (self._latest and self._latest[0] < self._runs[0][0]):
             heappop(self._latest)
             return
@@ -95,7 +95,7 @@ class DueQueue:
         return self._waits(place >> _JOB_BITS, JobId(place & _JOB))
 
     def first_ms(self) -> int | None:
-        """When the first job is due."""
+        """Return the earliest due time, or None if no job is delayed."""
         while (place := self._first()) is not None:
             if self._is_fresh(place):
                 return place >> _JOB_BITS
@@ -103,9 +103,9 @@ class DueQueue:
         return None
 
     def take(self, now_ms: int, most: int = 1 << 62) -> list[JobId]:
-        """Take out the jobs whose time has come, in order, but `most` of them."""
+        """Remove and return up to `max_count` jobs that are due at `now_ms`, earliest first."""
         until = (now_ms + 1) << _JOB_BITS
-        taken: dict[JobId, None] = {}  # an id put, cancelled and put again may be here twice
+        taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can appear twice
         while len(taken) < most and (places := self._pop_some(until, most - len(taken))):
             for place in places:
                 job = JobId(place & _JOB)
@@ -114,7 +114,7 @@ class DueQueue:
         return list(taken)
 
     def _pop_some(self, until: int, most: int) -> Sequence[int]:
-        """Take out places before that one, in order, for as long as they come from the same heap or run."""
+        """Remove and return the smallest keys below `end_key`, as long as they come from one heap or run."""
         latest, runs = self._latest, self._runs
         if not runs or (latest and latest[0] < runs[0][0]):
             until, taken = min(until, runs[0][0]) if runs else until, list[int]()
@@ -129,16 +129,17 @@ class DueQueue:
         return places[at:end]
 
     def take_all(self) -> Iterator[JobId]:
-        """Take out all jobs, in order, as they are asked for."""
+        """Yield all delayed jobs, earliest first, and remove each one as it is yielded."""
         before = -1
         while (place := self._first()) is not None:
             self._pop()
-            if place != before and self._is_fresh(place):  # an id put, cancelled and put again may be here twice
+            # an id that was cancelled and enqueued again can appear twice
+            if place != before and self._is_fresh(place):
                 yield JobId(place & _JOB)
             before = place
 
     def prune(self) -> None:
-        """Drop every stale place."""
+        """Remove all stale keys."""
         self._latest = [place for place in dict.fromkeys(self._places()) if self._is_fresh(place)]
         self._runs = []
         self._put_in_order()

@@ -1,6 +1,7 @@
-"""The headers that the queued jobs of a shard share: each is kept once, and jobs name it by its number.
+"""The table of headers that the queued jobs of a shard share.
 
-Bound: one for each kind of job that was ever put, which is what tasks and their options allow.
+Each header is stored once, and a packed job refers to it by number. The table only grows. Its size is bounded by the
+number of distinct combinations of task and options.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from ..schema.values import Header
 
 
 class Headers:
-    """Header <-> number, in the order in which they were first used; it only grows."""
+    """A two-way map between headers and their numbers, which are allocated in order of first use."""
 
     def __init__(self) -> None:
         self.by_number: list[Header] = []
@@ -17,9 +18,9 @@ class Headers:
         self._last: tuple[Header | None, int] = None, 0
 
     def number(self, header: Header) -> int:
-        """The number of a header, given now if it had none."""
+        """Return the number of `header`, and allocate one if the header is new."""
         last, number = self._last
-        if header is last:  # a hash of it costs more than all the rest of putting one job
+        if header is last:  # hashing a header costs more than the rest of inserting one job
             return number
         if header not in self._numbers:
             self._numbers[header] = len(self.by_number)
@@ -29,13 +30,13 @@ class Headers:
         return number
 
     def of(self, held: bytes) -> Header:
-        """The header of a queued job, which begins with its number."""
+        """Return the header of a packed job, whose first four bytes are the header number."""
         return self.by_number[int.from_bytes(held[:4])]
 
     def numbers_of(self, task: str) -> set[bytes]:
-        """How queued jobs of that task begin."""
+        """Return the four-byte header numbers with which the packed jobs of `task` begin."""
         return {number.to_bytes(4) for header, number in self._numbers.items() if header.task == task}
 
     def from_number(self, first: int) -> list[Header]:
-        """All from that number on."""
+        """Return the headers whose number is `first` or higher."""
         return self.by_number[first:]

@@ -1,21 +1,14 @@
-"""What is remembered of jobs that have ended: outcomes for those who ask late, and ids of the callers' own.
+"""The result store: what a shard remembers about finished jobs.
 
-An outcome is kept for the `result_ttl` of its job, an id of the caller's own for `id_ttl`, so that the same id twice is
-one job. Neither is a job any more: forgetting is no entry, each copy of a shard does it by its own clock.
+It holds four kinds of data:
 
-Jobs that ended together share one place in line: thousands of them may end in one turn. A place is what is kept for
-each of its jobs, and of what each has returned only the bytes, so an end costs no object for the garbage collector.
+- The *outcome* of a job, for its `result_ttl`, so that a caller can ask for the result later.
+- A *keyed id* (an id that the caller chose), for `id_ttl`, so that enqueueing the same id again creates no new job.
+- A *tombstone* for a job with a short `result_ttl`, which records only that the job has finished.
+- The ids of jobs that were *imported* from another primary, which may return and offer the same jobs again.
 
-A job can end twice: a dead letter that is tried again. Its name in the place of its first end is stale from then on,
-and must not take the memory of the second with it: what leaves a line is forgotten only if it is what is kept.
-
-What came from another home may come once more: that one was only away, and brings it, when it has ended here and
-nothing above knows of it any more. So ids of jobs that were taken over are known for as long as a home may come back.
-Whether they live is not known here. Ids of the callers' own are not among them: the same may be another job by then.
-
-Bounds: `results_max_count` outcomes and `ids_max_count` ids; beyond, the one that ended first makes room. Of what was
-taken over as many ids as there may be jobs, outcomes and ids; beyond, the older half is forgotten. Stale places are
-taken out when there are more of them than of others.
+Expiry is not a log entry: each replica expires this data by its own clock. The store holds at most `results_max_count`
+outcomes and `ids_max_count` ids, and evicts the oldest first.
 """
 
 from __future__ import annotations
@@ -31,18 +24,23 @@ from ..schema.records import Chunk, Remembered, UniqueSpan
 from ..schema.values import JobId, Life, Outcome, earliest
 
 STALE_MAX = 1000
-"""So many stale places are suffered however little is kept."""
+"""Number of stale ids that the expiry queues may hold, in addition to one for each stored outcome."""
 
 TOMB_MS = 60_000
-"""That a job has ended is known for at least so long, whatever its `result_ttl`: longer than a loop may be late."""
+"""Minimum time for which a job is known to have finished, whatever its `result_ttl`.
+
+It is longer than the time for which an event loop may be blocked.
+"""
 
 
 class _Place:
-    """Jobs that ended at the same ms with the same outcome, but for what they have returned.
+    """Jobs that finished in the same millisecond with the same outcome, apart from their return values.
+
+    Thousands of jobs can finish in one loop iteration. Sharing a group avoids one garbage-collected object per job.
 
     Attributes:
-        left: so many of them, the first ones, are forgotten.
-        results: of each that is not forgotten; None: that of `outcome` for all.
+        evicted_count: The number of jobs at the start of `jobs` that have been evicted.
+        results: The encoded return value of each remaining job, or None if all jobs share the one in `outcome`.
     """
 
     __slots__ = ("forget_at_ms", "jobs", "left", "outcome", "results", "ttl_ms")
@@ -60,33 +58,33 @@ class _Place:
 
 
 class History:
-    """Outcomes and ids, in the order in which they are to be forgotten."""
+    """The outcomes and ids of finished jobs, with queues that expire them in order."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._outcomes: dict[JobId, _Place] = {}
-        self._parts: dict[JobId, dict[Life, Outcome]] = {}  # of the "all" jobs in _outcomes
-        self._spans: dict[JobId, UniqueSpan] = {}  # of some of the jobs in _outcomes
-        self._same: dict[bytes, JobId] = {}  # key -> the last of these that has it
-        self._lines: dict[int, deque[_Place]] = {}  # ttl -> places in the order of their ends; none empty
-        self._ids: dict[JobId, int] = {}  # -> forget at ms
+        self._parts: dict[JobId, dict[Life, Outcome]] = {}  # only for broadcast jobs
+        self._spans: dict[JobId, UniqueSpan] = {}  # only for unique jobs
+        self._same: dict[bytes, JobId] = {}  # unique key -> the last finished job with that key
+        self._lines: dict[int, deque[_Place]] = {}  # TTL -> groups in order of expiry; no queue is empty
+        self._ids: dict[JobId, int] = {}  # job -> expiry time in ms
         self._id_line: deque[tuple[int, JobId]] = deque()
-        self._tombs: dict[JobId, int] = {}  # -> forget at ms
+        self._tombs: dict[JobId, int] = {}  # job -> expiry time in ms
         self._tomb_line: deque[tuple[int, JobId]] = deque()
         self._stale = 0
         self._taken_max_count = limits.jobs_max + limits.results_max_count + limits.ids_max_count
-        self._taken: dict[JobId, int] = {}  # taken over -> the how-manieth time that something was, ascending
-        self._takings: deque[tuple[int, int]] = deque()  # how-manieth, forget at ms (0: not known yet)
+        self._taken: dict[JobId, int] = {}  # job -> number of its import batch, ascending
+        self._takings: deque[tuple[int, int]] = deque()  # (batch number, expiry time in ms or 0 if not set yet)
 
     def __contains__(self, job: JobId) -> bool:
         return job in self._outcomes or job in self._ids or job in self._tombs
 
     def has_none(self, jobs: Collection[JobId]) -> bool:
-        """Whether none of these is remembered."""
+        """Return whether the store has no outcome, keyed id or tombstone for any of `jobs`."""
         return not any(kept and not kept.keys().isdisjoint(jobs) for kept in (self._outcomes, self._ids, self._tombs))
 
     def __len__(self) -> int:
-        """Outcomes that are kept."""
+        """Return the number of stored outcomes."""
         return len(self._outcomes)
 
     def outcome(self, job: JobId) -> Outcome | None:
@@ -94,19 +92,19 @@ class History:
         return None if place is None else place.outcome_of(job)
 
     def parts(self, job: JobId) -> dict[Life, Outcome] | None:
-        """For an "all" job: member -> outcome there."""
+        """Return the outcome on each member if `job` is a finished broadcast, and None otherwise."""
         return self._parts.get(job)
 
     def keep(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None, at_ms: int, ttl_ms: int) -> None:
-        """Remember how a job ended at `at_ms`, for `ttl_ms`."""
+        """Store the outcome of a job that finished at `at_ms`, and keep it for `ttl_ms`."""
         if parts is not None:
             self._parts[job] = parts
         self.keep_all([job], [outcome], at_ms, ttl_ms)
 
     def keep_all(self, jobs: list[JobId], ends: list[Outcome], at_ms: int, ttl_ms: int) -> None:
-        """Remember how these jobs ended: each is named once, and all have one status. The list of them is kept.
+        """Store the outcomes of distinct jobs that finished at `at_ms` with the same status.
 
-        Cost: one entry of a dict a job, and another where their results differ.
+        The store keeps a reference to the list `jobs`. Each job costs one dict entry, or two if the results differ.
         """
         place = _Place(at_ms + ttl_ms, jobs, ends[0], ttl_ms)
         if len(ends) > 1 and not all(map(is_, ends, repeat(ends[0]))):
@@ -132,13 +130,16 @@ class History:
         return Remembered(job, place.outcome_of(job), at_ms, place.ttl_ms, told, self._spans.get(job))
 
     def keep_span(self, job: JobId, span: UniqueSpan) -> None:
-        """Others are compared with that job, whose outcome is kept."""
+        """Record the time window in which a finished unique job still prevents duplicates.
+
+        The window is ignored if the outcome of the job is not stored.
+        """
         if job in self._outcomes:
             self._spans[job] = span
             self._same[span.key] = job
 
     def same(self, key: bytes, now_ms: int) -> JobId | None:
-        """The job that has ended and still counts as the same as a new one with this key."""
+        """Return the finished job with this unique key if its window is still open, and None otherwise."""
         job = self._same.get(key)
         return job if job is not None and now_ms < self._spans[job].until_ms else None
 
@@ -148,11 +149,7 @@ class History:
             del self._same[span.key]
 
     def tell(self, job: JobId, to: Chunk) -> int:
-        """Put all that is remembered of one job there.
-
-        Returns:
-            About how many bytes that is.
-        """
+        """Add everything that is stored about `job` to `chunk`, and return its approximate size in bytes."""
         size = 0
         place = self._outcomes.get(job)
         if place is not None:
@@ -167,7 +164,7 @@ class History:
         return size
 
     def tell_all(self, jobs: Collection[JobId], to: Chunk) -> None:
-        """The same for many. Cost: one object for each that has ended, where `tell` takes five calls."""
+        """Add everything that is stored about `jobs` to `chunk`. This is faster than calling `export` for each job."""
         outcomes = self._outcomes
         for place, alike in groupby(jobs, outcomes.get):
             if place is None:
@@ -182,13 +179,13 @@ class History:
                 told += [(job, kept[job]) for job in filter(kept.__contains__, jobs)]
 
     def jobs(self) -> list[JobId]:
-        """All of which anything is remembered."""
+        """Return every job that has a stored outcome, keyed id or tombstone."""
         outcomes, ids = self._outcomes, self._ids
         others = [job for job in ids if job not in outcomes]
         return [*outcomes, *others, *[job for job in self._tombs if job not in outcomes and job not in ids]]
 
     def take_in(self, ended: list[Remembered], ids: list[tuple[JobId, int]], tombs: list[tuple[JobId, int]]) -> None:
-        """They come from another shard; what is known here already stays as it is."""
+        """Add results, keyed ids and tombstones from another shard. Existing data takes precedence."""
         for job, forget_at_ms in tombs:
             if job not in self._tombs:
                 self.entomb(job, forget_at_ms - TOMB_MS)
@@ -198,14 +195,19 @@ class History:
                 if it.span is not None:
                     self.keep_span(it.job, it.span)
             elif it.parts and self._parts.get(it.job) == {}:
-                self._parts[it.job].update(it.parts)  # here it was only known that it has ended
+                self._parts[it.job].update(it.parts)  # the local result lacked the child outcomes
         for job, forget_at_ms in ids:
             if job not in self._ids:
                 self._ids[job] = forget_at_ms
                 insort(self._id_line, (forget_at_ms, job))
 
     def keep_taken(self, jobs: list[JobId]) -> None:
-        """They came from another home, which may bring them again."""
+        """Remember that `jobs` were imported from another primary.
+
+        That primary may only be unreachable. If it returns after the jobs have finished here and their results have
+        expired, these ids are the only way to recognize the jobs that it offers. Do not pass keyed ids, because such an
+        id may belong to a new job by then. When the table is full, its older half is dropped.
+        """
         number, forget_at_ms = self._takings[-1] if self._takings else (0, 1)
         if forget_at_ms:
             number += 1
@@ -218,11 +220,11 @@ class History:
             self._taken = dict(islice(self._taken.items(), len(self._taken) // 2, None))
 
     def was_taken(self, job: JobId) -> bool:
-        """Whether it once came from another home."""
+        """Return whether `job` was imported from another primary. The job may be live or finished."""
         return job in self._taken
 
     def took_none(self, jobs: Collection[JobId]) -> bool:
-        """Whether none of these did."""
+        """Return whether none of `jobs` was imported from another primary."""
         return self._taken.keys().isdisjoint(jobs)
 
     def _forget_taken(self, now_ms: int) -> None:
@@ -236,13 +238,13 @@ class History:
             self._taken = {job: number for job, number in self._taken.items() if number > over}
 
     def revive(self, job: JobId) -> None:
-        """A job is live again: forget that it ended, and how. Its places in line are stale."""
+        """Forget that `job` has finished, because it is live again. Its ids in the expiry queues become stale."""
         self._ids.pop(job, None)
         self._tombs.pop(job, None)
         self.drop(job)
 
     def drop(self, job: JobId) -> None:
-        """Forget how a job ended."""
+        """Forget the outcome of `job`."""
         place = self._outcomes.pop(job, None)
         if place is None:
             return
@@ -256,7 +258,7 @@ class History:
             self._tidy()
 
     def _tidy(self) -> None:
-        """Take the stale names out of all places."""
+        """Remove the stale ids from all result groups."""
         outcomes = self._outcomes
         for ttl, line in list(self._lines.items()):
             for place in line:
@@ -267,9 +269,9 @@ class History:
                 del self._lines[ttl]
 
     def entomb(self, job: JobId, at_ms: int) -> None:
-        """A job whose outcome is not kept for long has ended: that it was is known for a while all the same.
+        """Record that `job` has finished, for longer than its outcome is kept.
 
-        So a request that is repeated, or a home that was away, does not make it run again.
+        The tombstone prevents a repeated request, or a primary that returns, from running the job again.
         """
         forget_at_ms = self._tombs[job] = at_ms + TOMB_MS
         self._tomb_line.append((forget_at_ms, job))
@@ -282,14 +284,14 @@ class History:
             del self._tombs[job]
 
     def keep_id(self, job: JobId, at_ms: int) -> None:
-        """Remember that a job with an id of the caller's own has been; from its last end on."""
+        """Remember a caller-chosen id for `id_ttl`, counted from `at_ms`, when its job last finished."""
         forget_at_ms = self._ids[job] = at_ms + self._limits.id_ttl_ms
         self._id_line.append((forget_at_ms, job))
         while len(self._ids) > self._limits.ids_max_count or len(self._id_line) > 2 * self._limits.ids_max_count:
             self._leave_ids()
 
     def forget(self, now_ms: int) -> None:
-        """Drop all whose time is over."""
+        """Remove all data that has expired at `now_ms`."""
         for ttl, line in list(self._lines.items()):
             while line and line[0].forget_at_ms <= now_ms:
                 place = line.popleft()
@@ -304,7 +306,7 @@ class History:
             self._forget_taken(now_ms)
 
     def _make_room(self, count: int) -> None:
-        """Up to so many of those that ended first, all at one time, are forgotten."""
+        """Evict up to `count` outcomes from the group that finished first."""
         lines = self._lines
         ttl = min(lines, key=lambda it: lines[it][0].forget_at_ms - it) if len(lines) > 1 else next(iter(lines))
         line = lines[ttl]
@@ -323,6 +325,7 @@ class History:
             for job in jobs:
                 place.results.pop(job, None)
         for job in jobs:
+            # A retried dead letter finishes twice. Its first group must not remove the outcome of the second run.
             if outcomes.get(job) is place:
                 del outcomes[job]
                 if has_more:
@@ -335,7 +338,7 @@ class History:
             del self._ids[job]
 
     def deadline_ms(self) -> int | None:
-        """When something is next to be forgotten."""
+        """Return the next expiry time, or None if nothing will expire."""
         return earliest(
             self._id_line[0][0] if self._id_line else None,
             self._tomb_line[0][0] if self._tomb_line else None,

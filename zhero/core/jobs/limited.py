@@ -1,28 +1,22 @@
-"""Which of the jobs that have limits may stand in line: at most so many at once, or so many starts in a span.
+"""The limiter: it decides which jobs with a concurrency limit or a rate limit may be dispatched.
 
-The home of such jobs is the owner of the delayed queue, so one shard counts for the whole cluster. Nothing is counted
-beside the jobs: a job holds its *places* from the moment it is lent until it is not, and whoever takes the shard over
-counts again what is lent. So a place can't get lost, and one that a dead member held is free when its job is.
+All jobs with limits are in the delayed shard, so one limiter counts for the whole cluster. A job holds a *permit* of
+each of its limits while it is assigned to a worker. Permits are not stored separately: a new primary recounts them from
+the assigned jobs. A permit therefore cannot leak, even if its worker dies.
 
-A job that has to wait for a place holds up nobody. Jobs whose limits are the same in all respects (task, priority, and
-the values of the params by which they are counted) form a *lane*. Of a lane only so many stand in line to be claimed
-as there are places; the rest waits beside the line, and lanes that want the same places take turns.
+Jobs with the same task, priority and partition values (the values of the `by` arguments) form a *lane*. The limiter
+*admits* jobs from a lane to the ready queue only while permits are available, so a blocked job never delays other jobs.
+Lanes that need the same permits take turns.
 
 ```
-  arrive ---> in a lane ----> in line ---> lent ---> ended
-                ^  ^            |            |
-                |  +-- full ----+            | (a retry, or its member is gone)
-                +----------------------------+
+  ready ---> in a lane ---> admitted ---> assigned ---> finished
+               ^  ^            |             |
+               |  +- no permit +             | (retry, or the worker died)
+               +-----------------------------+
 ```
 
-Tasks that share a limit must not wait for one another's jobs that nobody can run. So places are not reserved for those
-in line: each kind of work sends as many as could begin if it were alone, and who is claimed first has the place. The
-others go back, in front of their lane.
-
-Where starts are counted, a job waits until the next one is due, and `opens_at_ms` says when that is.
-
-State: lanes and places that any job is in or holds. Invariant: a lane with jobs waits for a place that is full, or
-that has just changed; then `settle` looks at it. Bound: the jobs of the shard.
+Invariant: every lane with jobs waits for a permit pool that is either full or marked as changed, and `process_pending`
+examines the changed pools. Memory use is bounded by the jobs of the shard.
 """
 
 from __future__ import annotations
@@ -38,16 +32,16 @@ from ..schema.values import Header, JobId, Limit, Pace, Work
 from .places import Kind, Lane, Place, PlaceKey
 
 VALUE_MAX_BYTES = 32
-"""A longer value of a param is remembered by its hash."""
+"""Maximum length of a partition value. A longer value is replaced by its hash."""
 
 _IN_ORDER = attrgetter("in_order")
 
 ReadParam = Callable[[bytes, str], bytes | None]
-"""Encoded params, and the name of one -> its encoded value; None: it is not among them."""
+"""A function that returns the encoded value of one named argument from encoded arguments, or None if it is missing."""
 
 
 def no_param(params: bytes, name: str) -> bytes | None:
-    """Of an engine that can't read params: all are counted together."""
+    """Return None for every argument. An engine without a codec uses this, so all jobs share one partition."""
     return None
 
 
@@ -56,15 +50,15 @@ def _is_in_order(header: Header) -> bool:
 
 
 class Limited:
-    """The jobs of a shard that have limits.
+    """The permits and lanes of the jobs of one shard that have limits.
 
     Args:
-        look: header and params of a live job; None: it has ended.
-        is_ready: whether a job may be claimed.
-        is_lent: whether a member has it.
-        push: puts a job into the line.
-        paces: until when limits rest, as copies know it.
-        ready_at_ms: when a ready job became ready.
+        lookup: Returns the header and arguments of a live job, or None if the job has finished.
+        is_ready: Returns whether a job may be dispatched.
+        is_assigned: Returns whether a job is assigned to a worker.
+        push: Adds an admitted job to the ready queue.
+        limiter_states: The replicated time until which each rate limit is used up, in milliseconds.
+        ready_at_ms: Returns the time at which a ready job became ready.
     """
 
     def __init__(
@@ -87,23 +81,23 @@ class Limited:
         self._places: dict[PlaceKey, Place] = {}
         self._in_line: dict[JobId, Lane] = {}
         self._lent: dict[JobId, Lane] = {}
-        self._kept: dict[JobId, Lane] = {}  # wait for their next try, and keep some of their places
-        self._arrived: list[tuple[Header, list[JobId], bool]] = []  # since it was last settled
+        self._kept: dict[JobId, Lane] = {}  # jobs that keep their `in_order` permits until their retry
+        self._arrived: list[tuple[Header, list[JobId], bool]] = []  # since the last `process_pending`
         self._adopted: list[JobId] = []
-        self._refused: list[Lane] = []  # since it was last settled
-        self._changed: dict[Place, None] = {}  # places that may be free for somebody who waits
-        self._counts = False  # else all that is lent is still to be counted
+        self._refused: list[Lane] = []  # since the last `process_pending`
+        self._changed: dict[Place, None] = {}  # pools that may have a permit for a waiting lane
+        self._counts = False  # False until the jobs that are already assigned have been counted
         self._read: ReadParam = no_param
-        self._known: Mapping[str, Limit] = {}  # by name, as tasks have them now
+        self._known: Mapping[str, Limit] = {}  # by name, from the current task definitions
         self._now_ms = 0
-        self._begun_at_ms = 0  # by another home before that; 0: there was none
-        self._watched: list[tuple[int, PlaceKey]] = []  # places that open at that moment, if nothing is changed
-        self.size = 0  # ids in lanes, stale ones included
+        self._begun_at_ms = 0  # when this primary replaced an earlier one; 0 if there was none
+        self._watched: list[tuple[int, PlaceKey]] = []  # a heap of the times at which pools are checked again
+        self.size = 0  # number of ids in all lanes, including stale ones
 
-    # --- what happens to jobs -------------------------------------------------------------------------------------
+    # --- job state changes --------------------------------------------------------------------------------------------
 
     def follow(self, known: Mapping[str, Limit]) -> None:
-        """That is what limits allow from now on, by name; of those that no task has any more it is as it was."""
+        """Apply the current definitions of the limits, by name. A limit that is not listed keeps its old values."""
         self._known = known
         for place in self._places.values():
             limit = known.get(place.limit.name, place.limit)
@@ -112,21 +106,26 @@ class Limited:
                 self._changed[place] = None
 
     def arrive(self, header: Header, jobs: list[JobId], *, front: bool) -> None:
-        """They are ready. `front`: they were claimed before, and came back."""
+        """Add jobs that have become ready. Pass `front=True` for jobs that came back from a worker."""
         self._arrived.append((header, jobs, front))
 
     def restore_order(self) -> None:
-        """Sort the `in_order` lanes at the next `settle`: jobs have arrived from another shard in a different order."""
+        """Sort the `in_order` lanes at the next `process_pending`, because imported jobs are out of order."""
         self._is_out_of_order = True
 
     def adopt(self, job: JobId) -> None:
-        """It turns out that a member has it: it holds its places, whether they were free or not."""
+        """Count a job that a worker turns out to be running. The job takes its permits even if that exceeds a limit."""
         if self._counts:
             self.leave(job)
             self._adopted.append(job)
 
     def leave(self, job: JobId, *, comes_back: bool = False, has_begun: bool = True) -> None:
-        """It is not ready any more, or not lent. `comes_back`: it is to run again."""
+        """Release the permits of a job that is no longer ready or assigned.
+
+        Args:
+            will_retry: Whether the job will run again. If so, it keeps the permits of its `in_order` limits.
+            has_started: Whether the run started. If not, it does not count against rate limits.
+        """
         self._leave_line(job)
         lane = self._lent.pop(job, None)
         if lane is not None:
@@ -150,7 +149,10 @@ class Limited:
             self._let_go(lane)
 
     def withdraw(self, job: JobId) -> None:
-        """It waits, and is about to get other params: it arrives anew, by these. A place that it keeps it has still."""
+        """Remove a waiting job from its lane because its arguments, which select the lane, are about to change.
+
+        The job keeps any permits that it holds for a retry.
+        """
         self._leave_line(job)
         lane = self._lane_of(job)
         if lane is not None and job in lane.jobs:
@@ -168,10 +170,13 @@ class Limited:
             self._let_go(lane)
 
     def claim(self, job: JobId) -> bool:
-        """Whether a job that was in line may be lent; then it holds its places. Else it is in its lane again."""
+        """Acquire the permits for an admitted job, and return whether it may be assigned.
+
+        If a permit is not available, the job goes back to the front of its lane.
+        """
         lane = self._in_line.pop(job, None)
         if lane is None:
-            return True  # it has no limits
+            return True  # the job has no limits
         full = None
         for place in lane.places:
             place.line_up(lane.kind, -1)
@@ -179,7 +184,7 @@ class Limited:
                 full = place
         if full is not None:
             lane.out -= 1
-            lane.jobs.insert(lane.refused, job)  # behind those that were claimed before it
+            lane.jobs.insert(lane.refused, job)  # behind the jobs that were rejected just before it
             lane.refused += 1
             self._refused.append(lane)
             self.size += 1
@@ -204,12 +209,15 @@ class Limited:
         self._lent[job] = lane
 
     def paces_of(self, jobs: Iterable[JobId]) -> list[Pace]:
-        """Those of slow limits that these jobs have, which were claimed just now."""
+        """Return the states of the slow rate limits of `jobs`, which have just acquired their permits."""
         slow = {it: None for job in jobs if job in self._lent for it in self._lent[job].places if it.is_slow}
         return [it.pace for it in slow]
 
     def rest(self, job: JobId, until_ms: int) -> list[Pace]:
-        """No job that has the limits of this one begins before that: those that pace it, or all if none does."""
+        """Block the limits of an assigned job until `until_ms`, and return their new states.
+
+        If the job has rate limits, only those are blocked. Otherwise all its limits are.
+        """
         lane = self._lent.get(job)
         places = [] if lane is None else [it for it in lane.places if it.share_us] or lane.places
         for place in places:
@@ -218,22 +226,25 @@ class Limited:
         return [it.pace for it in places]
 
     def hear_pace(self, key: PlaceKey, until_ms: int) -> None:
-        """Starts were given away up to then. That is news where it comes from a journal, or from another home."""
+        """Mark a rate limit as used up until `until_ms`.
+
+        This changes something only if the state comes from a journal or from another primary.
+        """
         place = self._places.get(key)
         if place is not None and until_ms > place.is_over_at_ms:
             place.ahead_us = 1_000 * until_ms
             self._changed[place] = None
 
-    # --- who is next ----------------------------------------------------------------------------------------------
+    # --- admission ----------------------------------------------------------------------------------------------------
 
     def is_settled(self, now_ms: int) -> bool:
-        """Whether nothing has happened that could let anybody in."""
+        """Advance the limiter's clock to `now_ms`, and return whether `process_pending` has nothing to do."""
         self._now_ms = now_ms
         is_time = self._watched and self._watched[0][0] <= now_ms
         return not (self._arrived or self._changed or self._adopted or is_time)
 
     def opens_at_ms(self) -> int | None:
-        """When a job that waits may begin; None: that is no question of time."""
+        """Return when a rate limit next allows a waiting job to start, or None if no timer is set."""
         return self._watched[0][0] if self._watched else None
 
     def settle(
@@ -244,13 +255,13 @@ class Limited:
         *,
         inherits: bool,
     ) -> None:
-        """Put those in line that there are places for.
+        """Admit to the ready queue all jobs for which permits are available.
 
         Args:
-            read: reads a param.
-            lent: all jobs that are, for the first time.
-            kept: the same for those that wait for their next try.
-            inherits: whether there was another home, or another life of this one: nobody knows then what began last.
+            read_param: Reads the argument by which a limit is partitioned.
+            assigned_jobs: Returns all jobs that may be assigned. It is called only the first time.
+            retrying_jobs: Returns the jobs that are waiting for a retry. It is called only the first time.
+            is_inherited: Whether the shard had an earlier primary or incarnation, so the last start times are unknown.
         """
         self._read = read
         if not self._counts:
@@ -276,7 +287,7 @@ class Limited:
         while self._watched and self._watched[0][0] <= self._now_ms:
             at_ms, key = heappop(self._watched)
             opened = self._places.get(key)
-            if opened is not None and opened.watched_ms == at_ms:  # else it is looked at at another time
+            if opened is not None and opened.watched_ms == at_ms:  # otherwise a newer timer has replaced this one
                 opened.watched_ms = 0
                 self._changed[opened] = None
                 self._forget(opened)
@@ -322,14 +333,14 @@ class Limited:
             self.size += 1
             if lane.waits_for is None:
                 self._wait(lane, lane.places[0], front=first)
-            elif first:  # it has had its turn: others have waited for less long
+            elif first:  # the job already had its turn, so it has waited longer than the other lanes
                 self._move_up(lane)
             self._changed[lane.waits_for or lane.places[0]] = None
         if common is not None:
-            self._drop(common)  # if none of them is ready any more
+            self._drop(common)  # the lane is unused if none of the jobs is still ready
 
     def _fill(self, place: Place) -> None:
-        """Let in whoever waits for that place, as long as there is room; lanes take turns."""
+        """Admit jobs from the lanes that wait for `pool`, in round-robin order, while it has permits."""
         for kind, lanes in list(place.waiting.items()):
             while lanes:
                 lane = lanes[0]
@@ -358,7 +369,7 @@ class Limited:
                 del place.waiting[kind]
 
     def _line_up(self, lane: Lane, job: JobId) -> None:
-        """Its next job may be claimed from now on."""
+        """Move `job`, the first job of `lane`, to the ready queue."""
         lane.jobs.popleft()
         self.size -= 1
         lane.out += 1
@@ -369,12 +380,14 @@ class Limited:
         self._push(lane.header if found is None else found[0], job)
 
     def _lets_in(self, place: Place, kind: Kind, job: JobId) -> bool:
+        # Admission reserves no permit, or a job that no worker can run would block other tasks that share its limit.
+        # Each work class admits as many jobs as if it were alone, and `try_acquire` decides between them.
         return place.is_free(job, self._now_ms, place.in_line.get(kind, 0))
 
     def _watch(self, place: Place) -> None:
-        """Somebody waits for it, or it is to be forgotten then: look at it when it opens, if that is later."""
+        """Set a timer for when the rate limit of `pool` allows the next start, if that is in the future."""
         if not place.ahead_us:
-            return  # that is no question of time
+            return  # the pool is not limited by time
         opens_at_ms = place.opens_at_ms(self._now_ms)
         if opens_at_ms > self._now_ms and not 0 < place.watched_ms <= opens_at_ms:
             self._look_at(place, opens_at_ms)
@@ -384,7 +397,7 @@ class Limited:
         heappush(self._watched, (at_ms, place.key))
 
     def _first(self, lane: Lane) -> JobId | None:
-        """Its next job; what is stale on the way is dropped."""
+        """Return the first ready job of `lane`, and drop the stale ids before it."""
         jobs = lane.jobs
         while jobs:
             job = jobs[0]
@@ -411,7 +424,7 @@ class Limited:
             place.waiting[lane.kind].remove(lane)
             self._wait(lane, place, front=True)
 
-    # --- lanes and places ----------------------------------------------------------------------------------------
+    # --- lanes and permit pools ---------------------------------------------------------------------------------------
 
     def _lane_of(self, job: JobId) -> Lane | None:
         found = self._look(job)
@@ -440,6 +453,7 @@ class Limited:
         if place is None:
             place = self._places[key] = Place(key, self._known.get(limit.name, limit))
             place.ahead_us = 1_000 * self._paces.get(key, 0)
+            # Fast rate limits are not replicated. After a failover, assume that the old primary had just started a job.
             if place.share_us and not place.is_slow and self._begun_at_ms:
                 place.rest(self._begun_at_ms + place.share_us // 1_000)
         return place
@@ -449,7 +463,7 @@ class Limited:
         self._drop(lane)
 
     def _drop(self, lane: Lane) -> None:
-        """Forget it, and its places, if nobody needs them."""
+        """Remove `lane` and its pools if no job uses them."""
         if lane.out or lane.jobs or lane.waits_for is not None:
             return
         del self._lanes[lane.key]
@@ -458,7 +472,7 @@ class Limited:
             self._forget(place)
 
     def _forget(self, place: Place) -> None:
-        """If nobody needs it, and it would begin anew as it is."""
+        """Remove `pool` if no lane uses it. If it still has rate limiter state, try again when that state expires."""
         if not place.users and not place.watched_ms:
             over_at_ms = place.is_over_at_ms
             if over_at_ms <= self._now_ms:
@@ -467,7 +481,7 @@ class Limited:
                 self._look_at(place, over_at_ms)
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """All jobs of these that are ready, in line or not, maybe stale: they are here no more."""
+        """Remove and return all ready jobs of `tasks`, whether admitted or not. The result may include stale ids."""
         taken = [job for job, lane in self._in_line.items() if lane.kind[0][0] in tasks]
         for job in taken:
             self._leave_line(job)
@@ -481,23 +495,23 @@ class Limited:
         return taken
 
     def prune(self) -> None:
-        """Drop every stale id."""
+        """Remove all stale ids from the lanes."""
         self.size = 0
         for lane in self._lanes.values():
             lane.jobs = deque([job for job in dict.fromkeys(lane.jobs) if self._is_ready(job)])
             self.size += len(lane.jobs)
 
-    # --- looking --------------------------------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[JobId]:
-        """Those that are not in line, maybe stale."""
+        """Iterate over the jobs that are not admitted yet. Some ids may be stale."""
         for _, jobs, _ in self._arrived:
             yield from jobs
         for lane in self._lanes.values():
             yield from lane.jobs
 
     def waiting(self) -> dict[Work, int]:
-        """What those want that are not in line -> how many, at most."""
+        """Count the jobs that are not admitted yet, by work key. Counts may include stale ids."""
         counts: dict[Work, int] = {}
         for lane in self._lanes.values():
             if self._first(lane) is not None:
@@ -505,7 +519,7 @@ class Limited:
         return counts
 
     def waiting_for(self) -> dict[str, int]:
-        """Name of a limit -> jobs that wait for it, at most."""
+        """Count the blocked jobs by the name of the limit that blocks them. Counts may include stale ids."""
         counts: dict[str, int] = {}
         for lane in self._lanes.values():
             if lane.waits_for is not None and self._first(lane) is not None:
@@ -514,8 +528,10 @@ class Limited:
         return counts
 
     def check(self, is_lent: Callable[[JobId], bool]) -> None:
-        """Raises:
-        Bug: places are miscounted, or a job would wait for ever.
+        """Check the invariants of the limiter.
+
+        Raises:
+            Bug: Permits are miscounted, or a job would never be admitted.
         """
         held = dict.fromkeys(self._places.values(), 0)
         for lane in self._lent.values():
@@ -524,18 +540,20 @@ class Limited:
         for place in held:
             if place.held != held[place] + len(place.kept):
                 raise Bug(
-                    f"{place.held} jobs hold {place.key}, of which {held[place]} are lent, {len(place.kept)} kept"
+                    f"limit {place.key} counts {place.held} permits, but {held[place]} jobs are assigned "
+                    f"and {len(place.kept)} are retrying"
                 )
         if not all(map(is_lent, self._lent)):
-            raise Bug("a job that is not lent holds a place")
+            raise Bug("an unassigned job holds a permit")
         if any(not (lane.out or lane.jobs or lane.waits_for) for lane in self._lanes.values()):
-            raise Bug("a lane is kept that nobody needs")
+            raise Bug("an unused lane was not removed")
         if any(not (place.users or place.watched_ms) for place in self._places.values()):
-            raise Bug("a place is kept that nobody needs")
+            raise Bug("an unused permit pool was not removed")
         for lane in self._lanes.values():
             awaited, job = lane.waits_for, self._first(lane)
             if job is None or awaited in self._changed:
                 continue
-            # A place that opens with time has sent somebody into line already, who is claimed first.
+            # A rate limit may have opened since it admitted a job. That job is dispatched first, so the lane is not
+            # stuck.
             if awaited is None or (lane.kind not in awaited.in_line and self._lets_in(awaited, lane.kind, job)):
-                raise Bug(f"jobs of {lane.key} wait for nothing")
+                raise Bug(f"lane {lane.key} has waiting jobs, but no limit blocks it")

@@ -1,9 +1,9 @@
-"""What a limit has room for: so many jobs that hold a place, and so many starts in a span.
+"""Permit pools and lanes, the data structures of the limiter.
 
-Starts are paced, and not counted in slots of time, at whose edge twice as many could begin. One number says how far
-they are ahead (the "generic cell rate algorithm"): each start moves it on by its share of the span, and it may be ahead
-of the clock by the burst. A share is 3 % longer than it would have to be: so no span has more starts than the limit
-says, though a job takes longer to reach one member than another, and a late start is made up for.
+A pool enforces a concurrency limit, a rate limit, or both. Rate limits use the generic cell rate algorithm (GCRA),
+because fixed time windows would allow twice the rate at a window boundary. A pool stores one timestamp. Each start
+advances it by one *interval* (the period divided by the number of starts), and it may run ahead of the clock by the
+burst size.
 """
 
 from __future__ import annotations
@@ -13,24 +13,31 @@ from collections import deque
 from ..schema.values import NO_JOB, Header, JobId, Limit, Pace, Work
 
 Kind = tuple[Work, int]
-"""What a job wants to have run, and its priority."""
+"""The work key (task and definition) and the priority of a job."""
 
 PlaceKey = tuple[str, bytes]
-"""Name of a limit, and the value of the param by which it counts."""
+"""The name of a limit and the encoded value of the argument by which it is partitioned."""
 
 SLOW_US = 1_000_000
-"""A limit that allows less than a start in so long is slow."""
+"""Interval between starts from which a rate limit counts as slow. Only slow limits replicate their state."""
 _MS_US = 1_000
 _SHARE_US = 1_030
-"""Of a ms, in the share of a start: 3 % more than it has."""
+"""Microseconds per millisecond, plus 3%, for computing the interval between starts.
+
+The margin keeps the rate within the limit although jobs take longer to reach some workers than others, and although the
+limiter catches up after a late start.
+"""
 _LATE_US = 5
-"""Of each ms of the span: a start that was so late does not put off those after it."""
+"""How late a start may be without delaying later starts, in microseconds per millisecond of the period."""
 
 
 class Lane:
-    """Jobs that have all limits in common.
+    """A FIFO queue of jobs that need exactly the same permits.
 
-    `out`: those that are in line, or hold places; `refused`: the first so many were claimed in vain just now.
+    Attributes:
+        blocked_on: The pool for which the lane is waiting, if any.
+        active_count: The number of jobs of the lane that are admitted or hold permits.
+        rejected_count: The number of jobs at the front that have just failed to acquire their permits.
     """
 
     __slots__ = ("header", "jobs", "key", "kind", "out", "places", "refused", "waits_for")
@@ -40,23 +47,23 @@ class Lane:
         self.kind = key[0]
         self.header = header
         self.places = places
-        self.jobs: deque[JobId] = deque()  # maybe stale
+        self.jobs: deque[JobId] = deque()  # may include stale ids
         self.waits_for: Place | None = None
         self.out = self.refused = 0
 
 
 class Place:
-    """What a limit allows, or a limit for one value of a param.
+    """The permits of one limit, or of one partition of a limit.
 
     Attributes:
-        held: jobs that are lent, or keep their place until their next try.
-        kept: the latter.
-        in_line: kind -> jobs that could be claimed at any moment; no zeros.
-        waiting: kind -> lanes that wait for this place, the next one first; none is empty.
-        users: lanes that need it.
-        ahead_us: up to then starts have been given away, or nothing begins.
-        last: the job that has begun last, if it has.
-        watched_ms: somebody will look at it then, as it opens or can be forgotten; 0: nobody will.
+        held_count: The number of jobs that hold a permit, because they are assigned or in `retrying`.
+        retrying: The jobs that keep their permit while they wait for a retry.
+        admitted: The number of jobs in the ready queue, by work class. Zero counts are omitted.
+        waiting: The lanes that wait for this pool, by work class, in serving order. No queue is empty.
+        lane_count: The number of lanes that use this pool.
+        next_start_us: The time up to which the rate limit is used up or blocked.
+        last_started: The job that started last, or `NO_JOB`.
+        timer_at_ms: When the limiter will next check whether the pool has opened or can be removed, or 0.
     """
 
     __slots__ = (
@@ -73,12 +80,12 @@ class Place:
         self.follow(limit)
 
     def follow(self, limit: Limit) -> None:
-        """That is what it allows from now on."""
+        """Replace the limit that this pool enforces."""
         self.limit = limit
         self.share_us = limit.per_ms * _SHARE_US // limit.starts + 1 if limit.starts else 0
 
     def is_free(self, job: JobId, now_ms: int, ahead: int = 0) -> bool:
-        """Whether that job may begin, after so many others."""
+        """Return whether `job` may start now if `ahead_count` other jobs start before it."""
         running = self.limit.running
         if running:
             held = self.held - len(self.kept) if job in self.kept else self.held
@@ -89,30 +96,31 @@ class Place:
         return self._first_us(now_ms) + ahead * self.share_us <= now_ms * _MS_US + _MS_US - 1
 
     def _first_us(self, now_ms: int) -> int:
-        """When the next start is due; it may be over by the burst, and not by more."""
+        """Return the earliest time of the next start. The burst size limits how far in the past it can be."""
         return self._since_us(now_ms) - (self.limit.burst - 1) * self.share_us
 
     def _since_us(self, now_ms: int) -> int:
         return max(self.ahead_us, now_ms * _MS_US - self.limit.per_ms * _LATE_US)
 
     def opens_at_ms(self, now_ms: int) -> int:
-        """When the next job may begin, as far as that is a question of time."""
+        """Return the earliest time at which the rate limit allows the next start."""
         return self._first_us(now_ms) // _MS_US
 
     def start(self, job: JobId, now_ms: int) -> None:
-        """One begins."""
+        """Count the start of `job` against the rate limit."""
         if self.share_us:
             self.last = job
             self.ahead_us = self._since_us(now_ms) + self.share_us
 
     def take_back_start(self, job: JobId) -> None:
-        """One has not begun after all. If others have since, two could follow one another at once: then it counts."""
+        """Give back the rate limit allowance of a job that did not start after all."""
+        # If another job has started since, giving the allowance back could let two jobs start too close together.
         if self.last == job:
             self.last = NO_JOB
             self.ahead_us -= self.share_us
 
     def line_up(self, kind: Kind, count: int) -> None:
-        """So many more stand in line, or fewer."""
+        """Add `count`, which may be negative, to the number of admitted jobs of a work class."""
         left = self.in_line.get(kind, 0) + count
         if left:
             self.in_line[kind] = left
@@ -121,19 +129,19 @@ class Place:
 
     @property
     def is_over_at_ms(self) -> int:
-        """From then on nothing is lost if it is forgotten."""
+        """The time after which the pool can be removed without losing rate limiter state."""
         return -(-self.ahead_us // _MS_US)
 
     def rest(self, until_ms: int) -> None:
-        """Nothing begins before that, and no burst then."""
+        """Allow no start before `until_ms`, and no burst at that time."""
         self.ahead_us = max(self.ahead_us, until_ms * _MS_US + (self.limit.burst - 1) * self.share_us)
 
     @property
     def is_slow(self) -> bool:
-        """Whether its next home has to know when the last one began; with others it waits for a share first."""
+        """Whether the rate limiter state must be replicated. For a fast limit, a new primary waits one interval."""
         return self.share_us >= SLOW_US
 
     @property
     def pace(self) -> Pace:
-        """What its next home has to know."""
+        """The rate limiter state that the next primary needs to keep the same rate."""
         return Pace(*self.key, self.is_over_at_ms)

@@ -1,15 +1,15 @@
-"""Which job is next: a store whose jobs stand in line for what they wait for.
+"""The order in which the jobs of a shard are dispatched.
 
-A delayed job waits for its time (`DueQueue`), a ready one for somebody to claim it (`ReadyLines`). At the home it comes
-into that line only when there are copies of the entry that made it ready (`Uncommitted`), as nothing starts before. Who
-takes a job out of its line says so at once by an entry, or it would be lost to all others. What comes in pieces from
-another shard (`take_in`) stands in line as what was put here does.
+`JobQueue` extends `JobStore` with the queues in which jobs wait:
 
-Jobs that are paused by their params stand beside the lines until that is over: others of their task go on. So do those
-for which a limit has no place (`limited.py`).
+- Delayed jobs wait for their due time in a `DueQueue`.
+- On the primary, jobs that have just become ready wait in `UncommittedJobs` until their log entry is committed.
+- Jobs with limits wait for permits in the `Limiter`.
+- Jobs that are paused by their arguments are set aside, so that other jobs of their task can run.
+- All other ready jobs wait for a worker in `ReadyQueues`.
 
-Lines hold ids and nothing else: whether a job still waits as it did then only the store knows. Where it does not its
-place is stale, and suffered until there are too many of them.
+A caller that takes a job from a queue must immediately append a log entry for it, or the job is never dispatched. The
+queues hold only ids. An id whose job has changed state is *stale*, and is pruned when there are too many.
 """
 
 from __future__ import annotations
@@ -28,49 +28,49 @@ from .store import Store
 from .uncommitted import Group, Uncommitted
 
 STALE_MAX = 1000
-"""Stale places suffered in the lines of ready and of delayed jobs, however few are live; else as many as these."""
+"""Number of stale ids that a queue may hold, in addition to one for each live job."""
 
 
 Holds = Callable[[str, bytes], bool]
-"""Task and params of a job -> whether it is paused, where others of its task may not be."""
+"""A function that returns whether a job is paused, given its task name and encoded arguments."""
 
 
 class Queue(Store):
-    """The jobs of one home, and the order in which they are taken."""
+    """The jobs of one shard, together with the queues that order them for dispatch."""
 
     def __init__(self, name: ShardName, home: Life, epoch: int, limits: Limits, *, is_claimed: bool = True) -> None:
-        """`is_claimed`: False: it is a copy for as long as it is, and needs no lines to claim jobs from."""
+        """Create an empty queue. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
         super().__init__(name, home, epoch, limits)
-        self.last: int = 0  # number of the last entry
-        self.copies_asked: set[int] = set()  # by jobs that ever were here
+        self.last: int = 0  # index of the last applied entry
+        self.copies_asked: set[int] = set()  # every replica count that a job here has asked for
         self.withheld = Uncommitted()
-        self.has_line = False  # jobs may stand in line, or wait for a limit: there is something to do for who lends
-        self.withholds = False  # at the home: what an entry makes ready waits until copies of it exist
-        self.is_journaled = False  # the same for jobs that ask for no copies: the journal is one
-        self._checked: tuple[int, ...] = ()  # how all stood when `check` last looked
+        self.has_line = False  # whether the ready queues or the limiter may have jobs for the dispatcher
+        self.withholds = False  # on the primary: ready jobs wait until their entry is committed
+        self.is_journaled = False  # if so, jobs that ask for no replicas still wait for the journal
+        self._checked: tuple[int, ...] = ()  # summary of the state at the last `check`
         self._lines = ReadyLines(self._is_ready)
         self._holds: Holds | None = None
-        self._held: dict[JobId, None] = {}  # ready, and paused; maybe stale
-        self._paces_max = STALE_MAX  # with more of them it is looked which are over
-        self._limits: Mapping[str, Limit] = {}  # by name, as tasks have them now
+        self._held: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
+        self._paces_max = STALE_MAX  # above this count, expired limiter states are removed
+        self._limits: Mapping[str, Limit] = {}  # by name, from the current task definitions
         self._is_claimed = is_claimed
-        self._imported_at = -1  # number of the last entry that brought jobs from another shard
+        self._imported_at = -1  # index of the last entry that imported jobs from another shard
         self._due = DueQueue(self._waits)
 
-    # --- taking -------------------------------------------------------------------------------------------------------
+    # --- taking jobs --------------------------------------------------------------------------------------------------
 
     def take(self, count: int, member: Life, runnable: Container[Work]) -> list[JobId]:
-        """Up to `count` ready jobs of the tasks in `runnable` for `member`, in the order of their claims.
+        """Remove and return up to `count` ready jobs that `member` can run, in dispatch order.
 
-        They have left the line: lend them at once.
+        `runnable` contains the work keys that the member accepts. The caller must assign the jobs immediately.
         """
         if count <= 0 or not self.has_ready:
-            return []  # asking for none takes no turn
+            return []  # do not advance the round-robin position
         jobs = self._lines.take(count, member, runnable)
         return jobs if self._limited is None else self._take_limited(jobs, count, member, runnable)
 
     def _take_limited(self, jobs: list[JobId], count: int, member: Life, runnable: Container[Work]) -> list[JobId]:
-        """The same where some may have to wait for a place after all: others are claimed instead."""
+        """Return those of `jobs` that acquire their permits, and take more jobs to replace the others."""
         assert self._limited is not None
         taken: list[JobId] = []
         while jobs:
@@ -79,16 +79,15 @@ class Queue(Store):
         return taken
 
     def follow_limits(self, limits: Mapping[str, Limit]) -> None:
-        """That is what they allow from now on, by name, whatever jobs were enqueued with."""
+        """Set the current definitions of the limits, by name. They override the values that jobs were enqueued with."""
         self._limits = limits
         if self._limited is not None:
             self._limited.follow(limits)
 
     def let_in(self, read: ReadParam, now_ms: int) -> bool:
-        """Put those in line that a limit has places for by now. Returns: whether there are any.
+        """Move the jobs that have permits available to the ready queues, and return whether there were any.
 
-        Args:
-            read: reads a param.
+        `read_param` reads the argument by which a limit is partitioned.
         """
         limited = self._limited
         if limited is None or limited.is_settled(now_ms):
@@ -104,53 +103,56 @@ class Queue(Store):
         return came
 
     def paces_of(self, jobs: Iterable[JobId]) -> list[Pace]:
-        """Those of the limits of jobs that were taken just now, as far as their next start is far away."""
+        """Return the states of the slow rate limits of `jobs`, which have just been taken."""
         return [] if self._limited is None else self._limited.paces_of(jobs)
 
     def rest(self, job: JobId, until_ms: int) -> list[Pace]:
-        """No job that has the limits of this one, which is lent, begins before that. Returns: what to tell copies."""
+        """Block the limits of an assigned job until `until_ms`, and return the limiter states to replicate."""
         return [] if self._limited is None else self._limited.rest(job, until_ms)
 
     def _tried(self) -> list[JobId]:
-        """Those that wait for their next try, or for a slot for it."""
+        """Return the jobs that have run before and are now delayed or ready for another attempt."""
         waits, records = (State.DELAYED, State.READY), self._records.items()
         return [job for job, it in records if it.attempt and it.state in waits and not it.is_kept]
 
     @property
     def has_all(self) -> bool:
-        """Whether "all" jobs, or parts of them, may be ready."""
+        """Whether the ready queues may contain broadcast jobs or their child jobs."""
         return self._lines.has_all
 
     def to_spread(self) -> set[Work]:
-        """What ready "all" jobs want."""
+        """Return the work keys of the ready broadcast jobs."""
         return self._lines.to_spread()
 
     def take_to_spread(self, runnable: Container[Work]) -> list[JobId]:
-        """All ready "all" jobs of the tasks in `runnable`. They have left the line: spread them at once."""
+        """Remove and return the ready broadcast jobs whose work key is in `runnable`.
+
+        The caller must create their child jobs immediately.
+        """
         return self._lines.take_to_spread(runnable)
 
     @property
     def pinned(self) -> list[Life]:
-        """Members that may have parts of "all" jobs ready."""
+        """The members that may have ready child jobs of a broadcast."""
         return self._lines.pinned
 
     def pinned_tasks(self, member: Life) -> dict[Work, int]:
-        """Task -> those of that member: at least one, and at most so many."""
+        """Count the ready jobs that only `member` may run, by work key. Counts may include stale ids."""
         return self._lines.pinned_tasks(member)
 
     def pinned_to(self, member: Life) -> list[Record]:
-        """Those of that member."""
+        """Return the records of the ready jobs that only `member` may run."""
         records = [self._records.get(job) for job in self._lines.pinned_to(member)]
         return [record for record in records if record is not None and record.target == member]
 
     def waiting_tasks(self) -> dict[Work, int]:
-        """Task -> ready jobs that nobody has claimed: at least one, and at most so many."""
+        """Count the jobs in the ready queues by work key, and update `has_queued`. Counts may include stale ids."""
         waiting = self._lines.waiting()
         self.has_line = bool(waiting) or self._limited is not None
         return waiting
 
     def limited_tasks(self) -> dict[Work, int]:
-        """The same of those for which a limit has no place."""
+        """Count, by work key, the ready jobs that a limit blocks."""
         return {} if self._limited is None else self._limited.waiting()
 
     def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
@@ -171,23 +173,23 @@ class Queue(Store):
             yield task, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
 
     def waiting_for(self) -> dict[str, int]:
-        """Name of a limit -> jobs that wait for it, at most."""
+        """Count the blocked jobs by the name of the limit that blocks them. Counts may include stale ids."""
         return {} if self._limited is None else self._limited.waiting_for()
 
     def opens_at_ms(self) -> int | None:
-        """When a limit lets the next job begin, as far as that is a question of time."""
+        """Return when a rate limit next allows a waiting job to start, or None if no job waits for one."""
         return None if self._limited is None else self._limited.opens_at_ms()
 
     def next_due_ms(self) -> int | None:
-        """When the first delayed job is due."""
+        """Return the earliest due time, or None if no job is delayed."""
         return self._due.first_ms()
 
     def due(self, now_ms: int, most: int = 1 << 62) -> list[JobId]:
-        """The delayed jobs whose time has come, the one due first first, but `most`: append `Due` with them at once."""
+        """Remove and return up to `max_count` due jobs, earliest first. The caller must append `Due` immediately."""
         return self._due.take(now_ms, most)
 
     def take_delayed(self) -> Iterator[JobId]:
-        """All delayed jobs, the one due first first; they leave the line as they are asked for."""
+        """Yield all delayed jobs, earliest first, and remove each from the due queue as it is yielded."""
         return self._due.take_all()
 
     def _is_ready(self, job: JobId) -> bool:
@@ -197,7 +199,7 @@ class Queue(Store):
         return record is not None and record.state is State.READY and not self.unique.is_held(record)
 
     def _ready_at_ms(self, job: JobId) -> int:
-        """When a ready job became ready."""
+        """Return the time at which a ready job became ready."""
         held = self.ready.get(job)
         if held is not None:
             _, enqueued_at_ms, due_at_ms = self._read_head(held)
@@ -212,14 +214,14 @@ class Queue(Store):
         record = self._records.get(job)
         return record is not None and record.state is State.DELAYED and record.due_at_ms == due_at_ms
 
-    # --- lining up ----------------------------------------------------------------------------------------------------
+    # --- queueing ready jobs ------------------------------------------------------------------------------------------
 
     def copies_of(self, header: Header) -> int:
-        """How many copies have to exist before such a job starts."""
+        """Return how many backups must have a job with this header before it may start."""
         return self.limits.backups if header.backups is None else header.backups
 
     def _line_up(self, header: Header, jobs: list[JobId], target: Life | None = None, *, front: bool = False) -> None:
-        """They are ready: behind the others, or before them; at the home once there are copies of that."""
+        """Queue jobs that have become ready. On the primary, they first wait until their entry is committed."""
         copies = self.copies_of(header)
         self.copies_asked.add(copies)
         if not self._is_claimed:
@@ -230,7 +232,10 @@ class Queue(Store):
             self._push(header, jobs, target, front, imported=self.last == self._imported_at)
 
     def hold(self, holds: Holds | None, tasks: Container[str]) -> None:
-        """From now on these jobs are paused, and no others. `tasks`: those of which some were, or are now."""
+        """Replace the rule that pauses individual jobs, and apply it to the jobs that are already queued.
+
+        `tasks` must contain every task that the old rule or the new rule affects.
+        """
         self._holds = holds
         held, self._held = self._held, {}
         waiting = self._lines.take_tasks(tasks)
@@ -242,7 +247,7 @@ class Queue(Store):
                 self._push(self.header_of(job), [job], None if record is None else record.target, front=False)
 
     def _hold(self, header: Header, jobs: list[JobId], holds: Holds) -> list[JobId]:
-        """Put those aside that are paused. Returns: the others."""
+        """Set aside those of `jobs` that are paused, and return the others."""
         free: list[JobId] = []
         for job in jobs:
             found = self._look(job)
@@ -270,7 +275,7 @@ class Queue(Store):
                 )
                 self._limited.follow(self._limits)
             self._limited.arrive(header, jobs, front=front)
-            if imported and header.is_own:  # a chunk lists such jobs after all others, whenever they were enqueued
+            if imported and header.is_own:  # a chunk lists these jobs last, regardless of enqueue order
                 self._limited.restore_order()
             self._tidy()
             return
@@ -282,13 +287,10 @@ class Queue(Store):
         self._tidy()
 
     def release(self, held: Callable[[int], int]) -> bool:
-        """What became ready by entries that have their copies by now may be claimed.
+        """Queue the jobs whose entries are now committed, and return whether there were any.
 
         Args:
-            held: copies -> number of the last entry that has so many.
-
-        Returns:
-            Whether anything has.
+            commit_index: Returns the index of the last entry that the given number of backups have.
         """
         groups, ready = self.withheld.let_go(held), self.ready
         for it in groups:
@@ -297,7 +299,11 @@ class Queue(Store):
         return bool(groups)
 
     def lone(self) -> tuple[int, Group] | None:
-        """If one job alone is ready, not in line yet, and nothing about it is special: its copies and its group."""
+        """Return the replica count and the group of the only ready job, if it qualifies for the fast path.
+
+        The job must be uncommitted and ordinary: not a broadcast, an at-most-once job, a job with limits or a scheduled
+        run. In every other case, return None.
+        """
         if self.has_line or self._holds is not None:
             return None
         match [*self.withheld.lines.items()]:
@@ -309,11 +315,12 @@ class Queue(Store):
                 return None
 
     def take_withheld(self, count: int, copies: int, runnable: Collection[Work]) -> list[JobId]:
-        """Up to `count` of those that wait for so many copies, and were never claimed, in order: lend them at once.
+        """Remove and return up to `count` uncommitted jobs that wait for `replica_count` replicas, in order.
 
-        Only where nothing that `runnable` names is in line before them, and none of another priority waits with them.
-        Jobs that run at most once, rounds, "all" jobs and what is one member's go on waiting.
+        The caller must assign the jobs immediately. Only ordinary jobs that were never assigned are taken. At-most-once
+        jobs, scheduled runs, broadcasts, jobs with limits and jobs for a specific member keep waiting.
         """
+        # These jobs must not overtake runnable jobs that are already queued, or jobs of a higher priority.
         if (
             count <= 0
             or self._holds is not None
@@ -335,9 +342,9 @@ class Queue(Store):
         return [job for job in jobs if job in self.ready]
 
     def _tidy(self) -> None:
-        """Take out what is stale, where it is more than what is live. Called where something is added.
+        """Prune each queue that has too many stale ids. Call this after adding to a queue.
 
-        A claim takes its job out of the line; where it is only heard of that it was lent, all becomes stale.
+        Taking a job removes its id from the queue. Replaying an `Assigned` entry does not, so it leaves a stale id.
         """
         in_line, due = len(self._lines), len(self._due)
         limited = 0 if self._limited is None else self._limited.size
@@ -353,16 +360,16 @@ class Queue(Store):
         if len(self._held) > most:
             self._held = {job: None for job in self._held if self._is_ready(job)}
 
-    # --- from elsewhere -----------------------------------------------------------------------------------------------
+    # --- importing ----------------------------------------------------------------------------------------------------
 
     def take_in(self, chunk: Chunk) -> None:
-        """What a piece of another shard holds is held here too.
+        """Add the contents of a chunk of another shard to this shard, and queue its jobs.
 
         Raises:
-            Bug: one of its jobs is here already.
+            Bug: A job in the chunk is already in this shard.
         """
         if not self._has_none(chunk.jobs):
-            raise self._bug("a job that comes from another shard is here already")
+            raise self._bug("an imported job is already in this shard")
         self._imported_at = self.last
         numbers = [self.headers.number(header).to_bytes(4) for header in chunk.headers]
         ready, delayed = chunk.ready, chunk.delayed
@@ -417,10 +424,10 @@ class Queue(Store):
             ready = self.records[following]
             self._line_up(ready.header, [following], ready.target)
 
-    # --- upkeep -------------------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Look at every job, unless nothing has happened to any since the last time."""
+        """Check the invariants of the store and the queues, unless nothing has changed since the last check."""
         places: tuple[Sized, ...] = (
             self.ready,
             self.delayed,
@@ -438,8 +445,8 @@ class Queue(Store):
             self._checked = stands
 
     def _check_lines(self) -> None:
-        """Whatever waits stands where it will be found."""
-        records = self._records.values()  # the others are lent
+        """Check that every delayed or ready job is in a queue from which it will be taken."""
+        records = self._records.values()  # jobs in in-flight batches are assigned, so they wait in no queue
         waits = {(int.from_bytes(held[10:HEAD]), job) for job, held in self.delayed.items()}
         if self._tally[State.DELAYED]:
             waits |= {(record.due_at_ms, record.job) for record in records if record.state is State.DELAYED}
@@ -455,4 +462,4 @@ class Queue(Store):
             ready.difference_update(self._lines if self.has_line else (), self._held)
             ready.difference_update(*[group.jobs for group in self.withheld])
         if ready and self._is_claimed:
-            raise self._bug(f"ready jobs would never be claimed: {sorted(ready)}")
+            raise self._bug(f"ready jobs would never be dispatched: {sorted(ready)}")

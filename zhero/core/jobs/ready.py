@@ -1,15 +1,11 @@
-"""The order in which ready jobs are claimed.
+"""The order in which ready jobs are dispatched.
 
-Higher priority first; within a priority the tasks take turns, and within a task it is first in, first out. So a flood
-of one task does not hold up another, and jobs of a task that nobody can run hold up nothing. Every 16th claim serves
-one of the lower priorities, each in turn, so nothing starves. Where several functions are called by one name, jobs of
-each have a line of their own, as not all members may run them.
+Higher priorities go first. Within a priority, tasks take turns, and the jobs of one task are first in, first out. A
+flood of one task therefore does not delay another, and jobs that no worker can run block nothing. Each definition of a
+task has its own FIFO, because a worker may accept one definition and not another.
 
-A job that any member may run stands in one queue for all, a part of an "all" job in its member's own; the two take
-turns. An "all" job that is still to be spread stands in a third.
-
-Removal is lazy: an id whose job is no longer ready is stale, and stays until it is met or `prune`d. Whether a job is
-ready only the shard knows (`is_ready`). Bounds: the live jobs of the shard, and the stale ids that it suffers.
+Removal is lazy. An id whose job is no longer ready is *stale*, and stays until it reaches the front or `prune` is
+called.
 """
 
 from __future__ import annotations
@@ -21,24 +17,27 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from ..schema.values import Header, JobId, Life, Work
 
 LOWEST_EVERY = 16
-"""One claim in so many does not go to the highest priority, but to the others in turn, down to the lowest."""
+"""One job in this many is taken from the lower priorities, in rotation, so that no priority starves."""
 
 IsReady = Callable[[JobId], bool]
 
 
 class ReadyQueue:
-    """Ids of ready jobs in the order of their claims. State: priority -> work -> ids; no level and no line is empty."""
+    """The ids of ready jobs in dispatch order, stored as one FIFO for each priority and work key.
+
+    Empty FIFOs and empty priority levels are removed.
+    """
 
     __slots__ = ("_claims", "_levels", "_order", "size")
 
     def __init__(self) -> None:
         self._levels: dict[int, dict[Work, deque[JobId]]] = {}
-        self._order: list[int] = []  # negated priorities, ascending: the highest first
+        self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
         self._claims = 0
-        self.size = 0  # ids in line, stale ones included
+        self.size = 0  # number of queued ids, including stale ones
 
     def __len__(self) -> int:
-        """Ids in line, stale ones included."""
+        """Return the number of queued ids, including stale ones."""
         return self.size
 
     def __iter__(self) -> Iterator[JobId]:
@@ -47,13 +46,13 @@ class ReadyQueue:
                 yield from line
 
     def push(self, task: Work, priority: int, jobs: Sequence[JobId]) -> None:
-        """Behind all others of their task and priority."""
+        """Add `jobs` behind all jobs with the same work key and priority."""
         if jobs:
             self._line(task, priority).extend(jobs)
             self.size += len(jobs)
 
     def push_front(self, task: Work, priority: int, job: JobId) -> None:
-        """Before all others of its task and priority: a job that was claimed and came back."""
+        """Add a job that came back from a worker in front of all jobs with the same work key and priority."""
         self._line(task, priority).appendleft(job)
         self.size += 1
 
@@ -68,7 +67,7 @@ class ReadyQueue:
         return line
 
     def _close(self, priority: int, task: Work) -> None:
-        """The line is empty."""
+        """Remove a FIFO, and its priority level if that becomes empty."""
         level = self._levels[priority]
         del level[task]
         if not level:
@@ -76,11 +75,11 @@ class ReadyQueue:
             self._order.remove(-priority)
 
     def take(self, count: int, is_ready: IsReady, runnable: Container[Work]) -> list[JobId]:
-        """Claim up to `count` jobs of the tasks in `runnable`, in order; stale ids are dropped on the way.
+        """Remove and return up to `count` jobs whose work key is in `runnable`, in order. Stale ids are dropped.
 
-        Cost: O(1) a job while one priority and one task wait, O(priorities + tasks) in between.
+        The cost per job is O(1) if there is only one FIFO, and O(priorities + tasks) otherwise.
         """
-        taken: dict[JobId, None] = {}  # an id put, cancelled and put again stands in line twice
+        taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
         if len(self._order) == 1:
             self._take_alike(count, is_ready, runnable, taken)
         while len(taken) < count:
@@ -88,14 +87,14 @@ class ReadyQueue:
                 job = self._take_from(-negated, is_ready, runnable)
                 if job is not None:
                     taken[job] = None
-                    self._claims += 1  # a claim in vain takes no turn
+                    self._claims += 1  # only a successful take advances the rotation
                     break
             else:
                 break
         return list(taken)
 
     def _take_alike(self, count: int, is_ready: IsReady, runnable: Container[Work], taken: dict[JobId, None]) -> None:
-        """Claim what one line has, where there is but one: nobody takes turns then. Most of the time it is so."""
+        """Take jobs without round-robin if there is only one FIFO, which is the common case."""
         (level,) = self._levels.values()
         if len(level) != 1:
             return
@@ -136,14 +135,14 @@ class ReadyQueue:
                     if not line:
                         self._close(priority, task)
                     elif len(level) > 1:
-                        level[task] = level.pop(task)  # the other tasks of this priority come first now
+                        level[task] = level.pop(task)  # round-robin: move this task behind the others
                     return job
             self._close(priority, task)
 
     def waiting(self, is_ready: IsReady) -> dict[Work, int]:
-        """Task -> ids in line: at least one is of a ready job, stale ones are counted too.
+        """Count the queued ids by work key. Each count includes at least one ready job, and may include stale ids.
 
-        Cost: O(tasks), and O(1) for each stale id that leaves the head of its line.
+        The cost is O(tasks), plus O(1) for each stale id that is dropped from the front of a FIFO.
         """
         counts: dict[Work, int] = {}
         for priority, level in list(self._levels.items()):
@@ -158,7 +157,7 @@ class ReadyQueue:
         return counts
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """The whole lines of these, whoever may run them."""
+        """Remove and return all queued ids of `tasks`, for every definition and priority."""
         taken: list[JobId] = []
         for priority, level in list(self._levels.items()):
             for work in [work for work in level if work[0] in tasks]:
@@ -172,13 +171,13 @@ class ReadyQueue:
         return [(work, line[0]) for level in self._levels.values() for work, line in level.items()]
 
     def join(self, other: ReadyQueue) -> None:
-        """Behind these come those."""
+        """Add all jobs of `other` behind the jobs of this queue."""
         for priority, level in other._levels.items():
             for task, line in level.items():
                 self.push(task, priority, line)
 
     def prune(self, is_ready: IsReady) -> None:
-        """Drop every stale id, and each id but its first mention."""
+        """Remove all stale ids and duplicates."""
         kept = [
             (task, priority, [job for job in dict.fromkeys(line) if is_ready(job)])
             for priority, level in self._levels.items()
@@ -190,15 +189,19 @@ class ReadyQueue:
 
 
 class ReadyLines:
-    """Where each ready job of a shard stands, by who may run it."""
+    """The ready queues of one shard, separated by which members may run the jobs.
+
+    There is a shared queue for jobs that any member may run, a *pinned* queue per member for the child jobs of
+    broadcasts, and a queue for broadcast jobs whose child jobs do not exist yet.
+    """
 
     __slots__ = ("_is_ready", "_pinned", "_shared", "_shared_first", "_to_spread")
 
     def __init__(self, is_ready: IsReady) -> None:
         self._is_ready = is_ready
         self._shared = ReadyQueue()
-        self._pinned: dict[Life, ReadyQueue] = {}  # member -> its parts; bound: members that had parts ready
-        self._shared_first: set[Life] = set()  # members whose own parts come second the next time
+        self._pinned: dict[Life, ReadyQueue] = {}  # only for members that have had ready child jobs
+        self._shared_first: set[Life] = set()  # members whose next take starts with the shared queue
         self._to_spread = ReadyQueue()
 
     def _queues(self) -> Iterator[ReadyQueue]:
@@ -207,16 +210,16 @@ class ReadyLines:
         yield from self._pinned.values()
 
     def __bool__(self) -> bool:
-        """Whether anything is in line, maybe stale. Asked with every job."""
+        """Return whether any id is queued, even a stale one. This is called for every job, so it must be fast."""
         return bool(self._pinned or self._shared.size or self._to_spread.size)
 
     @property
     def has_all(self) -> bool:
-        """Whether anything of "all" jobs may be in line."""
+        """Whether any broadcast job or child job may be queued."""
         return bool(self._pinned or self._to_spread.size)
 
     def __len__(self) -> int:
-        """Ids in line, stale ones included."""
+        """Return the number of queued ids, including stale ones."""
         pinned = sum(map(len, self._pinned.values())) if self._pinned else 0
         return self._shared.size + self._to_spread.size + pinned
 
@@ -230,54 +233,54 @@ class ReadyLines:
         return self._to_spread if header.scope == "all" else self._shared
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
-        """All that stand in line for these, maybe stale, each line in its order."""
+        """Remove and return all queued ids of `tasks`, including stale ones. Each FIFO keeps its order."""
         return [job for queue in self._queues() for job in queue.take_tasks(tasks)]
 
     def push(self, header: Header, jobs: Sequence[JobId], target: Life | None) -> None:
-        """They have become ready. `target`: the one member that may run them."""
+        """Queue jobs that have become ready. `target` is the only member that may run them, or None for any."""
         self._queue_of(header, target).push(header.work, header.priority, jobs)
 
     def push_front(self, header: Header, job: JobId, target: Life | None) -> None:
-        """It was claimed and came back."""
+        """Queue a job that came back from a worker at the front of its FIFO."""
         self._queue_of(header, target).push_front(header.work, header.priority, job)
 
     def take(self, count: int, member: Life, runnable: Container[Work]) -> list[JobId]:
-        """Claim up to `count` jobs that `member` may run: half of them its own parts, if there are so many."""
+        """Take up to `count` jobs for `member`, in equal parts from its pinned and the shared queue."""
         is_ready, shared, pinned = self._is_ready, self._shared, self._pinned.get(member)
         if not pinned:
             return shared.take(count, is_ready, runnable)
         first, second = (shared, pinned) if member in self._shared_first else (pinned, shared)
         taken = dict.fromkeys(first.take(-(-count // 2), is_ready, runnable))
-        for queue in (second, first):  # whoever is claimed twice, as its id stands in line twice, is lent once
+        for queue in (second, first):  # the dict removes an id that was queued twice
             taken |= dict.fromkeys(queue.take(count - len(taken), is_ready, runnable))
         if taken:
             self._shared_first ^= {member}
         return list(taken)
 
     def to_spread(self) -> set[Work]:
-        """What the "all" jobs in line want."""
+        """Return the work keys of the queued broadcast jobs."""
         return set(self._to_spread.waiting(self._is_ready))
 
     def take_to_spread(self, runnable: Container[Work]) -> list[JobId]:
-        """Claim all "all" jobs of the tasks in `runnable`."""
+        """Remove and return all broadcast jobs whose work key is in `runnable`."""
         count = len(self._to_spread)
         return self._to_spread.take(count, self._is_ready, runnable) if count else []
 
     @property
     def pinned(self) -> list[Life]:
-        """Members that may have parts in line."""
+        """The members whose pinned queue is not empty."""
         return [member for member, queue in self._pinned.items() if queue]
 
     def pinned_tasks(self, member: Life) -> dict[Work, int]:
-        """Task -> parts of that member in line."""
+        """Count the ids in the pinned queue of `member`, by work key."""
         return self._pinned[member].waiting(self._is_ready)
 
     def pinned_to(self, member: Life) -> list[JobId]:
-        """All parts of that member in line."""
+        """Return the ready jobs in the pinned queue of `member`."""
         return [job for job in dict.fromkeys(self._pinned[member]) if self._is_ready(job)]
 
     def waiting(self) -> dict[Work, int]:
-        """Task -> jobs in line: at least one, at most so many."""
+        """Count the ids in all queues by work key. Each count includes a ready job, and may include stale ids."""
         counts: dict[Work, int] = {}
         if not self:
             return counts
@@ -293,7 +296,7 @@ class ReadyLines:
         return [head for queue in self._queues() for head in queue.heads()]
 
     def rename(self, before: Life, now: Life) -> None:
-        """A member goes on under another life."""
+        """Move the pinned queue of a member that has rejoined to its new incarnation."""
         queue = self._pinned.pop(before, None)
         if queue is not None:
             queue.join(self._pinned.get(now, ReadyQueue()))
@@ -301,7 +304,7 @@ class ReadyLines:
         self._shared_first.discard(before)
 
     def prune(self) -> None:
-        """Drop every stale id."""
+        """Remove all stale ids."""
         for queue in self._queues():
             queue.prune(self._is_ready)
         self._pinned = {member: queue for member, queue in self._pinned.items() if queue}

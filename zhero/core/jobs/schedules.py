@@ -1,14 +1,15 @@
-"""The schedules of a shard: one plan per periodic task, and which live jobs are rounds.
+"""The replicated state of periodic tasks: one schedule per task, and the jobs that are its occurrences.
 
-A plan waits for `due_at_ms`; then `Advanced` begins a round. With scope "any" the plan is `running` until that round's
-job has ended, and the same entry that ends it says when the next one is due: one period after it (fixed delay), or at
-the first point of the grid that is still to come (fixed rate). With scope "all" the next due time is in `Advanced`
-itself. A stopped plan stays, for its number: that only grows, or a round would get the id of an earlier one.
+An *occurrence* is one scheduled run. When a schedule is due, a `ScheduleAdvanced` entry creates the job of the next
+occurrence. The next due time is then set as follows:
 
-Rounds by the calendar are numbered by the instants that they stand for, and no copy works these out: when such a round
-has ended, or the next one is not wanted, the owner says by `Planned` what follows.
+- With scope "any", the schedule waits until the job finishes. The next occurrence is due one period later (fixed
+  delay), or at the next multiple of the period (fixed rate).
+- With scope "all", the `ScheduleAdvanced` entry contains the next due time.
+- For a cron schedule, the owner computes the next time and appends `ScheduleSet`. Replicas never evaluate cron
+  expressions.
 
-Bounds: one plan per periodic task there has been; one round per live job of one.
+The table holds one schedule for each periodic task that has ever existed.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from ..schema.values import NO_JOB, JobId, after, planned_at_ms
 
 
 class Schedules:
-    """Plans and rounds, as the entries of their shard have made them."""
+    """The schedules of a shard and their live occurrences, as its log entries define them."""
 
     def __init__(self) -> None:
         self.plans: dict[str, Plan] = {}
-        self.rounds: dict[JobId, tuple[str, int]] = {}  # live job of a round -> task, number
+        self.rounds: dict[JobId, tuple[str, int]] = {}  # live job -> (task, occurrence number)
 
     def plan(self, entry: Planned) -> None:
-        """New, or changed; a round that is running goes on."""
+        """Create or replace a schedule. An occurrence that is running is not affected."""
         old = self.plans.get(entry.task)
         if old is not None and entry.number < old.number and not (old.by_calendar or entry.cron):
-            raise Bug(f"{entry} after {old}")
+            raise Bug(f"{entry} lowers the occurrence number of {old}")
         running = old.running if old is not None else NO_JOB
         self.plans[entry.task] = Plan(
             entry.task,
@@ -46,13 +47,14 @@ class Schedules:
         )
 
     def stop(self, entry: PlanStopped) -> None:
+        """Mark a schedule as stopped. It stays in the table so that its occurrence numbers are never reused."""
         self.plans[entry.task].stopped = True
 
     def advance(self, entry: Advanced) -> None:
-        """A round begins."""
+        """Record the start of a new occurrence."""
         plan = self.plans.get(entry.header.task)
         if plan is None or not plan.waits or entry.number <= plan.number:
-            raise Bug(f"{entry} after {plan}")
+            raise Bug(f"{entry} is not valid for schedule {plan}")
         plan.number, plan.is_new = entry.number, False
         if entry.due_at_ms:
             plan.due_at_ms = entry.due_at_ms
@@ -61,7 +63,7 @@ class Schedules:
         self.rounds[entry.job] = (plan.task, entry.number)
 
     def ended(self, job: JobId, at_ms: int) -> None:
-        """A job has ended: if it was a round, the next one is due when this says."""
+        """Set the next due time of a schedule if it was waiting for `job`, which finished at `at_ms`."""
         if job not in self.rounds:
             return
         task, _ = self.rounds.pop(job)
@@ -73,10 +75,11 @@ class Schedules:
         if plan.fixed_rate:
             plan.due_at_ms += max(0, (at_ms - plan.due_at_ms) // period + 1) * period
         else:
-            plan.due_at_ms = max(plan.due_at_ms, after(at_ms, period))  # it may have been planned anew meanwhile
+            # the schedule may have been changed during the run
+            plan.due_at_ms = max(plan.due_at_ms, after(at_ms, period))
 
     def take_in(self, plans: list[Plan], rounds: list[tuple[JobId, str, int]]) -> None:
-        """They come from another shard."""
+        """Add schedules and their live occurrences from another shard."""
         for plan in plans:
             self.plans[plan.task] = replace(plan)
         for job, task, number in rounds:
@@ -85,23 +88,28 @@ class Schedules:
             plan.number = max(plan.number, number)
 
     def give_away(self, job: JobId) -> None:
-        """A job that may be a round goes to another home."""
+        """Forget a job that is moving to another primary, in case it is an occurrence."""
         task, _ = self.rounds.pop(job, ("", 0))
         if task and self.plans[task].running == job:
             self.plans[task].running = NO_JOB
 
     def check(self) -> None:
-        """Raises:
-        Bug: an invariant does not hold.
+        """Check that the schedules and the live occurrences agree.
+
+        Raises:
+            Bug: An invariant does not hold.
         """
         for plan in self.plans.values():
             task, number = self.rounds.get(plan.running, ("", 0))
             if plan.running != NO_JOB and (task != plan.task or self._is_to_come(plan, number)):
-                raise Bug(f"{plan} waits for a round that is not live")
+                raise Bug(f"{plan} waits for an occurrence that is not live")
         for task, number in self.rounds.values():
             if self._is_to_come(self.plans[task], number):
-                raise Bug(f"round {number} of {task} is live, and not made yet")
+                raise Bug(f"occurrence {number} of {task} is live, but its schedule has not reached it")
 
     def _is_to_come(self, plan: Plan, number: int) -> bool:
-        """Whether its schedule has not made that round yet. One that was made by a wrong clock may be ahead of it."""
+        """Return whether `schedule` has not reached occurrence `number` yet.
+
+        Cron occurrences are exempt, because a wrong clock may have created one ahead of its schedule.
+        """
         return number > plan.number and not planned_at_ms(number)

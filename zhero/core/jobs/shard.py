@@ -1,12 +1,10 @@
-"""What is to be done: a shard of jobs.
+"""The shard: a set of jobs that changes only by applying log entries in order.
 
-All jobs a member is home of form its shard: one ordered log of entries, applied here one after the other. The rule
-above all others: a job changes only in `Shard.apply`, by an entry, and only by a step that the table of
-`transitions.py` has. What a race has overtaken is dropped before an entry is made of it (`allows`); any other step is a
-`Bug`.
+A job changes only in `Shard.apply`, and only by a transition that `transitions.py` lists. Every node that applies the
+same entries therefore has the same shard. Before the primary appends an entry that a race may have made obsolete, it
+asks `Shard.allows`. Applying an entry without a valid transition raises `Bug`.
 
-So whoever applies the same entries has the same shard. Here stands what each entry does; what there is of a job is in
-`store.py`, and which one is next in `queue.py`.
+This module defines the effect of each entry. `store.py` stores the jobs, and `queue.py` orders them.
 """
 
 from __future__ import annotations
@@ -60,13 +58,13 @@ from .transitions import STEPS
 
 
 class Shard(Queue):
-    """The jobs and schedules of one home, as its entries have made them."""
+    """The jobs and schedules of one primary, built by applying the entries of its log."""
 
     def __init__(self, name: ShardName, home: Life, epoch: int, limits: Limits, *, is_claimed: bool = True) -> None:
-        """`is_claimed`: as for a `Queue`."""
+        """Create an empty shard. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
         super().__init__(name, home, epoch, limits, is_claimed=is_claimed)
-        self.given: list[JobId] = []  # to other homes, since the engine last took them
-        self._batch: list[Put] = []  # parts of a batch whose last one is still to come
+        self.given: list[JobId] = []  # jobs moved to other primaries since the engine last read this list
+        self._batch: list[Put] = []  # the entries of a batch whose last entry has not arrived yet
         self._apply: dict[type[Entry], Callable[..., None]] = {
             Put: self._put,
             Due: self._become_due,
@@ -94,10 +92,10 @@ class Shard(Queue):
         }
 
     def allows(self, job: JobId, entry: type[Entry]) -> bool:
-        """Whether the step may be made now; False: a race has overtaken it, ignore it.
+        """Return whether an entry of this type may be applied to `job`. False means that a race made it obsolete.
 
         Raises:
-            Bug: the table has no such row.
+            Bug: `TRANSITIONS` has no row for the state of the job and this entry type.
         """
         return self._next(job, entry) is not None
 
@@ -106,33 +104,33 @@ class Shard(Queue):
         try:
             return STEPS[state, entry]
         except KeyError:
-            raise self._bug(f"{entry.__name__} of job {job:032x} in state {state.value}") from None
+            raise self._bug(f"no transition for {entry.__name__} on job {job:032x} in state {state.value}") from None
 
     def apply(self, entry: Entry) -> None:
-        """Take the next entry of the shard.
+        """Apply the next entry of the log.
 
         Raises:
-            Bug: it is a step that `STEPS` does not have, or one that it ignores.
+            Bug: `TRANSITIONS` does not list the transition, or marks it as ignored.
         """
         self.last += 1
         self._apply[type(entry)](entry)
 
     def join(self, entry: Put) -> None:
-        """More jobs of the last entry, which was a put of jobs alike."""
+        """Add the jobs of `entry` as part of the last entry, a `Put` with the same header and timestamps."""
         self._put_now(entry)
 
     @property
     def batch(self) -> list[Put]:
-        """The last entries, if they are parts of a batch that is open: its jobs are in no queue yet."""
+        """The entries of an incomplete batch at the end of the log. Their jobs are not in the shard yet."""
         return list(self._batch)
 
     def _must(self, job: JobId, entry: Entry) -> State:
         to = self._next(job, type(entry))
         if to is None:
-            raise self._bug(f"{entry} of job {job:032x} should have been ignored")
+            raise self._bug(f"{entry} for job {job:032x} should have been ignored")
         return to
 
-    # --- the way of a job ---------------------------------------------------------------------------------------------
+    # --- job life cycle -----------------------------------------------------------------------------------------------
 
     def _put(self, entry: Put) -> None:
         if entry.more:
@@ -151,7 +149,7 @@ class Shard(Queue):
             return
         head = self.headers.number(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
         queue = self.delayed if due_at_ms else self.ready
-        if len(entry.jobs) == 1:  # the same as below, at a third of its price
+        if len(entry.jobs) == 1:  # fast path: a third of the cost of the general case
             ((job, params),) = entry.jobs
             if job in self:
                 self._must(job, entry)
@@ -161,7 +159,7 @@ class Shard(Queue):
         else:
             new = dict(entry.jobs)
             if len(new) < len(entry.jobs):
-                raise self._bug(f"a job is twice in {entry}")
+                raise self._bug(f"a job id appears twice in {entry}")
             if not self._has_none(new):
                 for job in new:
                     self._must(job, entry)
@@ -179,7 +177,7 @@ class Shard(Queue):
             self._line_up(header, jobs)
 
     def _put_records(self, entry: Put) -> None:
-        """Jobs whose header is their own have records at once: queued ones would keep that header for ever."""
+        """Insert jobs with an unshared header as records. As packed jobs, they would grow the header table for ever."""
         due_at_ms = entry.due_at_ms
         state = State.DELAYED if due_at_ms else State.READY
         for job, params in entry.jobs:
@@ -191,7 +189,7 @@ class Shard(Queue):
         self._tidy()
 
     def _become_due(self, entry: Due) -> None:
-        mark, alike = b"", list[JobId]()  # the header of those that come next, by number, and they
+        mark, alike = b"", list[JobId]()  # consecutive jobs with the same header are queued together
         for job in entry.jobs:
             held = self.delayed.pop(job, None)
             if held is not None and held[:4] == mark:
@@ -217,7 +215,7 @@ class Shard(Queue):
             self.keep_paces(entry.paces)
         ready, rounds, to = self.ready, self.rounds, entry.to
         claims, claimed = self.claims, self.claimed
-        head, claim = b"", None  # jobs enqueued together share their head
+        head, claim = b"", None  # jobs that were enqueued together have the same prefix
         fresh = 0
         try:
             for job in entry.jobs:
@@ -231,13 +229,13 @@ class Shard(Queue):
                 claims[job] = claim
                 claimed[job] = held
                 fresh += 1
-        finally:  # of a damaged journal, entries that make no sense are passed over: those before the wrong one count
+        finally:  # replay of a damaged journal skips an invalid entry, so count the jobs that were already assigned
             if fresh:
                 self._tally[State.LENT] += fresh
                 self.lent[to] = self.lent.get(to, 0) + fresh
 
     def _lend_record(self, job: JobId, held: bytes | None, entry: Lent) -> None:
-        """One that was claimed before, or is a round: `held`, as it was ready."""
+        """Assign a job that needs a record. `packed` is its packed form, or None if it already has a record."""
         if held is None:
             self._must(job, entry)
             record = self.record_of(job)
@@ -254,7 +252,8 @@ class Shard(Queue):
             record = self.record_of(job)
             record.attempt -= 1
             self._come_back(record, has_begun=False)
-            if record.target is not None and record.header.scope == "any":  # its home fell silent when it was lent
+            # an at-most-once job from an unreachable primary
+            if record.target is not None and record.header.scope == "any":
                 self._move(record, State.DOUBTFUL)
                 continue
             self._move(record, State.READY)
@@ -275,7 +274,7 @@ class Shard(Queue):
 
     def _end(self, entry: Done) -> None:
         match entry.jobs, entry.outcomes:
-            case [job], [outcome] if job in self.claims:  # the same as for many, at a third of the price
+            case [job], [outcome] if job in self.claims:  # fast path: a third of the cost of the general case
                 claim, size = self.claims.pop(job), len(self.claimed.pop(job)) - HEAD
                 self._close_alike(EndedAlike([job], claim.header, claim.to, [outcome], entry.at_ms), size)
             case _:
@@ -284,7 +283,7 @@ class Shard(Queue):
     def _end_many(self, entry: Done) -> None:
         claims, claimed, rounds, at_ms = self.claims, self.claimed, self.rounds, entry.at_ms
         alike, status = EndedAlike([], None, None, [], at_ms), SUCCEEDED.status
-        claim: Claim | None = None  # of those that are alike; None: they have records
+        claim: Claim | None = None  # shared by the jobs in `group`; None if they have records
         size = 0
         for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             its = claims.pop(job, None)
@@ -350,7 +349,7 @@ class Shard(Queue):
         self._tidy()
 
     def _keep(self, record: Record, entry: RetryAt, started_at_ms: int) -> None:
-        """A step of a flow has succeeded: to people it has ended, and it sleeps until the others have its result."""
+        """Report a successful workflow step as finished. It stays in the shard to keep its result for later steps."""
         if self._limited is not None:
             self._limited.leave(record.job)
         executor = self._take_back(record)
@@ -418,7 +417,7 @@ class Shard(Queue):
         self.bytes += record.size
         self.memory.revive(job)
         if record.keyed:
-            self.keyed.add(job)  # so that it is remembered from its second end on
+            self.keyed.add(job)  # remember the keyed id again when the job finishes for the second time
         self._line_up(record.header, [job], record.target)
 
     def _drop(self, entry: LetterDropped) -> None:
@@ -438,28 +437,28 @@ class Shard(Queue):
         parts = self.parts[entry.job] = Parts({}, dict.fromkeys(entry.skipped, skipped))
         header = record.header
         if header.key or header.unique is not None:
-            header = replace(header, key="", unique=None)  # each part is a job of its own
+            header = replace(header, key="", unique=None)  # the key and the unique key belong to the parent only
         for member in entry.members:
             job = part_id(entry.job, member.node)
             part = Record(job, header, record.params, record.enqueued_at_ms, State.READY)
             part.parent, part.target = entry.job, member
-            self.dead.pop(job, None)  # of an older job with this id, which was a caller's own
+            self.dead.pop(job, None)  # a dead letter of an earlier broadcast with the same keyed id
             self.records[job] = part
             self._tally[State.READY] += 1
             self.bytes += part.size
             parts.open[job] = member
             self._line_up(part.header, [job], member)
 
-    # --- members and homes --------------------------------------------------------------------------------------------
+    # --- membership changes and moves between shards ------------------------------------------------------------------
 
     def _adopt(self, entry: Adopted) -> None:
         for job, attempt in zip(entry.jobs, entry.attempts, strict=True):
             self._must(job, entry)
             record = self._record(job)
             record.attempt = max(record.attempt, attempt)
-            record.tries = min(record.tries, record.attempt - 1)  # two ran it as this attempt: it counts once
+            record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
             if record.state is State.DOUBTFUL:
-                record.target = None  # it is known now who has it
+                record.target = None  # the worker is known now, so the job is no longer in doubt
             self._lend_to(record, entry.to)
             if self._limited is not None and record.header.limits:
                 self._limited.adopt(job)
@@ -488,7 +487,7 @@ class Shard(Queue):
         self._rename(entry.before, entry.now)
 
     def _rename(self, before: Life, now: Life) -> None:
-        """What a member holds, or alone may run, is its next life's."""
+        """Move the assignments and pinned jobs of a member from its old incarnation to its new one."""
         if before in self.lent:
             self.lent[now] = self.lent.pop(before) + self.lent.get(now, 0)
         for record in (*self.records.values(), *self.dead.values()):
@@ -502,7 +501,7 @@ class Shard(Queue):
         self.withheld.rename(before, now)
 
     def _restart(self, before: Life) -> None:
-        """Parts of "all" jobs that were for the old process, and that it had not begun, are for the new one."""
+        """Start a new epoch, and pin the unassigned child jobs of the primary's old process to its new process."""
         self.epoch += 1
         for record in (*self.records.values(), *self.dead.values()):
             if record.target == before and record.executor is None:
@@ -531,7 +530,10 @@ class Shard(Queue):
         self.leave_out(entry.jobs)
 
     def leave_out(self, jobs: Iterable[JobId]) -> None:
-        """Another home has these. By itself it is for a copy which that home is made of, and that is dropped then."""
+        """Remove jobs that now belong to another primary.
+
+        Call this without a log entry only on a replica that is being taken over and will then be dropped.
+        """
         for job in jobs:
             if job in self.dead:
                 self.steps.forget(self.dead.pop(job))

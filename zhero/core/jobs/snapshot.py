@@ -1,6 +1,7 @@
-"""A shard in pieces, as it goes to a copy, a taker-over or an heir: `Shard.take_in` of them all makes the same shard.
+"""Export of a shard as a sequence of chunks, for replication, takeover and handoff.
 
-A piece has about the size that is asked for, so that no turn is long and nothing urgent waits behind a large frame.
+Passing all chunks to `Shard.import_chunk` recreates the shard. Chunks are small, so that building one does not block
+the event loop and urgent messages do not wait behind a large frame.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from ..schema.values import JobId, Pace, State
 from .shard import Shard
 
 AT_ONCE_COUNT = 1_000
-"""Jobs of a line that are looked up together."""
+"""Number of ready job ids that `drain_jobs` reads at a time."""
 CHUNK_BYTES = 128 * 1024
-"""About how much of a shard goes into one piece of it."""
+"""Default approximate size of one chunk."""
 
 
 def export_all(shard: Shard) -> Iterator[Chunk]:
-    """The shard in pieces: what `take_in` makes of them all is the same shard."""
+    """Yield all live jobs, dead letters and stored results of `shard` in chunks."""
     piece = Piece(shard, CHUNK_BYTES)
     yield from _fill_jobs(shard, piece, [*shard.live(), *shard.dead])
     yield from _fill_memory(shard, piece, shard.memory.jobs())
@@ -28,16 +29,17 @@ def export_all(shard: Shard) -> Iterator[Chunk]:
 
 
 def export_jobs(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
-    """These live jobs and dead letters, in pieces of about that size."""
+    """Yield the given live jobs and dead letters in chunks of about `size_bytes`."""
     piece = Piece(shard, size_bytes)
     yield from _fill_jobs(shard, piece, jobs)
     yield piece.take()
 
 
 def move_out(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
-    """What waits in a copy, in the order in which it is claimed or due, and its dead letters; pieces as above.
+    """Yield the jobs of a replica in chunks, in dispatch order, followed by its dead letters.
 
-    It leaves the copy as it is told, which is of no more use: so no turn has to free a million jobs at once.
+    Each job is removed from the replica as it is exported, so that no single loop iteration has to free a million jobs.
+    The replica cannot be used afterwards.
     """
     piece = Piece(shard, size_bytes)
     for job in _waiting(shard):
@@ -49,7 +51,7 @@ def move_out(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
 
 
 def _waiting(shard: Shard) -> Iterator[JobId]:
-    """Whoever asks takes each out before the next."""
+    """Yield the jobs of `shard` in dispatch order. The caller must remove each job before it asks for the next."""
     while shard.ready:
         yield from list(islice(shard.ready, AT_ONCE_COUNT))
     yield from shard.take_delayed()
@@ -58,14 +60,14 @@ def _waiting(shard: Shard) -> Iterator[JobId]:
 
 
 def export_memory(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
-    """What is remembered of these by then, in pieces of about that size; it may change between two of them."""
+    """Yield the stored results of `jobs` in chunks of about `size_bytes`. The store may change between chunks."""
     piece = Piece(shard, size_bytes)
     yield from _fill_memory(shard, piece, jobs)
     yield piece.take()
 
 
 def export_plans(shard: Shard) -> Chunk:
-    """The schedules, which live jobs are rounds, and when limits let jobs begin: after all pieces with jobs."""
+    """Return a chunk with the schedules, occurrences and rate limiter states. Send it after the chunks with jobs."""
     plans = [replace(plan) for plan in shard.plans.values()]
     paces = [Pace(name, value, until_ms) for (name, value), until_ms in shard.paces.items()]
     return Chunk(plans=plans, rounds=[(job, task, number) for job, (task, number) in shard.rounds.items()], paces=paces)
@@ -79,7 +81,7 @@ def _fill_jobs(shard: Shard, piece: Piece, jobs: Iterable[JobId]) -> Iterator[Ch
 
 
 def _fill_in(shard: Shard, piece: Piece, job: JobId) -> None:
-    """A live job or a dead letter; a part of an "all" job comes with that."""
+    """Add a live job or a dead letter to `builder`. A child job is skipped, because it is added with its parent."""
     if (held := shard.ready.get(job)) is not None:
         piece.queued("ready", job, held, shard.keyed)
     elif (held := shard.delayed.get(job)) is not None:
@@ -98,7 +100,7 @@ def _fill_memory(shard: Shard, piece: Piece, jobs: Iterable[JobId]) -> Iterator[
 
 
 class Piece:
-    """A chunk that is being filled with what a shard has, up to about so many bytes."""
+    """A builder that fills chunks of about `size_bytes` with the contents of a shard."""
 
     def __init__(self, shard: Shard, size_bytes: int) -> None:
         self._shard = shard
@@ -106,20 +108,20 @@ class Piece:
         self._size_bytes = size_bytes
         self.chunk = Chunk(epoch=self._epoch)
         self.size = 0
-        self._numbers: dict[bytes, bytes] = {}  # of headers, in the shard -> in the chunk
+        self._numbers: dict[bytes, bytes] = {}  # header number in the shard -> header number in the chunk
 
     @property
     def is_full(self) -> bool:
         return self.size >= self._size_bytes
 
     def take(self) -> Chunk:
-        """The chunk, and begin the next one."""
+        """Return the current chunk and start a new one."""
         chunk, self.chunk, self.size = self.chunk, Chunk(epoch=self._epoch), 0
         self._numbers = {}
         return chunk
 
     def queued(self, queue: str, job: JobId, held: bytes, keyed: Container[JobId]) -> None:
-        """One that nobody has claimed yet. `keyed`: jobs whose ids are the callers' own."""
+        """Add a packed job to the "ready" or "delayed" list. `keyed` contains the jobs with caller-chosen ids."""
         chunk, before = self.chunk, held[:4]
         number = self._numbers.get(before)
         if number is None:
@@ -133,7 +135,7 @@ class Piece:
         self.size += len(held) + 40
 
     def claimed(self, job: JobId) -> None:
-        """One that was claimed once or more; an "all" job with all its open parts."""
+        """Add a job that has a record. For a broadcast job, also add its unfinished child jobs."""
         shard, chunk = self._shard, self.chunk
         parts = shard.parts.get(job)
         for one in (job, *(parts.open if parts is not None else ())):
@@ -147,7 +149,7 @@ class Piece:
             chunk.parts.append(SpreadOut(job, list(parts.open.items()), list(parts.ended.items())))
 
     def add_claimed(self, other: Chunk) -> None:
-        """What `claimed` has put into another one."""
+        """Add the records that `add_recorded` has put into another chunk."""
         self.chunk.records += other.records
         self.chunk.parts += other.parts
         self.chunk.keyed += other.keyed

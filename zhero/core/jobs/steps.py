@@ -1,11 +1,8 @@
-"""Which jobs are steps of which flow, and which of them have changed since their home last looked.
+"""An index of the jobs that belong to each workflow, and of their recent changes.
 
-A flow is no more than its jobs: one that stands for all of it, and one for each step. What a step needs, and which of
-its params are results of others, stands in its header (`Step`). So this is an index, made of the jobs alone: whoever
-takes a shard over has it, and there is no counter that could get lost. `dispatch/flows.py` goes on with them.
-
-State: flow -> its jobs, live ones and dead letters; those that have succeeded; what is new. Bound: the jobs of the
-shard.
+A workflow consists only of jobs: a root job for the whole workflow, and one job for each step. The header of a step
+lists its dependencies and inputs (`StepSpec`). This index is derived from those jobs, so every replica has it and a
+failover loses nothing. `dispatch/flows.py` uses it to advance the workflows.
 """
 
 from __future__ import annotations
@@ -17,19 +14,19 @@ from ..schema.records import Record
 from ..schema.values import JobId, Progress, State, step_id
 
 NAMED_COUNT = 3
-"""So many are named to people of what a step waits for."""
+"""Maximum number of task names that are shown as the dependencies of a waiting step."""
 LOOKED_AT_COUNT = 100
-"""So many of the steps that it needs are looked at for that."""
+"""Maximum number of dependencies that are examined to find the task names to show."""
 
 
 class Steps:
-    """The jobs of a shard that are in flows.
+    """The jobs of a shard that belong to workflows. A workflow is identified by its root job.
 
     Attributes:
-        jobs: flow -> its jobs, that which stands for it included.
-        kept: those that have succeeded, and keep their results.
-        news: flow -> its jobs that have come, ended or gone; the home takes them out.
-        late: flows with which the home has more to do than in one turn.
+        jobs: The live jobs and dead letters of each workflow, including the root job.
+        completed: The steps that have succeeded and keep their results for later steps.
+        changed: The jobs of each workflow that were added, finished or removed. The primary consumes this.
+        deferred: The workflows with work that did not fit into the last loop iteration.
     """
 
     __slots__ = ("jobs", "kept", "late", "news")
@@ -41,7 +38,7 @@ class Steps:
         self.late: dict[JobId, None] = {}
 
     def note(self, record: Record) -> None:
-        """It is here, live or as a dead letter, and not as it was."""
+        """Index a live job or dead letter that is new or has changed. A job outside a workflow is ignored."""
         step = record.header.step
         if step is None:
             return
@@ -53,7 +50,7 @@ class Steps:
             self.kept.pop(record.job, None)
 
     def awaited(self, record: Record, live: Mapping[JobId, Record]) -> tuple[str, ...]:
-        """For people: tasks of steps that this one waits for; of the flow itself, of those that run or can."""
+        """Return, for display, the tasks that a waiting step depends on, or the active tasks for a root job."""
         step = record.header.step
         if step is None or not record.waits:
             return ()
@@ -66,12 +63,12 @@ class Steps:
         return tuple(islice(dict.fromkeys(it.header.task for it in found), NAMED_COUNT))
 
     def progress(self, flow: JobId) -> Progress:
-        """How many of its jobs have succeeded, of those that there are by now."""
+        """Return how many jobs of a workflow have succeeded, out of those that exist so far."""
         jobs = self.jobs[flow].keys()
         return Progress(len(jobs & self.kept.keys()), len(jobs) - 1)
 
     def forget(self, record: Record) -> None:
-        """It is here no more."""
+        """Remove a job that has left the shard from the index."""
         step = record.header.step
         if step is None:
             return

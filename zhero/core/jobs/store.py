@@ -1,16 +1,16 @@
-"""Where the jobs of a shard are kept, and what is known of each.
+"""Storage for the jobs of a shard.
 
-A live job is in one place, and is there no more than it has to be. One that nobody has claimed yet is bytes under an
-integer, unseen by the garbage collector: number of its header, when it was enqueued, when it is due, its params. A
-`Record` exists from its first claim to its end; but most jobs end without anything else having happened to them, so
-those that were lent for the first time, and of which nobody has asked more, stay bytes with one `Claim` for all that
-were lent together. `records` makes their records.
+A live job is stored in exactly one of three forms, the cheapest that is sufficient:
 
-Of a job that has ended only a dead letter is left, or what `History` remembers; the next round of a schedule may be due
-then (`Schedules`). How many jobs there are in each state and with each executor, and how large they are, is counted
-along.
+- *Packed*: a job that was never assigned is one `bytes` value, which the garbage collector does not track. It consists
+  of a prefix (header number, enqueue time, due time) and the arguments.
+- *In an in-flight batch*: most jobs are assigned once and then finish. They stay packed, and the jobs that were
+  assigned together share one `InFlightBatch`.
+- *As a record*: every other job has a mutable `JobRecord`. Reading `JobStore.records` converts all in-flight batches to
+  records.
 
-Bounds: `Limits` names one for each container. The checks are the invariants.
+A finished job leaves only a dead letter or data in the `ResultStore`. The store also counts jobs by state and by
+worker, and their total size. `Limits` bounds each container, and `JobStore.check` lists the invariants.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from .unique import UniqueJobs
 
 PACES_MAX_COUNT = 10_000
 NAMED_MAX = 1000
-"""Names that are over are suffered in so many places, however few jobs are live; else in as many as these."""
+"""Number of stale keys that the index of runtime schedules may hold, in addition to one for each job record."""
 INSTANT_MASK = (1 << 48) - 1
-"""An instant has six bytes in the head of a queued job."""
+"""Mask for one six-byte timestamp in the prefix of a packed job."""
 _AT_ONCE, _LATEST = bytes(6), b"\xff" * 6
-"""When a job is due, as `ready` and `delayed` have it."""
+"""The smallest and the largest timestamp, as encoded in the prefix of a packed job."""
 _RAN = frozenset(Status) - {Status.CANCELLED, Status.LOST}
 
 
 def has_text(info: JobInfo, text: str) -> bool:
-    """Whether a job has that text in its params, or in the error of its last run.
+    """Return whether `text` occurs in the arguments of a job or in the error of its last run.
 
-    Params of a task that has secret ones are not looked through: who can ask often enough could guess them.
+    The arguments of a task with sensitive arguments are not searched, because repeated searches could reveal them.
     """
     failure = None if info.outcome is None else info.outcome.failure
     in_error = failure is not None and text in f"{failure.kind}: {failure.message}"
@@ -56,7 +56,7 @@ def _both(one: Collection[JobId], other: Collection[JobId]) -> list[JobId]:
 
 
 class Store:
-    """The jobs and schedules of one home, as they are now."""
+    """The current jobs, dead letters, schedules and results of one shard."""
 
     def __init__(self, name: ShardName, home: Life, epoch: int, limits: Limits) -> None:
         self.name: ShardName = name
@@ -65,33 +65,33 @@ class Store:
         self.limits = limits
         self.ready: dict[JobId, bytes] = {}
         self.delayed: dict[JobId, bytes] = {}
-        self._records: dict[JobId, Record] = {}  # claimed once or more, and not ended
-        self.claims: dict[JobId, Claim] = {}  # the same, lent once: those whose records nobody has needed yet
-        self.claimed: dict[JobId, bytes] = {}  # of those; as in `ready`
-        self.dead: dict[JobId, Record] = {}  # oldest first; bound: dead_max_count
-        self.parts: dict[JobId, Parts] = {}  # of each record in state SPREAD
+        self._records: dict[JobId, Record] = {}  # live jobs that have a record
+        self.claims: dict[JobId, Claim] = {}  # jobs on their first assignment that have no record yet
+        self.claimed: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
+        self.dead: dict[JobId, Record] = {}  # oldest first; at most `dead_max_count`
+        self.parts: dict[JobId, Parts] = {}  # for each record in state BROADCAST
         self._schedules = Schedules()
         self.plans = self._schedules.plans
         self.rounds = self._schedules.rounds
-        self.headers = Headers()  # of `ready` and `delayed`
-        self.memory = History(limits)  # of those that ended
-        self.keyed: set[JobId] = set()  # live jobs whose ids are the callers' own
+        self.headers = Headers()  # for the packed jobs
+        self.memory = History(limits)
+        self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
         self.unique = UniqueJobs(self._records)
-        self._progress: dict[JobId, Progress] = {}  # of runs that go on; for people, and not copied
+        self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.steps = Steps()
-        self._named: dict[str, JobId] = {}  # key -> the last job of `PLANS` that had it; maybe over
-        self.endings: list[Ending | EndedAlike] = []  # since the engine last took them
-        self.bytes: int = 0  # params of all live jobs
-        self.lent: dict[Life, int] = {}  # executor -> jobs it holds; no zeros
-        self._tally = dict.fromkeys(State, 0)  # records by state
-        self._limited: Limited | None = None  # until a job that has limits is ready
-        self.paces: dict[PlaceKey, int] = {}  # of limits -> ms; the latest last; bound: PACES_MAX_COUNT
+        self._named: dict[str, JobId] = {}  # key -> its latest `SCHEDULE_TASK` job, which may have finished
+        self.endings: list[Ending | EndedAlike] = []  # since the engine last read this list
+        self.bytes: int = 0  # total payload size of all live jobs
+        self.lent: dict[Life, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
+        self._tally = dict.fromkeys(State, 0)  # number of records in each state
+        self._limited: Limited | None = None  # created when the first job with limits becomes ready
+        self.paces: dict[PlaceKey, int] = {}  # pool -> time until which it is used up; least recently set first
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     @property
     def records(self) -> dict[JobId, Record]:
-        """All that were claimed once or more and have not ended, in the order of their first claims."""
+        """The records of all live jobs that are not packed. Reading this converts in-flight batches to records."""
         if self.claims:
             self._records.update(self._made_of_claims())
             self.claims.clear()
@@ -99,7 +99,7 @@ class Store:
         return self._records
 
     def named(self, key: str) -> JobId | None:
-        """The live job of `PLANS` with this key, of several the one that came last."""
+        """Return the newest job of the runtime schedule with this key, or None if that job is not live."""
         job = self._named.get(key)
         return job if job is not None and job in self._records else None
 
@@ -109,23 +109,23 @@ class Store:
             self._named = {key: job for key, job in self._named.items() if job in self._records}
 
     def peek(self) -> dict[JobId, Record]:
-        """The same for those who only look: what is but claimed goes on without a record."""
+        """Return a copy of `records` without converting the in-flight batches."""
         return self._records | self._made_of_claims()
 
     def record(self, job: JobId) -> Record | None:
-        """That of one job: others are made only if it is one of those that have none yet."""
+        """Return the record of `job`, or None. In-flight batches are converted only if the job is in one."""
         return (self.records if job in self.claims else self._records).get(job)
 
     def record_of(self, job: JobId) -> Record:
-        """The same for a job that was claimed, and has not ended."""
+        """Return the record of a job that is known to have a record or to be in an in-flight batch."""
         return (self.records if job in self.claims else self._records)[job]
 
     def look_at(self, job: JobId) -> Record | None:
-        """The same for those who only look: if it is but claimed, it goes on without a record."""
+        """Return the record of `job` for reading only, or None. No in-flight batch is converted."""
         return self._made_of_claim(job, self.claims[job]) if job in self.claims else self._records.get(job)
 
     def claimed_jobs(self) -> list[JobId]:
-        """All that have a record, or would have one."""
+        """Return all jobs that have a record or are in an in-flight batch."""
         return [*self._records, *self.claims]
 
     def _made_of_claims(self) -> dict[JobId, Record]:
@@ -142,22 +142,22 @@ class Store:
         )
 
     def is_live(self, job: JobId) -> bool:
-        """Whether it is to run here, or runs."""
+        """Return whether `job` is in this shard and has not finished."""
         return job in self.ready or job in self.claims or job in self.delayed or job in self._records
 
     def known(self, jobs: Collection[JobId]) -> list[JobId]:
-        """Those that are live, dead letters, or remembered to have ended. Most of the time none is."""
+        """Return those of `jobs` that are live, are dead letters, or are known to have finished."""
         if len(jobs) > 1 and self._has_none(jobs) and self.memory.has_none(jobs):
             return []
         return [job for job in jobs if job in self or job in self.memory]
 
     def here(self, jobs: Mapping[JobId, object]) -> set[JobId]:
-        """Those that are live, or dead letters. Cost: no call of Python for any."""
+        """Return the keys of `jobs` that are live or dead letters. This makes no Python call per job."""
         places = (self.ready, self.delayed, self.claims, self._records, self.dead)
         return set[JobId]().union(*[kept.keys() & jobs.keys() for kept in places if kept])
 
     def never_had(self, jobs: Collection[JobId]) -> bool:
-        """Whether none of these is here, or `is_over`: most of the time none is, and that is seen soon."""
+        """Return whether this shard has no trace of any of `jobs`. This is a fast test for the common case."""
         return self._has_none(jobs) and self.memory.has_none(jobs) and self.memory.took_none(jobs)
 
     def _has_none(self, jobs: Collection[JobId]) -> bool:
@@ -165,28 +165,28 @@ class Store:
         return not any(kept and not kept.keys().isdisjoint(jobs) for kept in places)
 
     def __len__(self) -> int:
-        """Live jobs; dead letters are none."""
+        """Return the number of live jobs, which excludes dead letters."""
         return len(self.ready) + len(self.delayed) + len(self.claims) + len(self._records)
 
     def live(self) -> Iterator[JobId]:
-        """Every live job, in no order that matters."""
+        """Iterate over all live jobs in no particular order."""
         yield from self.ready
         yield from self.delayed
         yield from self._records
         yield from self.claims
 
     def every(self, *, dead: bool) -> list[JobId]:
-        """Every live job, or every dead letter, as it is at this moment."""
+        """Return a new list of all dead letters if `dead` is true, and of all live jobs otherwise."""
         return [*self.dead] if dead else [*self.ready, *self.delayed, *self._records, *self.claims]
 
     def in_states(self, states: Collection[State]) -> list[JobId]:
-        """The live jobs that are in one of these states at this moment. Cost: those jobs, and all that were claimed."""
+        """Return the live jobs that are in one of `states`. The cost is linear in the result plus all records."""
         places = ((State.READY, self.ready), (State.DELAYED, self.delayed), (State.LENT, self.claims))
         unclaimed = [job for state, jobs in places if state in states for job in jobs]
         return [*unclaimed, *[job for job, record in self._records.items() if record.state in states]]
 
     def having(self, jobs: Sequence[JobId], text: str) -> list[JobId]:
-        """Those of these that have that text in their params or their error: see `has_text`."""
+        """Return those of `jobs` whose arguments or last error contain `text`, as `has_text` defines it."""
         data, found = text.encode(errors="replace"), list[JobId]()
         for job in jobs:
             held = self.ready.get(job) or self.delayed.get(job)
@@ -198,7 +198,7 @@ class Store:
         return found
 
     def waits_ms(self, now_ms: int) -> int:
-        """For how long the one could run already that was ready first, of those that were never claimed; 0: none."""
+        """Return how long the oldest packed ready job has been ready, or 0 if there is none."""
         held = next(iter(self.ready.values()), None)
         if held is None:
             return 0
@@ -206,21 +206,19 @@ class Store:
         return max(1, now_ms - max(enqueued_at_ms, due_at_ms))
 
     def common(self, other: Store) -> set[JobId]:
-        """Live jobs that the other one has as well, in whatever state. Cost: the fewer of the two."""
+        """Return the jobs that are live in both stores. The cost is linear in the size of the smaller store."""
         places = [[it for it in (one.ready, one.delayed, one.claims, one._records) if it] for one in (self, other)]
         return {job for mine in places[0] for its in places[1] for job in _both(mine, its)}
 
     def places(self, jobs: Sequence[JobId], task: str | None, last: Place | None = None) -> tuple[int, list[Place]]:
-        """Where these stand in lists (`JobInfo.place`): those of that task, without parents of parts.
+        """Count the given jobs for a listing, and return the count and their sort keys (`JobInfo.sort_key`).
 
-        Cost: a fifth of a us for a job that nobody has claimed and that stands behind `last`, so that a million can be
-        looked through.
+        Broadcast jobs are skipped, because their child jobs are listed. A packed job that sorts after `last` costs
+        about 0.2 microseconds, so a million jobs can be scanned.
 
         Args:
-            last: where those that stand behind it are of no interest; some of them may be told all the same.
-
-        Returns:
-            How many there are, and the places.
+            task: The only task to include, or None for all tasks.
+            last: The last sort key that the caller needs. Jobs after it are counted, but their keys may be omitted.
         """
         ready, delayed = self.ready, self.delayed
         numbers = None if task is None else self.headers.numbers_of(task)
@@ -235,7 +233,7 @@ class Store:
                     at = held[10:HEAD]
                     if at == _AT_ONCE:
                         at = held[4:10]
-                    if at <= until:  # bytes of one length compare as the numbers do
+                    if at <= until:  # big-endian bytes of equal length compare like their numbers
                         places.append((int.from_bytes(at), job))
                 continue
             info = self.info(job)
@@ -257,7 +255,7 @@ class Store:
         return State.DEAD if job in self.dead else State.ABSENT
 
     def count(self, state: State) -> int:
-        """Jobs in that state."""
+        """Return the number of jobs in `state`."""
         if state is State.READY:
             return len(self.ready) + self._tally[state]
         if state is State.DELAYED:
@@ -266,24 +264,24 @@ class Store:
 
     @property
     def has_ready(self) -> bool:
-        """Whether any job is ready, in line or not yet."""
+        """Whether any job is ready, even if it is not in a ready queue yet."""
         return bool(self.ready or self._tally[State.READY])
 
     def is_over(self, job: JobId) -> bool:
-        """Whether it is not here, and is known to have been."""
+        """Return whether `job` is known to have been in this shard, but is no longer live or a dead letter."""
         return job not in self and (job in self.memory or self.memory.was_taken(job))
 
     def round_of(self, record: Record) -> int:
-        """Number of the round that a live job, or the one it is a part of, is; else 0."""
+        """Return the occurrence number of a live job or of its parent, or 0 if it is not a scheduled run."""
         return self.rounds.get(record.parent or record.job, ("", 0))[1]
 
     def header_of(self, job: JobId) -> Header:
-        """That of a job which waits here."""
+        """Return the header of a live job."""
         held = self.ready.get(job) or self.delayed.get(job)
         return self.record_of(job).header if held is None else self.headers.of(held)
 
     def info(self, job: JobId) -> JobInfo | None:
-        """The job as it is now, or its dead letter."""
+        """Return a description of a live job or a dead letter, or None if the shard does not have `job`."""
         record = self.record(job) or self.dead.get(job)
         if record is None:
             held, state = self.ready.get(job), State.READY
@@ -330,7 +328,10 @@ class Store:
         )
 
     def step_outcome(self, job: JobId) -> Outcome | None:
-        """Of a step of a flow: how it has succeeded, or that it is not to run as the flow has failed; None: neither."""
+        """Return the outcome of a workflow step that is still live but counts as finished, or None.
+
+        Such a step has either succeeded, or is cancelled because its workflow has failed.
+        """
         record = self._records.get(job)
         if record is None or record.header.step is None:
             return None
@@ -342,13 +343,13 @@ class Store:
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
 
     def over_count(self) -> int:
-        """Live jobs that to people have ended: steps of flows that have succeeded, or whose flow has ended."""
+        """Count the live workflow steps that users see as finished: they succeeded, or their workflow has ended."""
         steps, live = self.steps, self._records
         over = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
         return len(over.union(steps.kept))
 
     def _look(self, job: JobId) -> tuple[Header, bytes] | None:
-        """Header and params of a job that is ready, lent, or was."""
+        """Return the header and arguments of a job that is ready, is assigned or has a record, or else None."""
         held = self.ready.get(job) or self.claimed.get(job)
         if held is not None:
             return self.headers.of(held), held[HEAD:]
@@ -362,7 +363,10 @@ class Store:
     # --- changing -----------------------------------------------------------------------------------------------------
 
     def note_started(self, job: JobId, now_ms: int) -> Record | None:
-        """The executor says that it has begun: for people only, no entry. None: it has moved on."""
+        """Mark an assigned job as running, and return its record, or None if the job is in another state.
+
+        The RUNNING state is for display only, so this change has no log entry.
+        """
         record = self.record(job)
         if record is None or record.state is not State.LENT:
             return None
@@ -371,13 +375,13 @@ class Store:
         return record
 
     def note_progress(self, job: JobId, executor: Life, progress: Progress) -> None:
-        """The executor says how far it is: the same."""
+        """Store the progress that `worker` reports for a job assigned to it. Progress is not replicated."""
         record = self.record(job)
         if record is not None and record.executor == executor:
             self._progress[job] = progress
 
     def _record(self, job: JobId) -> Record:
-        """The record of a live job, made now if it had none."""
+        """Return the record of a live job, and create it if the job is packed."""
         record = self.records.get(job)
         if record is None:
             held, state = self.ready.pop(job, None), State.READY
@@ -392,7 +396,7 @@ class Store:
         return Record(job, header, held[HEAD:], enqueued_at_ms, state, due_at_ms=due_at_ms)
 
     def _read_head(self, held: bytes) -> tuple[Header, int, int]:
-        """Header, enqueued at ms, due at ms."""
+        """Return the header, the enqueue time and the due time of a packed job."""
         head = int.from_bytes(held[:HEAD])
         return self.headers.by_number[head >> 96], head >> 48 & INSTANT_MASK, head & INSTANT_MASK
 
@@ -406,11 +410,7 @@ class Store:
         self.lent[to] = self.lent.get(to, 0) + 1
 
     def _take_back(self, record: Record) -> Life | None:
-        """Nobody holds it any more.
-
-        Returns:
-            Who did.
-        """
+        """End the assignment of a job, and return the worker that had it, if any."""
         executor, record.executor = record.executor, None
         if self._progress:
             self._progress.pop(record.job, None)
@@ -418,7 +418,7 @@ class Store:
         return executor
 
     def keep_paces(self, paces: Iterable[Pace]) -> None:
-        """Whoever is home of the shard next goes on from there."""
+        """Store rate limiter states so that the next primary keeps the same rate."""
         for name, value, until_ms in paces:
             self.paces[name, value] = max(until_ms, self.paces.pop((name, value), 0))
             if len(self.paces) > PACES_MAX_COUNT:
@@ -427,13 +427,13 @@ class Store:
                 self._limited.hear_pace((name, value), until_ms)
 
     def _come_back(self, record: Record, *, has_begun: bool = True) -> None:
-        """The same for one that is to run again."""
+        """End the assignment of a job that will run again, and update its permits."""
         if self._limited is not None and record.header.limits:
             self._limited.leave(record.job, comes_back=True, has_begun=has_begun)
         self._take_back(record)
 
     def _give_back(self, executor: Life | None, count: int) -> None:
-        """It holds so many fewer."""
+        """Subtract `count` from the number of jobs that are assigned to `worker`."""
         if executor is not None:
             left = self.lent[executor] - count
             if left:
@@ -442,9 +442,10 @@ class Store:
                 del self.lent[executor]
 
     def _close_alike(self, ended: EndedAlike, size: int) -> None:
-        """The same as `_close` for lent jobs that are alike, and have left their places: no parts, and no rounds.
+        """Finish a batch of assigned jobs that the caller has already removed from their containers.
 
-        `size`: of all their params.
+        This is the bulk form of `_finish`. The batch must not contain child jobs or scheduled runs. `size` is the total
+        payload size of its jobs.
         """
         jobs, header, at_ms = ended.jobs, ended.header, ended.at_ms
         if header is None:
@@ -479,17 +480,17 @@ class Store:
         self.endings.append(ended)
 
     def _close(self, record: Record, outcome: Outcome, at_ms: int) -> Ending:
-        """The job is live no more: its outcome is kept, its round is over, its engine hears of it."""
+        """Remove a finished job, store its outcome, advance its schedule, and report it to the engine."""
         job = record.job
         number, is_kept = self.round_of(record), record.is_kept
         if is_kept and record.outcome is not None:
-            outcome = record.outcome  # a step of a flow that has succeeded: it ends with its flow
+            outcome = record.outcome  # a completed step keeps its own outcome when its workflow ends
         if record.parent:
             self._part_ended(record, outcome)
         if self._limited is not None:
             self._limited.leave(job)
         executor = self._take_back(record)
-        record.executor = executor  # for people: who ran it
+        record.executor = executor  # keep the worker for display
         del self.records[job]
         self._tally[record.state] -= 1
         self.bytes -= record.size
@@ -497,7 +498,7 @@ class Store:
         if record.state is State.SPREAD:
             parts = self.parts.pop(job).ended
         elif record.header.scope == "all" and not record.parent and not record.target and outcome.status in _RAN:
-            parts = {}  # it was spread elsewhere: who ran it is not known here, or comes with what is remembered there
+            parts = {}  # the child jobs ran under another primary; their outcomes may arrive with its stored results
         if record.header.result_ttl_ms > 0:
             self.memory.keep(job, outcome, parts, at_ms, record.header.result_ttl_ms)
         if job in self.keyed:
@@ -511,12 +512,12 @@ class Store:
             self.steps.forget(record)
         self._schedules.ended(job, at_ms)
         ending = Ending(record, outcome, at_ms, parts, number)
-        if not is_kept:  # else that was told when it had succeeded
+        if not is_kept:  # a completed step was already reported when it succeeded
             self.endings.append(ending)
         return ending
 
     def _leave_unique(self, record: Record, outcome: Outcome, at_ms: int) -> None:
-        """A job that counts as the same as others has ended; if it has succeeded it may count on for a while."""
+        """Release the key of a finished unique job. A successful job may block duplicates until its window ends."""
         unique = record.header.unique
         if unique is not None and outcome.status is Status.SUCCEEDED:
             until_ms = record.enqueued_at_ms + unique.per_ms
@@ -525,7 +526,7 @@ class Store:
         self._let_next_go(record)
 
     def _let_next_go(self, record: Record) -> None:
-        """Whatever has waited for its end comes into line."""
+        """Remove a job from the unique index. `JobQueue` extends this to queue the next job with the same key."""
         self.unique.remove(record)
 
     def _part_ended(self, part: Record, outcome: Outcome) -> None:
@@ -533,13 +534,13 @@ class Store:
         if parts is not None and part.job in parts.open:
             parts.ended[parts.open.pop(part.job)] = outcome
 
-    # --- upkeep -------------------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Look at every job.
+        """Check the invariants of the store by examining every job.
 
         Raises:
-            Bug: an invariant does not hold.
+            Bug: An invariant does not hold.
         """
         self._schedules.check()
         records = self.peek()
@@ -547,20 +548,20 @@ class Store:
         self._check_records(records)
         for parent, parts in self.parts.items():
             if any(part not in records or records[part].parent != parent for part in parts.open):
-                raise self._bug(f"a part of {parent:032x} is gone")
+                raise self._bug(f"a child job of broadcast {parent:032x} is missing")
         if len(self.dead) > self.limits.dead_max_count or len(self.memory) > self.limits.results_max_count:
-            raise self._bug("a bound is broken")
+            raise self._bug("there are more dead letters or results than the limits allow")
 
     def _check_places(self, claimed: dict[JobId, Record]) -> None:
         ready, delayed, records, dead = self.ready.keys(), self.delayed.keys(), claimed.keys(), self.dead.keys()
         if len(records) != len(self._records) + len(self.claims) or not self.claims.keys().isdisjoint(self.rounds):
-            raise self._bug("a job that is but claimed has a record, or is a round")
+            raise self._bug("a job in an in-flight batch also has a record or is a scheduled run")
         apart = ready.isdisjoint(delayed) and ready.isdisjoint(records) and delayed.isdisjoint(records)
         if not apart or not all(dead.isdisjoint(live) for live in (ready, delayed, records)):
-            raise self._bug("a job is in two places")
-        for jobs, what in ((self.rounds, "a round is kept"), (self.keyed, "an id counts as live")):
+            raise self._bug("a job is in two containers")
+        for jobs, what in ((self.rounds, "an occurrence"), (self.keyed, "a keyed id")):
             if any(job not in ready and job not in delayed and job not in records for job in jobs):
-                raise self._bug(f"{what} that has ended")
+                raise self._bug(f"{what} refers to a job that is not live")
 
     def _check_records(self, records: dict[JobId, Record]) -> None:
         tally = dict.fromkeys(self._tally, 0)
@@ -571,19 +572,19 @@ class Store:
             tally[state] += 1
             size += record.size
             if (state is State.LENT or state is State.RUNNING) != (executor is not None):
-                raise self._bug(f"executor and state disagree in {record}")
+                raise self._bug(f"worker and state disagree in {record}")
             if (state is State.SPREAD) != (record.job in self.parts):
-                raise self._bug(f"parts and state disagree in {record}")
+                raise self._bug(f"child jobs and state disagree in {record}")
             if record.parent and (record.parent not in self.parts or record.job not in self.parts[record.parent].open):
-                raise self._bug(f"{record} is no open part of its job")
+                raise self._bug(f"{record} is not a pending child job of its parent")
             if executor is not None:
                 lent[executor] = lent.get(executor, 0) + 1
         if sum(record.header.unique is not None for record in records.values()) != len(self.unique):
-            raise self._bug("jobs that count as the same as others are miscounted")
+            raise self._bug("unique jobs are miscounted")
         if tally != self._tally:
-            raise self._bug(f"counted {tally}, kept {self._tally}")
+            raise self._bug(f"state counts are {self._tally}, expected {tally}")
         if lent != self.lent:
-            raise self._bug(f"lent {lent}, kept {self.lent}")
+            raise self._bug(f"assignment counts are {self.lent}, expected {lent}")
         if size != self.bytes:
             raise self._bug("bytes are miscounted")
 

@@ -1,19 +1,19 @@
-"""The steps that a job can take.
+"""The state transitions of a job.
 
-`STEPS` is the whole life of a job on one page: (state, entry) -> next state. A step that a race can cause (a verdict
-that comes late, a return after a cancel) has a row that says it is ignored; a step without a row is a `Bug`.
+`TRANSITIONS` maps a state and an entry type to the next state. A combination that a race can cause, such as a late
+report or a job that is returned after it was cancelled, maps to None and is ignored. A missing combination is a `Bug`.
 
 ```
-         Put            Due              Lent            (started)
-  absent ----> DELAYED -----> READY <------------> LENT -----------> RUNNING
-           \\_________________/  ^   \\    Returned    |                 |
-                 Put            |    \\ Spread        +--- Done -------+--> absent, outcome kept for result_ttl
-                                |     v              +--- RetryAt ----+--> DELAYED (a retry wait)
-                                |   SPREAD           +- DeadLettered -+--> DEAD --- LetterDropped --> absent
+         Put            Due            Assigned            (started)
+  absent ----> DELAYED -----> READY <------------> ASSIGNED -------> RUNNING
+           \\_________________/  ^   \\  Unassigned    |                 |
+                 Put            |    \\               +--- Done -------+--> absent (outcome kept for result_ttl)
+                                |     v              +--- RetryAt ----+--> DELAYED (waiting for a retry)
+                                |  BROADCAST         +- DeadLettered -+--> DEAD --- DeadLetterRemoved --> absent
                                 +-------------------------- Revived ---------'
 ```
 
-`Replaced` moves a job that waits between READY and DELAYED.
+`BroadcastStarted` moves a job from READY to BROADCAST. `Replaced` moves a waiting job between READY and DELAYED.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ from ..schema.values import State
 
 S = State
 STEPS: dict[tuple[State, type[Entry]], State | None] = {
-    # from, entry -> to (None: ignored)
+    # (current state, entry type): next state, or None if the entry is ignored
     (S.ABSENT, Put): S.READY,  # or DELAYED, if the entry has a due time
     (S.ABSENT, Advanced): S.READY,
     (S.DELAYED, Due): S.READY,
     (S.READY, Lent): S.LENT,
     (S.READY, Spread): S.SPREAD,
-    (S.LENT, Returned): S.READY,  # or DOUBTFUL, if the home that had lent it fell silent
+    (S.LENT, Returned): S.READY,  # or DOUBTFUL, if the primary that assigned it became unreachable
     (S.LENT, Orphaned): S.READY,
     (S.RUNNING, Orphaned): S.READY,
-    (S.READY, Adopted): S.LENT,  # it turns out that a member holds it
+    (S.READY, Adopted): S.LENT,  # a recovery query found a worker that has the job
     (S.DELAYED, Adopted): S.LENT,
     (S.LENT, Done): S.ABSENT,
     (S.RUNNING, Done): S.ABSENT,
@@ -66,18 +66,18 @@ STEPS: dict[tuple[State, type[Entry]], State | None] = {
     (S.SPREAD, CancelAsked): S.SPREAD,
     (S.LENT, Saved): S.LENT,
     (S.RUNNING, Saved): S.RUNNING,
-    (S.DELAYED, Done): S.ABSENT,  # cancelled before its start
-    (S.READY, Done): S.ABSENT,  # the same
+    (S.DELAYED, Done): S.ABSENT,  # cancelled before it started
+    (S.READY, Done): S.ABSENT,  # cancelled before it started
     (S.DELAYED, Replaced): S.DELAYED,  # or READY, if the entry has no due time
-    (S.READY, Replaced): S.DELAYED,  # the same
+    (S.READY, Replaced): S.DELAYED,  # or READY, if the entry has no due time
     (S.DEAD, Revived): S.READY,
     (S.DEAD, LetterDropped): S.ABSENT,
     **{(state, Moved): S.ABSENT for state in S if state is not S.ABSENT},
-    # its home fell silent, and it may run at most once
+    # At-most-once jobs whose primary became unreachable
     (S.DOUBTFUL, Cleared): S.READY,  # or DELAYED, if it has a due time
     (S.DOUBTFUL, Adopted): S.LENT,
     (S.DOUBTFUL, Done): S.ABSENT,
-    # what a race can cause
+    # Combinations that a race can cause
     **{(state, Cleared): None for state in S if state is not S.DOUBTFUL},
     (S.DOUBTFUL, Orphaned): None,
     (S.DOUBTFUL, RetryAt): None,

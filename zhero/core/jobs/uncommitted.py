@@ -1,10 +1,7 @@
-"""What is ready and may not be claimed yet: it waits for its copies, as nothing starts before they exist.
+"""Ready jobs that may not start yet, because the entry that made them ready is not committed.
 
-What one entry made ready waits together, in the order of the entries, apart by how many copies it asks for; so only the
-first of each line is looked at. Nothing is taken out when a job is cancelled meanwhile: the shard looks whether it is
-still ready when it is let go.
-
-Bound: the jobs of the shard.
+There is one queue for each requested number of replicas. Each queue is in log order, so only its first group needs to
+be checked. Cancelled jobs are not removed: the shard checks that a job is still ready when its group is released.
 """
 
 from __future__ import annotations
@@ -18,7 +15,13 @@ from ..schema.values import Header, JobId, Life, Work
 
 @dataclass(slots=True)
 class Group:
-    """Jobs that one entry made ready. `number`: of that entry; `target`: the one member that may run them."""
+    """The jobs that one log entry made ready.
+
+    Attributes:
+        index: The index of the entry.
+        target: The only member that may run the jobs, or None for any member.
+        front: Whether the jobs go to the front of the ready queue.
+    """
 
     number: int
     header: Header
@@ -28,9 +31,10 @@ class Group:
 
 
 class Uncommitted:
-    """Groups of ready jobs, by how many copies they wait for.
+    """Groups of ready jobs that wait for their entries to be committed.
 
-    `lines`: copies -> those that wait for so many, none of them empty: to be read alone, to see whether anything waits.
+    Attributes:
+        queues: The groups, by the number of replicas that they wait for. No queue is empty.
     """
 
     def __init__(self) -> None:
@@ -47,7 +51,7 @@ class Uncommitted:
             yield from line
 
     def add(self, copies: int, group: Group) -> None:
-        """It waits for so many copies, behind the others that do."""
+        """Add a group behind the other groups that wait for `replica_count` replicas."""
         line = self.lines.get(copies)
         if line is None:
             self.lines[copies] = deque([group])
@@ -55,7 +59,7 @@ class Uncommitted:
             line.append(group)
 
     def are_alike(self) -> bool:
-        """Whether all are of one priority."""
+        """Return whether all waiting jobs have the same priority."""
         priority: int | None = None
         for line in self.lines.values():
             for group in line:
@@ -66,15 +70,18 @@ class Uncommitted:
         return True
 
     def copies(self) -> list[int]:
-        """For how many copies jobs wait here."""
+        """Return the distinct numbers of replicas that jobs are waiting for."""
         return list(self.lines)
 
     def tasks(self, copies: int) -> set[Work]:
-        """What jobs want that wait for so many copies."""
+        """Return the work keys of the jobs that wait for `replica_count` replicas."""
         return {group.header.work for group in self.lines.get(copies, ())}
 
     def let_go(self, held: Callable[[int], int]) -> list[Group]:
-        """Take out what has its copies by now. `held`: copies -> number of the last entry that has so many."""
+        """Remove and return the groups whose entries are committed.
+
+        `commit_index` returns the index of the last entry that the given number of backups have.
+        """
         gone: list[Group] = []
         for copies in [*self.lines]:
             line, number = self.lines[copies], held(copies)
@@ -87,11 +94,11 @@ class Uncommitted:
     def take(
         self, count: int, copies: int, stops: Callable[[Group], bool], goes: Callable[[Group], bool]
     ) -> list[JobId]:
-        """Take out up to `count` jobs that wait for so many copies, in order.
+        """Remove and return up to `count` jobs that wait for `replica_count` replicas, in order.
 
         Args:
-            stops: whether nothing from that group on may be taken.
-            goes: whether the jobs of a group may be; else it goes on waiting.
+            is_barrier: Returns whether to stop at a group, and take nothing from it or from later groups.
+            can_take: Returns whether the jobs of a group may be taken. Other groups are skipped.
         """
         line = self.lines.get(copies)
         taken: list[JobId] = []
@@ -109,7 +116,7 @@ class Uncommitted:
         return taken
 
     def rename(self, before: Life, after: Life) -> None:
-        """A member has another life."""
+        """Pin the groups of a member that has rejoined to its new incarnation."""
         for group in self:
             if group.target == before:
                 group.target = after

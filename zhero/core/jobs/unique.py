@@ -1,9 +1,7 @@
-"""Which live jobs count as one: those whose `Header.unique` has the same key.
+"""An index of the live unique jobs of a shard, by their deduplication key (`Header.unique`).
 
-Of most keys there is one job. There are more where one is to follow the one that runs (`in_turn`), where a newer one
-replaces only what still waits, and where each side of a split had one.
-
-State: key -> its live jobs, the one enqueued first first. Bound: the live jobs of the shard.
+Most keys have one job. A key has several when a new job must follow the running one (`is_sequential`), when a new job
+may replace only a waiting one, or when both sides of a network partition accepted a job with that key.
 """
 
 from __future__ import annotations
@@ -17,20 +15,20 @@ from ..schema.values import JobId, State
 
 
 class UniqueJobs:
-    """The live jobs that have a key, by it. `records`: those of the shard."""
+    """The live jobs of each unique key, in enqueue order. `records` holds the job records of the shard."""
 
     def __init__(self, records: Mapping[JobId, Record]) -> None:
         self._records = records
-        self._jobs: dict[bytes, list[tuple[int, JobId]]] = {}  # -> enqueued at ms, id
+        self._jobs: dict[bytes, list[tuple[int, JobId]]] = {}  # key -> (enqueue time in ms, job)
 
     def add(self, record: Record) -> None:
-        """It is live from now on."""
+        """Index a job that has become live. A job without a unique key is ignored."""
         unique = record.header.unique
         if unique is not None:
             insort(self._jobs.setdefault(unique.key, []), (record.enqueued_at_ms, record.job), key=itemgetter(0))
 
     def remove(self, record: Record) -> JobId | None:
-        """It is live no more. Returns: the one that comes next, if it is ready."""
+        """Remove a job that is no longer live, and return the next job with its key if that job is ready."""
         unique = record.header.unique
         if unique is None:
             return None
@@ -39,24 +37,24 @@ class UniqueJobs:
         if not jobs:
             del self._jobs[unique.key]
             return None
-        following = self._records.get(jobs[0][1])  # None: it ends by the same entry
+        following = self._records.get(jobs[0][1])  # None if the same entry finishes that job too
         return following.job if following is not None and following.state is State.READY else None
 
     def __len__(self) -> int:
-        """Live jobs that have one."""
+        """Return the number of live jobs that have a unique key."""
         return sum(map(len, self._jobs.values()))
 
     def first(self, key: bytes) -> JobId | None:
-        """The live job with this key, unless it is being cancelled."""
+        """Return the oldest live job with `key` that is not being cancelled, or None."""
         return next((job for _, job in self._jobs.get(key, ()) if not self._records[job].cancel_asked), None)
 
     def waiting(self, key: bytes) -> JobId | None:
-        """The one of them that waits, for its first run or for another one; of several the last."""
+        """Return the newest job with `key` that is ready or delayed, or None."""
         states = [(self._records[job].state, job) for _, job in self._jobs.get(key, ())]
         waiting = [job for state, job in states if state in (State.READY, State.DELAYED)]
         return waiting[-1] if waiting else None
 
     def is_held(self, record: Record) -> bool:
-        """Whether it does not begin before the one that was enqueued before it has ended."""
+        """Return whether a job must wait until an earlier job with the same key has finished."""
         unique = record.header.unique
         return unique is not None and unique.in_turn and self._jobs[unique.key][0][1] != record.job
