@@ -1,6 +1,8 @@
-"""Who runs what, and when.
+"""Dispatch: deciding when each job runs, and on which worker.
 
-At the home, `scheduler.py` makes jobs ready when they are due, `fanout.py` spreads jobs of scope "all",
-`dispatcher.py` lends ready jobs to members with room, and `results.py` with `verdicts.py` turns their reports into
-entries. At the member that runs them, `loans.py` holds what was lent. `waiters.py` tells callers how their jobs ended.
+On the primary, `scheduler.py` makes due jobs ready, `fanout.py` creates the child jobs of broadcasts, `flows.py`
+advances workflows, and `dispatcher.py` assigns ready jobs to workers with free capacity. `results.py` and
+`dispositions.py` turn the reports of workers into log entries, and `waiters.py` sends results to callers.
+
+On a worker, `assignments.py` tracks the assigned jobs, and `flow_control.py` shares the slots between primaries.
 """

@@ -1,14 +1,12 @@
-"""Which instants a task has that runs by the calendar, and when their rounds are due.
+"""Computation of the times at which cron tasks are due.
 
-An engine knows nothing of months and zones. It is handed a function that does (`Following`), as it is handed chance,
-and is told how far the time of day is from its clock: that is the wall clock, and may jump. Only the owner of the
-schedules asks; copies and journals hold what came of it.
+The core knows nothing about months or time zones. The runtime gives it a function that evaluates cron expressions
+(`NextCronTime`), and the offset between the wall clock and the engine clock. The offset can jump. Only the owner
+evaluates expressions: replicas and journals store the results.
 
-Each instant is asked for from the last one, never from now: in an hour that comes twice "the next 01:30" may have been
-three quarters of an hour ago. A clock that had been hours ahead is the exception, see `AHEAD_MAX_MS`.
-
-State: the last answer for each task, as most questions are repeated, and why there was none. Bound: the tasks that run
-by the calendar.
+The next time is always computed from the previous cron time, not from the current time. When daylight saving time ends
+and an hour repeats, "the next 01:30" could otherwise be 45 minutes in the past. `CLOCK_ROLLBACK_MAX_MS` defines the one
+exception.
 """
 
 from __future__ import annotations
@@ -20,35 +18,45 @@ from ...errors import TaskInvalid
 from ..schema.values import TaskSpec
 
 Following = Callable[[str, int], int | None]
-"""An expression with its zone, an instant -> the first instant after it, or None: there is none.
+"""A function that returns the first time after a given time that matches a cron expression, or None.
 
-Instants are in ms since the epoch. Raises `TaskInvalid` where this process can't tell, with what it lacks.
+The expression includes its time zone, and times are milliseconds since the epoch. The function raises `TaskInvalid`,
+naming what is missing, if this process cannot evaluate the expression.
 """
 
 AHEAD_MAX_MS = 3 * 3600 * 1000
-"""A time of day that falls by less repeats no round; by more, it is the clock that was wrong, and the new time holds.
+"""Largest backward step of the wall clock after which no occurrence is repeated.
 
-Debian's cron has the same limit (cron(8)).
+After a larger step, the old time is assumed to have been wrong, and schedules continue from the new time. Debian's
+cron(8) uses the same limit.
 """
 EARLY_MS = 5
-"""A round is due so much after its instant: the wall clock may be that much behind of what the engine was told."""
+"""Delay added to each cron time, because the wall clock may be this far behind the offset that the engine knows."""
 
 
 class Calendar:
-    """Answers for one engine. `ahead_ms`: what the time of day has more than the engine's clock."""
+    """The cron times of tasks, with a cache of the last result for each task.
+
+    Attributes:
+        errors: For each task whose expression this process cannot evaluate, the reason.
+        wall_offset_ms: Wall clock minus engine clock, in milliseconds.
+    """
 
     def __init__(self, following: Following) -> None:
         self._following = following
-        self._last: dict[str, tuple[tuple[str, int], int | None]] = {}  # task -> its last question, the answer
-        self.lacks: dict[str, str] = {}  # task -> why this process can't tell its instants
+        self._last: dict[str, tuple[tuple[str, int], int | None]] = {}  # task -> (last query, its result)
+        self.lacks: dict[str, str] = {}
         self.ahead_ms = 0
 
     def now(self, now_ms: int) -> int:
-        """The time of day."""
+        """Convert a time on the engine clock to the wall clock."""
         return now_ms + self.ahead_ms
 
     def after(self, spec: TaskSpec, instant: int) -> int | None:
-        """The next instant of that task; None: none will come, or it can't be told here (`lacks`)."""
+        """Return the first cron time of a task after `time_ms`.
+
+        Return None if there is no such time, or if the expression cannot be evaluated (see `errors`).
+        """
         asked = (spec.cron, instant)
         last = self._last.get(spec.name)
         if last is None or last[0] != asked:
@@ -62,23 +70,23 @@ class Calendar:
         return last[1]
 
     def due(self, spec: TaskSpec, instant: int) -> int:
-        """The time of day at which the round of that instant is due: the same whoever asks."""
+        """Return the wall-clock time at which the occurrence for `time_ms` is due, including its jitter."""
         return instant + _part_of(spec.jitter_ms, spec.name, instant)
 
     def due_at_ms(self, spec: TaskSpec, instant: int) -> int:
-        """The same on the engine's clock."""
+        """Return the engine-clock time at which the occurrence for `time_ms` is due, including its jitter."""
         return max(1, self.due(spec, instant) - self.ahead_ms + EARLY_MS)
 
     def latest(self, spec: TaskSpec, done: int, now_ms: int) -> int | None:
-        """Of the instants after `done` whose rounds are due by now the last one; None: there is none.
+        """Return the latest cron time after `done_until_ms` whose occurrence is due now, or None.
 
-        Cost: some forty questions, however long ago `done` was.
+        A binary search keeps the cost at about 40 evaluations, however long ago `done_until_ms` was.
         """
         now = self.now(now_ms)
         first = self.after(spec, done)
         if first is None or self.due(spec, first) > now:
             return None
-        latest, beyond = first, now - spec.jitter_ms  # what is not later than that is due, whatever its hash
+        latest, beyond = first, now - spec.jitter_ms  # times up to this bound are due, whatever their jitter
         while latest < beyond:
             middle = (latest + beyond) // 2
             found = self._following(spec.cron, middle)
@@ -90,7 +98,7 @@ class Calendar:
 
 
 def _part_of(span_ms: int, task: str, instant: int) -> int:
-    """A part of that span, by chance, and always the same for that round."""
+    """Return a pseudo-random delay of up to `max_ms`. Every node computes the same delay for an occurrence."""
     if not span_ms:
         return 0
     hashed = blake2b(f"{task} {instant}".encode("utf-8", "backslashreplace"), digest_size=8)
@@ -98,5 +106,5 @@ def _part_of(span_ms: int, task: str, instant: int) -> int:
 
 
 def never(cron: str, instant: int) -> int | None:
-    """The calendar of an engine that is given none."""
+    """Return None for every expression. This is the default for an engine without cron support."""
     return None

@@ -1,17 +1,16 @@
-"""Who runs what: ready jobs go to the members that have room for them.
+"""The dispatcher: it assigns the ready jobs of this node's shards to workers.
 
-The home decides, by itself: each job that it lends goes to the member whose turn it is, of those that have the task,
-room, and a loop that turns (`turns.py`). Room is a window, not a count of tokens: what a member holds of this home is
-known here, and how much it may hold is what it last said (`loans.py`), so saying it twice changes nothing. An idle
-member that has been told of waiting jobs asks for some, one slot at a time; that is all the stealing there is, for a
-job stays at its home until somebody has a slot for it.
+The primary decides alone. It assigns each job to the next worker in turn (`balancing.py`) among those that accept the
+task, have free capacity and are not lagging. The capacity of a remote worker is its last reported *window* minus the
+jobs that are assigned to it (`flow_control.py`). A window is an absolute number, so a repeated update does no harm. A
+job stays on its primary until a worker has a slot for it, so no other work stealing is needed.
 
-The shards of a home take turns, so a job that has just become due never waits behind a flood of others; order within
-a shard is that of `ready.py`. The first run of a job begins when its copies exist; a later one, and each of a job that
-may run at most once or of a cluster in which only a majority works, when copies know that it was lent. Where there is
-one copy to wait for, and it is the turn of whoever keeps it, the job goes there together with its copy: a way there and
-back sooner. It begins when the journal of that member has it (`starts.py`); the home's is written meanwhile. A job that
-is ready alone has nobody to stand in line with, and is handed off directly (`hand_off`).
+A first run starts when the job's entry is committed. Some runs also wait until the assignment itself is committed:
+later attempts, at-most-once jobs, jobs with a slow rate limit, and all jobs in majority mode.
+
+Two shortcuts reduce latency. If a job waits for only one backup and that backup is the next worker, the assignment
+travels with the log entry and saves a round trip (`start_gate.py`). A single ready job bypasses the ready queues
+(`Dispatcher.dispatch_single`).
 """
 
 from __future__ import annotations
@@ -37,20 +36,23 @@ from .turns import QUICK_MS, STRIDE, Accounts
 from .wait_times import WaitTimes
 
 TURN_SHARE = 32
-"""Where several have room, one is lent such a part of its own at a time: only windows of short jobs are so wide."""
+"""When several workers have capacity, each gets this fraction (1/N) of its free capacity per turn, at least one job.
+
+Only the windows for short jobs are large enough for a batch of more than one job.
+"""
 GRANT_MAX_COUNT = 1_000
 CHECK_MS = 5_000
-"""How often loans that were there the last time are asked after."""
+"""Interval between checks for lost assignments."""
 CHECK_DRAINING_MS = 250
-"""The interval while the node drains: it does not leave before it knows what became of its assignments."""
+"""Interval between checks during a graceful shutdown, which waits until all assignments are accounted for."""
 
 
 class Dispatcher:
-    """Lends ready jobs. State: whose turn it is, and what each member said of its room.
+    """The component that assigns ready jobs to workers, and tracks the turn and the window of each worker.
 
     Args:
-        hand_on: says the entries of a shard to its followers, before what is said to them after that.
-        read_param: reads what jobs with limits are counted by.
+        flush_entries: Sends the pending entries of a shard to its backups, ahead of any later message to them.
+        read_param: Reads the argument by which a limit is partitioned.
     """
 
     def __init__(
@@ -74,20 +76,22 @@ class Dispatcher:
         self._accounts = Accounts()
         self.wait_times = WaitTimes()
         self._grants: dict[tuple[Life, str], tuple[ShardLog, list[GrantedLot]]] = {}
-        self._after: dict[tuple[Life, str], int] = {}  # of those that go with copies; see `Grant.after`
+        # `AssignJobs.after_index` for assignments sent with their entries
+        self._after: dict[tuple[Life, str], int] = {}
         self._holds_back_until_ms: int | None = None
-        self.closed = False  # nothing is lent any more
-        self.doubtful = False  # it is not known whether others still count this node: nothing begins
-        self._put_off: list[tuple[ShardLog, JobId, Life, int]] = []  # until there is no doubt
-        self._unsaid: dict[JobId, int] = {}  # lent, and its executor is told later, if at all -> number of that entry
-        self._to_begin: dict[Life, int] = {}  # executor -> runs that begin when copies know of them; no zeros
-        self._renamed: set[Work] = set()  # was told of; bound: the kinds of jobs
-        self.now_ms = 0  # of this settling, for what goes on when its copies exist
+        self.closed = False  # if true, no more jobs are assigned
+        self.doubtful = False  # peers may have declared this node dead, so no run may start
+        self._put_off: list[tuple[ShardLog, JobId, Life, int]] = []  # starts that wait until membership is confirmed
+        self._unsaid: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
+        self._to_begin: dict[Life, int] = {}  # worker -> assignments that wait to be committed; no zero counts
+        self._renamed: set[Work] = set()  # at most one for each work key
+        self.now_ms = 0  # the current engine time, for commit callbacks
         self._check_at_ms = 0
         self._check_ms = CHECK_MS
-        self._checked: dict[tuple[ShardId, JobId], int] = {}  # lent to others at the last check -> attempt
+        # the attempt of each job that was assigned at the last check
+        self._checked: dict[tuple[ShardId, JobId], int] = {}
 
-    # --- what members say -----------------------------------------------------------------------------------------
+    # --- updates about workers ----------------------------------------------------------------------------------------
 
     def on_window_update(self, sender: Life, message: WindowUpdate) -> None:
         account = self._accounts[sender]
@@ -96,26 +100,28 @@ class Dispatcher:
         self._agenda.lending = True
 
     def on_window(self, sender: Life, window: int | None, now_ms: int) -> None:
-        """It has said how much it may hold, with a report or what it gave back."""
+        """Store the window that a worker sent with a report or with returned jobs."""
         account = self._accounts[sender]
         account.window = window
         account.quick_until_ms = now_ms + QUICK_MS
 
     def forget(self, life: Life) -> None:
-        """That life is over."""
+        """Drop the state of a worker that is no longer a member."""
         self._accounts.pop(life, None)
 
     def be_reborn(self, before: Life) -> None:
-        """To all others this node is a new one."""
+        """Drop the state of all workers, because they see this node as a new member."""
         self._accounts.clear()
 
-    # --- lending --------------------------------------------------------------------------------------------------
+    # --- assigning ----------------------------------------------------------------------------------------------------
 
     def hand_off(self, now_ms: int) -> bool:
-        """Lend the one job that is ready as `settle` would, but past the lines; only while the cluster is steady.
+        """Assign the only ready job without queueing it. Call this only while the cluster is steady.
+
+        The job goes to the same worker that `process_pending` would choose.
 
         Returns:
-            Whether there was such a job: then there is nothing else to lend before it has come into line.
+            True if the job was assigned, or if there is nothing else to assign until the job is in a ready queue.
         """
         roster, log, delayed = self._roster, self._shards.own, self._shards.delayed
         lone = log.shard.lone()
@@ -135,7 +141,7 @@ class Dispatcher:
         return True
 
     def _backup_to_lend_to(self, log: ShardLog, copies: int) -> Life | None:
-        """Who may be lent a job that waits for so many copies before it has said its receipt; None: nobody."""
+        """Return the backup that may be assigned a job before it acknowledges the job's entry, or None."""
         backup = log.only_backup(copies)
         if backup is None or log.written is None:
             return backup
@@ -143,7 +149,7 @@ class Dispatcher:
         return backup if row is not None and (row.protocol or 0) >= WAITS_FOR_JOURNAL else None
 
     def _whose_turn(self, work: Work, now_ms: int) -> Row | None:
-        """Who is to run one such job; None: nobody at the moment."""
+        """Return the worker whose turn it is to run a job with this work key, or None if none can take it now."""
         if not self._roster.others:
             mine = self._roster.mine
             return mine if work in mine.runs and self._room(mine) > 0 else None
@@ -169,7 +175,7 @@ class Dispatcher:
         account.offered = False
 
     def settle(self, now_ms: int) -> None:
-        """Lend all that there is room for."""
+        """Assign as many ready jobs as the workers have capacity for, and send the assignments."""
         self._holds_back_until_ms = None
         if self._put_off:
             put_off, self._put_off = self._put_off, []
@@ -179,7 +185,7 @@ class Dispatcher:
         waiting = self._waiting()
         if waiting and not self.closed:
             self._lend_all(waiting, now_ms)
-            while self._let_in(now_ms):  # who was claimed had to go back, so others may have its places
+            while self._let_in(now_ms):  # jobs that failed to get a permit went back, so others may be admitted
                 self._lend_all(self._waiting(), now_ms)
             waiting = self._waiting()
         if self._roster.others or self._grants:
@@ -191,7 +197,7 @@ class Dispatcher:
         self._agenda.lending = self._holds_back_until_ms is not None
 
     def _let_in(self, now_ms: int) -> bool:
-        """Put jobs in line that limits have places for by now. Returns: whether there are any."""
+        """Move the jobs that have permits available to the ready queues, and return whether there were any."""
         came = False
         for log in self._shards.logs:
             if log.shard.has_line and not log.frozen:
@@ -199,7 +205,7 @@ class Dispatcher:
         return came
 
     def _warn_of_renamed(self) -> None:
-        """Tell once of each function that jobs were enqueued for, and in whose place another runs."""
+        """Emit `FunctionMissing`, once per function, when jobs run a different function than they were enqueued for."""
         renamed, self._roster.renamed = self._roster.renamed, []
         for task, function in renamed:
             if task in self._roster.specs and (task, function) not in self._renamed:
@@ -207,7 +213,7 @@ class Dispatcher:
                 self._outbox.tell(FunctionMissing(task, function, self._roster.specs[task].function))
 
     def _waiting(self) -> set[Work]:
-        """What jobs want that could be lent, if somebody had room for them."""
+        """Return the work keys of the queued jobs, which need only a worker with free capacity."""
         waiting: set[Work] = set()
         for log in self._shards.logs:
             if log.shard.has_line and not log.frozen:
@@ -218,7 +224,7 @@ class Dispatcher:
 
     @property
     def own_waits(self) -> bool:
-        """Whether this node has ready jobs that it could run itself."""
+        """Whether this node's shards have ready jobs that this node can run itself."""
         return not self.closed and not self._waiting().isdisjoint(self._roster.mine.runs)
 
     def _room(self, row: Row) -> int:
@@ -239,7 +245,7 @@ class Dispatcher:
 
     def _lend_all(self, waiting: set[Work], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if not log.frozen]
-        if not self._roster.others:  # nobody to take turns with
+        if not self._roster.others:  # a single node needs no load balancing
             mine = self._roster.mine
             room = self._room(mine)
             while room > 0 and (count := self._lend_some(logs, mine, min(room, GRANT_MAX_COUNT), now_ms)):
@@ -262,9 +268,9 @@ class Dispatcher:
                 break
 
     def _lend_with_copies(self, now_ms: int) -> None:
-        """Lend what waits for the copy of one member alone to that member, if it has the next turn.
+        """Assign uncommitted jobs to their only backup, if it is that worker's turn.
 
-        The grant follows the entry on the same link: whoever hears it has the copy.
+        The assignment follows the log entry on the same ordered link, so the worker has the replica before the job.
         """
         for log in self._shards.logs:
             for copies in log.shard.withheld.copies() if not log.frozen else ():
@@ -287,11 +293,11 @@ class Dispatcher:
             self._lend_these(log, backup, jobs, now_ms)
             self._count(row, len(jobs), rooms)
             if len(jobs) < count:
-                break  # there are no more
+                break  # no more jobs are available
         return lent
 
     def _rooms(self, wanted: set[Work]) -> dict[Life, int]:
-        """Who may run any of that and has room, and how much."""
+        """Return the free capacity of each worker that has some and accepts any of the work keys in `wanted`."""
         rooms: dict[Life, int] = {}
         for life, row in self._roster.rows.items():
             if not wanted.isdisjoint(row.runs) and (room := self._room(row)) > 0:
@@ -300,18 +306,18 @@ class Dispatcher:
         return rooms
 
     def _at_once(self, life: Life, rooms: dict[Life, int]) -> int:
-        """How many are lent to it in one turn."""
+        """Return how many jobs to assign to a worker in one turn."""
         return min(rooms[life], GRANT_MAX_COUNT if len(rooms) == 1 else max(1, rooms[life] // TURN_SHARE))
 
     def _count(self, row: Row, count: int, rooms: dict[Life, int]) -> None:
-        """So many have been lent to it."""
+        """Account for `count` jobs assigned to `member`: advance its turn and reduce its free capacity."""
         self._accounts[row.life].turn += count * STRIDE // max(1, row.slots)
         rooms[row.life] -= count
         if rooms[row.life] <= 0:
             del rooms[row.life]
 
     def _must_wait(self, life: Life, rooms: dict[Life, int], now_ms: int) -> bool:
-        """Whether that one is so far ahead of another that answers quickly that it lets it catch up first."""
+        """Return whether a worker is so far ahead of a responsive worker that it must let that worker catch up."""
         waits = False
         for other in self._accounts.left_behind(life, rooms, now_ms):
             row = self._roster.get(other)
@@ -321,8 +327,12 @@ class Dispatcher:
         return waits
 
     def _lend_some(self, logs: list[ShardLog], row: Row, count: int, now_ms: int) -> int:
-        """Lend that member up to so many jobs; the shards take turns."""
-        account = self._accounts[row.life]  # each member has its own turns, or two could fall into step
+        """Assign up to `count` jobs to `member`, and return how many were assigned.
+
+        The shards take turns, so a job that has just become due never waits behind a flood in the other shard.
+        """
+        # the order is kept per worker, or each worker could always get the same shard
+        account = self._accounts[row.life]
         if account.last_first:
             logs = logs[::-1]
         lent = 0
@@ -380,7 +390,7 @@ class Dispatcher:
 
     def _begin_if_lent(self, log: ShardLog, job: JobId, to: Life, number: int) -> None:
         if self._unsaid.get(job) != number:
-            return  # taken back, and maybe lent anew
+            return  # the job was returned, and may have been assigned again
         if self.doubtful:
             self._put_off.append((log, job, to, number))
             return
@@ -388,9 +398,9 @@ class Dispatcher:
         record = log.shard.records.get(job)
         if record is None or record.executor is None or record.executor[:2] != to[:2]:
             return
-        to = record.executor  # it may go on under another life by now
+        to = record.executor  # the worker may have rejoined with a new incarnation
         if log.frozen:
-            return  # whoever is home of it then asks after it
+            return  # the next primary will check this assignment
         if record.cancel_asked:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
         elif to == self._roster.mine.life and self._loans.closed:
@@ -399,11 +409,11 @@ class Dispatcher:
             self._begin(log, to, [job])
 
     def take_back(self, log: ShardLog, now_ms: int) -> None:
-        """It is about to have another home: whom nobody has told yet of a loan is not told any more.
+        """Cancel the assignments that were not sent to their workers yet, before a shard is handed off.
 
-        Else its next home would find out that nobody holds the job, and could not know that nobody has begun it.
+        Otherwise the next primary would find that no worker has the job, and could not know that it never started.
         """
-        for job in reversed(self._unsaid):  # each comes before all others
+        for job in reversed(self._unsaid):  # in reverse, because each job goes to the front of the queue
             record = log.shard.records.get(job)
             if record is None or record.executor is None:
                 continue
@@ -422,7 +432,7 @@ class Dispatcher:
         else:
             self._grants.setdefault((to, log.name), (log, []))[1].extend(lots)
 
-    # --- saying ---------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def _post_grants(self, waiting: set[Work]) -> None:
         grants, self._grants = self._grants, {}
@@ -439,7 +449,7 @@ class Dispatcher:
                 continue
             if account.offered:
                 if row.life in self._to_begin and row.life not in served:
-                    continue  # the answer comes with that grant: the slot is not another's meanwhile
+                    continue  # keep the offered slot: the assignment that is being committed will use it
                 account.offered = False
                 if row.life not in served:
                     self._outbox.post(row.life, NoWork())
@@ -454,7 +464,7 @@ class Dispatcher:
                 account.asked = True
                 self._outbox.post(row.life, WorkAvailable())
 
-    # --- loans that got lost --------------------------------------------------------------------------------------
+    # --- lost assignments ---------------------------------------------------------------------------------------------
 
     def check_often(self, now_ms: int) -> None:
         """Look for lost assignments at short intervals from now on."""
@@ -462,13 +472,10 @@ class Dispatcher:
         self._check_at_ms = min(self._check_at_ms, now_ms + CHECK_DRAINING_MS)
 
     def tick(self, now_ms: int) -> list[tuple[ShardLog, list[JobId]]]:
-        """Ask after what was lent long ago: a home may have died between a lend and its grant.
-
-        Links are in order, so whoever does not hold a job by then has never been given it. Of a loan whose grant still
-        waits, for copies or because of doubts, that would be true too, and the grant could leave meanwhile.
+        """Ask workers about old assignments, because a primary may have died after logging one and before sending it.
 
         Returns:
-            What is lent to this node itself, and not held.
+            For each shard, the jobs that are assigned to this node but that this node does not have.
         """
         if now_ms < self._check_at_ms:
             return []
@@ -480,6 +487,8 @@ class Dispatcher:
                 continue
             old: dict[Life, list[JobId]] = {}
             for record in log.shard.records.values():
+                # Links are ordered, so a worker that lacks a job never received it. Skip unsent assignments: they would
+                # look lost too, but could still be sent afterwards.
                 if record.executor is not None and record.job not in self._unsaid:
                     self._checked[log.id, record.job] = record.attempt
                     if before.get((log.id, record.job)) == record.attempt:
@@ -493,7 +502,7 @@ class Dispatcher:
         return lost
 
     def refused(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
-        """What homes have lent to this node, which had no room, and have handed over before they heard so."""
+        """Yield, by shard, the jobs that this node rejected and whose old primary left without learning of it."""
         if not self._lacks_loans:
             return
         mine = self._roster.mine.life
@@ -505,7 +514,7 @@ class Dispatcher:
                 yield log, refused
 
     def deadline_ms(self) -> int | None:
-        """When it stops waiting for a member to catch up, a limit lets a job begin, or it asks after old loans."""
+        """Return when a fairness wait ends, a rate limit opens or assignments are checked, whichever is first."""
         holds_back_until_ms = None if self.doubtful else self._holds_back_until_ms
         if not (self.closed or self.doubtful):
             opens = [log.shard.opens_at_ms() for log in self._shards if not log.frozen]
@@ -518,16 +527,18 @@ class Dispatcher:
 
     @property
     def _lacks_loans(self) -> bool:
-        """Whether jobs are lent to this node that it does not hold.
+        """Whether this node's shards assign more jobs to this node than it has.
 
-        So it is where a home has lent them, and has left before it heard that there was no room for them.
+        This happens when a primary hands off its shard before it learns that this node had no capacity for some jobs.
         """
         mine = self._roster.mine.life
         return sum([log.shard.lent.get(mine, 0) for log in self._shards]) > self._loans.held_count
 
     def check(self) -> None:
-        """Raises:
-        Bug: a grant was made and not said.
+        """Check that all assignments have been sent.
+
+        Raises:
+            Bug: An assignment is still waiting to be sent.
         """
         if self._grants or self._after:
-            raise Bug("grants are left unsaid")
+            raise Bug("assignments were created but not sent")

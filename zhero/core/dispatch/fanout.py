@@ -1,20 +1,11 @@
-"""Scope "all": every member that has the task and a worker runs the job once.
+"""Broadcasts: a job with scope "all" runs once on every member that has its task and runs workers.
 
-A job of scope "all" is spread at the moment it is ready: one part per member of that moment, as one entry, and each
-part is from then on a job like any other (lent, retried, cancelled, a dead letter), but only its member may run it.
-So nothing here repeats what jobs have anyway. Members without the task or without a worker are reported as skipped; a
-member that joins later does not run it. If no member has the task at all the job waits, as any other. When the last
-part has ended the job has, and its outcome names every member's.
+When a broadcast job becomes ready, one log entry creates a *child job* for each current member. A child job is
+assigned, retried, cancelled and dead-lettered like any other job, but only its own member may run it. Members that
+cannot run the task are reported as skipped, and members that join later are not included. The broadcast finishes with
+its last child job, and its result contains the outcome on every member.
 
-A member that has just been met, or whose loop has not turned since, has not said yet what it can run. It gets a part
-too, which waits until it has: then it runs, or is skipped after all. So is what waits for a member that has the task no
-more, or that is about to leave: nobody else may run it, so it would wait for ever. A part that has run before, and
-whose task is gone, is lost.
-
-A round of a periodic "all" is skipped at a member that is still busy with an earlier round, so no backlog builds up
-there and a slow member does not delay the others.
-
-State: none of its own; a shard keeps which parts of a job are open.
+This module has no state. The shard records which child jobs are pending.
 """
 
 from __future__ import annotations
@@ -28,16 +19,16 @@ from ..schema.values import JobId, Life, Outcome, State, Status, part_id
 
 
 class FanOut:
-    """Spreads jobs of scope "all", and ends them with their last part."""
+    """The component that creates the child jobs of broadcasts, and finishes a broadcast after its last child."""
 
     def __init__(self, roster: Roster, shards: Shards) -> None:
         self._roster = roster
         self._shards = shards
 
     def settle(self, now_ms: int) -> None:
-        """Spread every "all" job that is ready and that some member has the task of; the others wait for one.
+        """Start the ready broadcasts, and finish the child jobs that their member cannot run.
 
-        What waits for a member that can't run it ends.
+        A broadcast whose task is paused, or is not defined on any member, keeps waiting.
         """
         for log in self._shards.logs:
             if log.frozen or not log.shard.has_all:
@@ -60,16 +51,24 @@ class FanOut:
         skipped: list[Life] = []
         for row in self._roster:
             life = row.member.life
+            # A member whose task table is not known yet gets a child job too. It is skipped later if it lacks the task.
             able = (not row.tasks or work in row.runs) and not row.lacks_workers
+            # Skip a member that is still running an earlier occurrence, so that it builds no backlog and delays no
+            # others.
             able = able and not (info.number and _busy(shard, row, info.task))
-            # The part may be live: an older one of the same id, which was a caller's own, that a person tries again.
+            # The child id may still be live: a user can retry a dead child of an earlier broadcast with the same keyed
+            # id.
             able = able and shard.state(part_id(job, life.node)) in (State.ABSENT, State.DEAD)
             (runs if able else skipped).append(life)
         log.append(Spread(job, runs, skipped, now_ms))
         self._end_if_whole(log, job, now_ms)
 
     def _end_stranded(self, log: ShardLog, life: Life, now_ms: int) -> None:
-        """What waits for a member that is known by now not to be able to run it has ended."""
+        """Finish the ready child jobs of a member that lacks their task or is leaving.
+
+        No other member may run them, so they would wait for ever. A child that has run before is lost, and the others
+        are skipped.
+        """
         shard, row = log.shard, self._roster.get(life)
         if row is None:
             return
@@ -89,7 +88,7 @@ class FanOut:
             log.append(Done(list(ended), list(ended.values()), now_ms))
 
     def on_ended(self, log: ShardLog, ending: Ending) -> None:
-        """A job has ended: if it was the last open part of another, that one ends too."""
+        """Finish a broadcast if the job that has just finished was its last pending child."""
         if ending.record.parent:
             self._end_if_whole(log, ending.record.parent, ending.at_ms)
 
@@ -100,7 +99,7 @@ class FanOut:
 
 
 def _busy(shard: Shard, row: Row, task: str) -> bool:
-    """Whether that member still has a part of an earlier round of the task."""
+    """Return whether `member` still has a child job from an earlier occurrence of `task`."""
     return any(
         row.member.life in parts.open.values() and shard.records[job].header.task == task and job in shard.rounds
         for job, parts in shard.parts.items()

@@ -1,22 +1,16 @@
-"""Lets flows go on: which steps can begin, what they are given, and when a flow has ended.
+"""Execution of workflows: starting steps, passing results between them, and finishing the workflow.
 
-A flow is its jobs, all in the delayed shard: one that stands for the whole, and one for each step (`Step`). Nothing
-polls, and nothing is counted beside them:
+A workflow consists of jobs in the delayed shard: a *root job* for the whole workflow, and one job for each step.
 
-- A step that needs others is delayed until some day. When they have succeeded it gets their results as params, and is
-  due (`Replaced`). From there on it is a job like any other.
-- A step that has succeeded sleeps, with its result, for as long as its flow lives (`RetryAt` that day).
-- A step for each element of a list stays asleep until the jobs for all elements have succeeded; then their results
-  are its own.
-- The flow needs all its steps. It ends when they have succeeded, or when nothing of it can run any more: then it is a
-  dead letter that names the step that has failed. What depends on that step sleeps on, so that a retry goes on there.
+- A step with dependencies is delayed until `FAR_FUTURE_MS`. When they have succeeded, a `Replaced` entry adds their
+  results to its arguments and makes it due. It then runs like any other job.
+- A successful step stays in the shard with its result until the workflow ends (`RetryAt` with a far-future time).
+- A *mapped* step runs one job for each element of a list. When all have succeeded, their results become its result.
+- The root job succeeds when all steps have succeeded. If no step can run any more, it becomes a dead letter that names
+  the failed step. Steps that depend on the failed step keep waiting, so a retry continues from there.
 
-What the home does in place of an executor it lends to itself for that moment (`_end_here`).
-
-All this is decided by the home, and becomes entries that each copy knows; so whoever takes the shard over goes on from
-the jobs alone. What is kept here of a flow can be made anew at any time, and is where anything unusual has happened.
-
-State: of each flow that goes on, which jobs can run and who waits for whom. Bound: the steps of all flows.
+The primary makes these decisions and records them as log entries, without polling. Its graph of each workflow is only a
+cache, so a new primary can continue from the jobs alone.
 """
 
 from __future__ import annotations
@@ -51,17 +45,17 @@ from .waiters import Waiters
 
 _CANCELLED = Outcome(Status.CANCELLED)
 AT_ONCE_COUNT = 200
-"""So many steps begin, or end with their flow, in one turn; the others follow in the next ones."""
+"""Maximum number of steps that are started or cleaned up in one loop iteration."""
 
 
 @dataclass(frozen=True, slots=True)
 class Values:
-    """What has to be done with encoded values, which the core can't read.
+    """Operations on encoded values. The runtime supplies them, because the core cannot decode values.
 
     Attributes:
-        fill: encoded params, and names with encoded values -> the params with these.
-        join: encoded values -> the list of them.
-        split: an encoded value -> its elements; None: it is no list.
+        fill: Adds `(name, encoded value)` pairs to encoded arguments.
+        join: Combines encoded values into an encoded list.
+        split: Returns the encoded elements of an encoded list, or None if the value is not a list.
     """
 
     fill: Callable[[bytes, Sequence[tuple[str, bytes]]], bytes]
@@ -70,22 +64,22 @@ class Values:
 
 
 NO_VALUES = Values(lambda params, given: params, lambda values: NOTHING, lambda value: None)
-"""Of an engine that can read none: its steps are given nothing."""
+"""The codec of an engine that cannot decode values. Its steps receive no inputs."""
 
 
 def wake(log: ShardLog, flow: JobId) -> None:
-    """A flow that has failed goes on, and waits for its steps: one of them is tried again."""
+    """Make a failed workflow wait for its steps again, because one of them is being retried."""
     if flow in log.shard.dead:
         log.append(Revived(flow))
         log.append(Replaced(flow, log.shard.record_of(flow).params, SOMEDAY_MS))
 
 
 class Flows:
-    """Goes on with the flows of this node's shards.
+    """The component that advances the workflows in this node's shards.
 
     Args:
-        is_whole: whether all jobs that this node is home of are here.
-        cancel: cancels a live job.
+        has_all_jobs: Returns whether this node has finished importing the jobs of which it is the primary.
+        cancel: Cancels a live job.
     """
 
     def __init__(
@@ -106,19 +100,19 @@ class Flows:
         self._is_whole = is_whole
         self._cancel = cancel
         self._graphs: dict[JobId, Graph] = {}
-        self._room = AT_ONCE_COUNT  # how much more may be done in this turn
-        self.again_at_ms: int | None = None  # when to go on with what was left over; None: there is nothing
+        self._room = AT_ONCE_COUNT  # steps that may still be processed in this loop iteration
+        self.again_at_ms: int | None = None  # when to continue with deferred work; None if there is none
 
     @property
     def has_news(self) -> bool:
-        """Whether anything has become of steps since they were last settled."""
+        """Whether any workflow job has changed since the last call of `process_pending`."""
         return any(log.shard.steps.news for log in self._shards.logs)
 
     def settle(self, log: ShardLog, now_ms: int) -> None:
-        """Act on what has become of steps in that shard."""
+        """Advance the workflows of a shard whose jobs have changed, or that have deferred work."""
         steps = log.shard.steps
         if log.frozen or not self._is_whole():
-            self.again_at_ms = None  # when it is, there is a turn
+            self.again_at_ms = None  # the engine calls this method again when the shard is usable
             return
         if not steps.late or self.again_at_ms is None or now_ms >= self.again_at_ms:
             self._room = AT_ONCE_COUNT
@@ -167,7 +161,10 @@ class Flows:
                 return
 
     def _wake(self, log: ShardLog, flow: JobId) -> None:
-        """If somebody wants a dead letter of it to be tried again it goes on; if that is the flow itself, with all."""
+        """Resume a workflow if a user has retried one of its dead letters.
+
+        Retrying the root job retries all failed steps.
+        """
         shard = log.shard
         jobs = list(shard.steps.jobs[flow])
         if flow in shard.dead and any(can_run(record_of(shard, job)) for job in jobs):
@@ -191,24 +188,24 @@ class Flows:
             self._gather(log, it, step.number, now_ms)
 
     def _gather(self, log: ShardLog, it: Graph, number: int, now_ms: int) -> None:
-        """A step has succeeded for each element: it has their results."""
+        """Complete a mapped step whose elements have all succeeded. Its result is the list of their results."""
         jobs, _ = it.elements.pop(number)
         result = self._values.join([result_of(log.shard.record_of(job)) for job in jobs])
         most = self._limits.payload_max_bytes
         if len(result) > most:
-            why = f"its results are {len(result)} bytes together, more than the {most} allowed (max_payload)"
-            self._refuse(log, it, number, f"{why}: return places of what is large", now_ms)
+            why = f"the results of the elements total {len(result)} bytes, more than the {most} allowed (max_payload)"
+            self._refuse(log, it, number, f"{why}: store large data elsewhere and return its key", now_ms)
             return
         self._end_here(log, it, it.jobs[number], Outcome(Status.SUCCEEDED, result), now_ms)
         it.on_success(number)
 
     def _result(self, shard: Shard, it: Graph, number: int) -> bytes:
-        """What a step has returned; None, encoded, if it has not succeeded."""
+        """Return the encoded result of a step, or an encoded None if the step has not succeeded."""
         record = shard.record(it.jobs[number]) if number in it.jobs else None
         return NOTHING if record is None or not record.is_kept else result_of(record)
 
     def _given(self, shard: Shard, it: Graph, step: Step, but: str = "") -> list[tuple[str, bytes]]:
-        """The params of a step that are results of others, with their values; `but`: without that one."""
+        """Return the names and values of the arguments of `step` that come from other steps, except `exclude`."""
         values: list[tuple[str, bytes]] = []
         for given in step.given:
             if given.name != but:
@@ -217,7 +214,7 @@ class Flows:
         return values
 
     def _begin(self, log: ShardLog, it: Graph, number: int, now_ms: int) -> None:
-        """Give a step what it needs, and let it run."""
+        """Add the results of its dependencies to the arguments of a step, and make the step due."""
         del it.open[number]
         record = log.shard.record_of(it.jobs[number])
         step = step_of(log.shard, record.job)
@@ -228,23 +225,25 @@ class Flows:
         params = self._values.fill(record.params, values) if values else record.params
         most = self._limits.payload_max_bytes
         if len(params) > most:
-            why = f"its params are {len(params)} bytes with the results of others, more than the {most} allowed"
-            self._refuse(log, it, number, f"{why} (max_payload): return places of what is large", now_ms)
+            why = (
+                f"the arguments with the results of earlier steps are {len(params)} bytes, more than the {most} allowed"
+            )
+            self._refuse(log, it, number, f"{why} (max_payload): store large data elsewhere and return its key", now_ms)
             return
         it.active.add(record.job)
         log.append(Replaced(record.job, params, after(now_ms, step.delay_ms) if step.delay_ms else 0))
 
     def _begin_each(self, log: ShardLog, it: Graph, step: Step, value: bytes, now_ms: int) -> None:
-        """The same where it runs once for each element of that value."""
+        """Start a step that runs once for each element of the encoded list `value`."""
         elements = self._values.split(value)
         if elements is None or len(elements) > STEPS_MAX_COUNT:
             what = (
-                "no list" if elements is None else f"a list of {len(elements)}, at most {STEPS_MAX_COUNT} are allowed"
+                "not a list" if elements is None else f"a list of {len(elements)} (at most {STEPS_MAX_COUNT} allowed)"
             )
-            self._refuse(log, it, step.number, f"{step.each} is {what}: it can't run once for each element", now_ms)
+            self._refuse(log, it, step.number, f"cannot run the step for each element: {step.each} is {what}", now_ms)
             return
         jobs = [step_id(step.flow, step.number, place) for place in range(len(elements))]
-        known = set(log.shard.known(jobs))  # they were put before, here or by another home
+        known = set(log.shard.known(jobs))  # already enqueued by this primary or an earlier one
         new = [(job, element) for job, element in zip(jobs, elements, strict=True) if job not in known]
         if new:
             it.coming[step.number] = new[::-1]
@@ -254,7 +253,7 @@ class Flows:
             self._gather(log, it, step.number, now_ms)
 
     def _put_some(self, log: ShardLog, it: Graph, now_ms: int) -> None:
-        """Put jobs for some elements of a step."""
+        """Enqueue jobs for the next elements of a mapped step, as far as the budget allows."""
         number, coming = next(iter(it.coming.items()))
         count = min(self._room, len(coming))
         self._room -= count
@@ -264,7 +263,7 @@ class Flows:
         record = log.shard.record_of(it.jobs[number])
         step, spec = step_of(log.shard, record.job), self._roster.specs.get(record.header.task)
         values = self._given(log.shard, it, step, but=step.each)
-        params = self._values.fill(record.params, [*values, (step.each, b"")])  # the element comes last
+        params = self._values.fill(record.params, [*values, (step.each, b"")])  # the encoded element is appended below
         jobs = [(job, params + element) for job, element in some]
         one = Step(step.flow, number, element=True, retries=step.retries)
         header = replace(record.header, step=one, limits=() if spec is None else spec.limits)
@@ -275,7 +274,8 @@ class Flows:
         it.active.update([job for job, _ in jobs])
 
     def _end_here(self, log: ShardLog, it: Graph, job: JobId, outcome: Outcome, now_ms: int) -> None:
-        """It ends without having run."""
+        """Finish a job of a workflow with `outcome`, without running it."""
+        # The transition table requires an assignment first, so the primary assigns the job to itself.
         attempt = log.shard.record_of(job).attempt + 1
         log.append(Adopted([job], [attempt], self._roster.mine.life))
         if outcome.status is Status.SUCCEEDED:
@@ -285,13 +285,13 @@ class Flows:
         it.end(job)
 
     def _refuse(self, log: ShardLog, it: Graph, number: int, why: str, now_ms: int) -> None:
-        """A step can't be given what it needs."""
+        """Fail a step whose inputs or results are not valid."""
         self._end_here(log, it, it.jobs[number], Outcome(Status.FAILED, b"", Failure(CAN_NOT_BEGIN, why)), now_ms)
 
-    # --- the end --------------------------------------------------------------------------------------------------
+    # --- finishing a workflow -----------------------------------------------------------------------------------------
 
     def _fail(self, log: ShardLog, flow: JobId, it: Graph, now_ms: int) -> None:
-        """Nothing of it can run any more. What waits for a step that has failed sleeps on until that is retried."""
+        """Fail a workflow in which no step can run. Blocked steps stay in the shard in case of a retry."""
         shard = log.shard
         if flow in shard.dead:
             return
@@ -304,7 +304,7 @@ class Flows:
                 log.when_committed(self._limits.backups, partial(self._waiters.on_ended, job, outcome, None))
 
     def _end_rest(self, log: ShardLog, flow: JobId, now_ms: int) -> None:
-        """The flow is over: what has succeeded has its result for as long as any job, and nothing else is to run."""
+        """Clean up the jobs of a workflow that has ended: finish the completed steps and cancel all others."""
         shard, over = log.shard, dict[JobId, Outcome]()
         for job in list(shard.steps.jobs.get(flow, ())):
             record = record_of(shard, job)

@@ -1,6 +1,7 @@
-"""What can begin in a flow, what waits for whom, and what is over: made of its jobs, and kept while it goes on.
+"""The dependency graph of a running workflow: which steps are ready, blocked, active or finished.
 
-It can be made anew at any time (`look`), and is, where anything but a success or a failure has become of a job.
+The graph is a cache that is derived from the jobs of the workflow. It is updated in place when a step succeeds or
+fails, and rebuilt after any other change.
 """
 
 from __future__ import annotations
@@ -14,24 +15,24 @@ from ..schema.records import Record
 from ..schema.values import NOTHING, Failure, JobId, State, Step, job_text
 
 STEP_FAILED = "StepFailed"
-"""Kind of the failure of a flow."""
+"""The failure kind of a workflow in which a step has failed."""
 CAN_NOT_BEGIN = "CanNotBegin"
-"""The same of a step that can't be given what it needs."""
+"""The failure kind of a step whose inputs are not valid."""
 
 
 class Graph:
-    """What goes on in a flow. Steps are named by their numbers, and 0 is the flow itself.
+    """The state of one workflow. Steps are identified by number, and step 0 is the root job.
 
     Attributes:
-        jobs: step -> its job; those that are gone are missing.
-        active: jobs that can run, or do.
-        ended: jobs that have succeeded, and dead letters.
-        needed: step -> those that need it.
-        open: a step that waits -> what it needs and has not got.
-        elements: a step that runs for each element -> jobs of all elements, and of those that have not succeeded.
-        clean_ups: steps that run whatever has become of the others.
-        ready: steps that can begin.
-        coming: a step that runs for each element -> those for which there is no job yet, the last one first.
+        jobs: The job of each step that is still in the shard.
+        active: The jobs that are running or can run.
+        finished: The jobs that have succeeded or are dead letters.
+        dependents: For each step, the steps that depend on it.
+        blocked: For each waiting step, the dependencies that have not succeeded yet.
+        elements: For each mapped step, the jobs of all its elements, and those that have not succeeded yet.
+        cleanups: The steps that run even if their dependencies fail.
+        ready: The steps that can start now.
+        unqueued_elements: For each mapped step, the elements that have no job yet, in reverse order.
     """
 
     __slots__ = (
@@ -53,7 +54,7 @@ class Graph:
         self._look(flow)
 
     def _look(self, flow: JobId) -> None:
-        """Make all of it of the jobs that are there."""
+        """Build the graph from the jobs of `flow` that are in the shard."""
         shard = self.shard
         records = [record_of(shard, job) for job in shard.steps.jobs[flow]]
         steps = {step.number: it for it in records if (step := it.header.step) is not None and not step.element}
@@ -75,7 +76,10 @@ class Graph:
         self.ready.extend([number for number, needs in self.open.items() if number and not needs])
 
     def hear(self, flow: JobId, news: Iterable[JobId]) -> list[Record] | None:
-        """Some of its jobs have changed. Returns: those that have succeeded; None: it has to be made anew."""
+        """Update the graph for the jobs that have changed, and return the records of those that succeeded.
+
+        Return None if a change cannot be applied in place, so that the graph must be rebuilt.
+        """
         shard, succeeded = self.shard, list[Record]()
         for job in news:
             if job not in shard or job == flow:
@@ -94,12 +98,12 @@ class Graph:
         return succeeded
 
     def end(self, job: JobId) -> None:
-        """It will not run any more."""
+        """Move a job from the active jobs to the finished jobs."""
         self.active.discard(job)
         self.ended.add(job)
 
     def on_success(self, number: int) -> None:
-        """That step has succeeded."""
+        """Unblock the steps that depend on step `number`, which has succeeded."""
         for waiting in self.needed.get(number, ()):
             needs = self.open.get(waiting)
             if needs is not None and number in needs:
@@ -108,7 +112,10 @@ class Graph:
                     self.ready.append(waiting)
 
     def to_clean_up(self) -> list[int]:
-        """What runs all the same, where nothing else can: a clean-up that waits for another one begins after that."""
+        """Return the cleanup steps to start when no other step can run.
+
+        A cleanup step that depends on another waiting cleanup step, directly or not, is left for later.
+        """
         waits = set[int]()
         for number in sorted(self.open):
             if not waits.isdisjoint(self.open[number]) or number in self.clean_ups:
@@ -117,12 +124,12 @@ class Graph:
 
 
 def record_of(shard: Shard, job: JobId) -> Record:
-    """That of a job of a flow, live or a dead letter: it always has one."""
+    """Return the record of a live workflow job or of its dead letter. Workflow jobs are never packed."""
     return shard.record(job) or shard.dead[job]
 
 
 def _never_began(record: Record) -> bool:
-    """Whether somebody wants a step to be tried again that could not be given what it needs."""
+    """Return whether a step is being retried after it failed because of invalid inputs."""
     return record.state is State.READY and record.outcome is not None and could_not_start(record.outcome.failure)
 
 
@@ -134,7 +141,7 @@ def could_not_start(failure: Failure | None) -> bool:
 def step_of(shard: Shard, job: JobId) -> Step:
     step = record_of(shard, job).header.step
     if step is None:
-        raise Bug(f"job {job:032x} is in no flow")
+        raise Bug(f"job {job:032x} is not part of a workflow")
     return step
 
 
@@ -147,16 +154,16 @@ def can_run(record: Record) -> bool:
 
 
 def why_failed(shard: Shard, flow: JobId, it: Graph) -> Failure:
-    """Which step has failed first, and how."""
+    """Return the failure of a workflow, which names the step that failed first and its error."""
     dead = [record for job in shard.steps.jobs[flow] if (record := shard.dead.get(job)) is not None and job != flow]
     if not dead:
         gone = sorted(number for number in step_of(shard, flow).needs if number not in it.jobs)
         which = f"step {gone[0]}" if gone else "a step"
         return Failure(
-            STEP_FAILED, f"{which} was cancelled or discarded, or its node died while it ran it for the only time"
+            STEP_FAILED, f"{which} was cancelled or discarded, or it was an at-most-once job and its worker died"
         )
     first = min(dead, key=lambda record: (record.ended_at_ms, step_of(shard, record.job).number))
     failure = None if first.outcome is None else first.outcome.failure
-    what = "it failed" if failure is None else f"{failure.kind}: {failure.message}"
+    what = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"
     text = f"{first.header.task} ({job_text(first.job)}) failed: {what}"
     return Failure(STEP_FAILED, text, "" if failure is None else failure.traceback)

@@ -1,22 +1,10 @@
-"""What this node runs: its own jobs and those that other homes have lent it.
+"""The jobs that this node runs as a worker, for its own shards and for other primaries.
 
-A loan is this life's until its run has ended; no timer takes it away. How a run ended is told to its home and kept here
-until that says, with its backups, that it knows. When a shard gets another home, its loans go with it. When this node
-goes on under its next life, as some had given it up, so does what it runs for homes that had not: each is told of its
-runs, and says which of them are nobody's any more (`NotYours`).
+An *assignment* lasts until its run ends, and never times out. The worker then sends a report to the primary, and keeps
+the report until the primary acknowledges that it is committed. When a shard moves to another primary, its assignments
+and unacknowledged reports move with it.
 
-Room is shared out among homes so that no one's flood shuts out another's single job. As long as nobody had to be turned
-away each home may lend as much as there are slots. A home that has ready jobs and finds no room (a grant given back, or
-`WorkAvailable`) stands in line: from then on each slot that becomes free is offered to one home, in turn, this node's
-own jobs among them; while jobs are short, each is offered its share of all the room there is. A home that has nothing
-says `NoWork`. When the line is empty, windows are open again. So an idle cluster says nothing.
-
-What was given back may go unheard, where a home is about to hand its shard over; so it is remembered for a while, and
-said again to the next home when that asks after the loan (`on_check`): no run of it has begun.
-
-State: job -> its loan; job -> how it ended, until that is settled; who stands in line; first loans given back.
-Bounds: as many loans as the executor wants to hold, and those that wait for an earlier run of their job;
-`UNSETTLED_MAX_COUNT` ends of runs whose home is gone; `REFUSED_MAX_COUNT`.
+The number of assignments is bounded by the capacity of the executor.
 """
 
 from __future__ import annotations
@@ -51,18 +39,25 @@ from .shard_moves import ShardMoves
 from .starts import Starts
 
 UNSETTLED_MAX_COUNT = 100_000
+"""Number of unacknowledged reports above which those for primaries that are no longer members are dropped."""
 OVER_MAX_COUNT = 10_000
+"""Maximum number of fenced shards that are remembered."""
 REFUSED_MAX_COUNT = 10_000
+"""Maximum number of rejected jobs that are remembered."""
 HELD_PER_MESSAGE = 500
 
 
 @dataclass(slots=True)
 class Loan:
-    """A job that is held here.
+    """A job that is assigned to this node.
 
-    `shard`: None: whoever lent it has given this life up; its end matters to nobody. `begun_as`: the attempt as which
-    it was begun, where a home has lent the run that goes on here once more; 0: as `run` says. `apart`: its home is
-    given up here, and nobody has taken it over yet. `unstoppable`: the executor cannot interrupt the run.
+    Attributes:
+        shard_id: The shard of the job, or None if the run was abandoned and no primary needs its report.
+        report: The report of the finished run, kept until the primary acknowledges it.
+        started_as_attempt: The attempt number that the executor knows, if the job was assigned again while it was
+            running. Otherwise 0.
+        is_orphaned: Whether this node has declared the primary dead and no other node has taken over yet.
+        is_unstoppable: Whether the executor cannot interrupt the run.
     """
 
     shard_id: ShardId | None
@@ -75,11 +70,15 @@ class Loan:
 
 
 class Loans:
-    """The jobs that this node's executor has.
+    """The jobs that are assigned to this node, and the reports that their primaries have not acknowledged.
 
     Args:
-        shards: of which this node is the home.
-        starts: hands what others lend to the executor, and stops runs.
+        shards: The shards of which this node is the primary.
+        start_gate: Passes the jobs of other primaries to the executor, and stops runs.
+
+    Attributes:
+        moves: The shards that are known to have moved to other primaries.
+        flow_control: The windows of the primaries that assign jobs to this node.
     """
 
     def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, shards: Shards, starts: Starts) -> None:
@@ -93,15 +92,15 @@ class Loans:
         self._agenda = outbox.agenda
         self._held: dict[JobId, Loan] = {}
         self._unsettled: dict[JobId, Loan] = {}
-        self._waits: dict[JobId, Loan] = {}  # to be begun when an earlier run of the same job has ended
-        self._refused: dict[JobId, None] = {}  # given back when it was lent for the first time, the latest last
-        self.rounds: dict[str, int] = {}  # task -> highest number of a round that was ever held here
-        self._late: set[ShardId] = set()  # of this node by now: runs of theirs may have ended before
+        self._waits: dict[JobId, Loan] = {}  # assignments that wait for an earlier run of the same job to end
+        self._refused: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
+        self.rounds: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
+        self._late: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
         self._reports: dict[ShardId, list[Finished]] = {}
         self._begun: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
-        self._over: dict[ShardId, Life] = {}  # old homes are not heard: who takes it over; bound: OVER_MAX_COUNT
-        self.closed = False  # nothing new is taken: the node leaves
+        self._over: dict[ShardId, Life] = {}  # shard -> the node that is taking it over; its assignments are rejected
+        self.closed = False  # if true, this node is leaving and accepts no new jobs
         # Shortcuts for callers that do not use `moves` and `flow_control` directly.
         self.moved = self.moves.moved
         self.moving = self.moves.moving
@@ -110,7 +109,7 @@ class Loans:
         self.on_no_work = self.flow_control.on_no_work
         self.on_work_available = self.flow_control.on_work_available
 
-    # --- room -----------------------------------------------------------------------------------------------------
+    # --- capacity and outgoing messages -------------------------------------------------------------------------------
 
     @property
     def held_count(self) -> int:
@@ -118,7 +117,7 @@ class Loans:
 
     @property
     def own_room(self) -> int:
-        """How many jobs of this node's own may begin now."""
+        """The number of jobs that this node can accept now, not counting slots that are offered to primaries."""
         if self.closed or not self._majority.holds:
             return 0
         offers = self.flow_control.offered
@@ -127,12 +126,15 @@ class Loans:
 
     @property
     def has_line(self) -> bool:
-        """Whether any home found no room."""
+        """Whether any primary is waiting for a free slot on this node."""
         return bool(self.flow_control.waiting)
 
     def settle(self, own_waits: bool) -> None:
-        """Offer free slots to those in line. `own_waits`: jobs of this node's own stand in it too."""
-        self._say()  # first: what it says of windows holds until the offer
+        """Send pending reports, start queued runs, and offer free slots to waiting primaries.
+
+        `has_local_work` is true if jobs of this node's own shards also compete for the slots.
+        """
+        self._say()  # reports go first, or the window in a report would overwrite the offer
         if self._waits:
             for job in [job for job in self._waits if job not in self._held]:
                 self._begin_next(job)
@@ -158,10 +160,10 @@ class Loans:
             self._outbox.post(shard_id.home, Began(shard_id, list(further), list(further.values())), size)
         self._begun, self._progress = {}, {}
 
-    # --- taking ---------------------------------------------------------------------------------------------------
+    # --- accepting jobs -----------------------------------------------------------------------------------------------
 
     def take(self, shard_id: ShardId, runs: list[Run]) -> None:
-        """Own jobs: begin them."""
+        """Accept and start runs from one of this node's own shards."""
         held = self._held
         self.flow_control.add_count(shard_id.home, len(runs))
         begun: list[Run] = []
@@ -176,7 +178,7 @@ class Loans:
         self._outbox.start(begun)
 
     def _hold(self, loan: Loan, begun: list[Run]) -> None:
-        """It is this node's, and counted: to be begun, at once if no earlier run of its job is still under way."""
+        """Add an already counted assignment. Append its run to `to_start`, or queue it behind an earlier run."""
         run = loan.run
         if run.number:
             task = run.header.task
@@ -189,7 +191,7 @@ class Loans:
             begun.append(run)
 
     def on_grant(self, sender: Life, message: Grant) -> None:
-        """Another home lends. What there is no room for goes back."""
+        """Accept jobs from another primary, and return those that this node cannot run or has no capacity for."""
         shard_id = message.shard_id
         if shard_id.home != sender:
             return
@@ -232,21 +234,29 @@ class Loans:
             flow_control.waiting[sender] = None
 
     def _note_refused(self, runs: Sequence[Run], back: Collection[JobId]) -> None:
-        """Of a later attempt another home may have an older record, and that one did begin."""
+        """Remember that the `returned` jobs never started here.
+
+        A primary that is handing off its shard may miss `ReturnJobs`. `handle_check` then repeats it to the next
+        primary.
+        """
         back = set(back)
+        # Only first attempts are safe: another primary may have an older record, of an attempt that did start.
         self._refused.update((run.job, None) for run in runs if run.attempt == 1 and run.job in back)
         while len(self._refused) > REFUSED_MAX_COUNT:
             del self._refused[next(iter(self._refused))]
 
     def take_refused(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Those of them that this node has surely not begun, whoever has lent them."""
+        """Return those of `jobs` that this node rejected and certainly never started, and forget them."""
         refused = [job for job in jobs if job in self._refused]
         for job in refused:
             del self._refused[job]
         return refused
 
     def _goes_on(self, shard_id: ShardId, run: Run) -> bool:
-        """Whether what is lent runs here already, lent by a home that is over, or by this one: that run counts then."""
+        """Let a run that is already in progress count as the new assignment `run`, and return whether it does.
+
+        This is allowed if the earlier assignment came from the same shard, from this node, or from a former member.
+        """
         loan = self._held.get(run.job)
         before = None if loan is None else loan.shard_id
         if loan is None or before is None:
@@ -262,10 +272,10 @@ class Loans:
             self._agenda.loans = True
         return True
 
-    # --- ends -----------------------------------------------------------------------------------------------------
+    # --- running and finishing ----------------------------------------------------------------------------------------
 
     def on_started(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """The executor has begun these. Returns: those of this node's own shards."""
+        """Record that the executor has started `jobs`. Return the local ones, and queue messages for the others."""
         own: list[JobId] = []
         for job in jobs:
             loan = self._held.get(job)
@@ -280,7 +290,7 @@ class Loans:
         return own
 
     def on_progress(self, told: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
-        """The executor says how far these are. Returns: those of this node's own shards."""
+        """Handle progress from the executor. Return the updates for local jobs, and queue messages for the others."""
         own: dict[JobId, Progress] = {}
         for job, progress in told.items():
             loan = self._held.get(job)
@@ -294,17 +304,17 @@ class Loans:
         return own
 
     def on_finished(self, reports: Sequence[Finished]) -> tuple[dict[ShardId, list[Finished]], list[Finished]]:
-        """The executor has ended these.
+        """Handle the executor's reports of finished runs, and queue those for other primaries to be sent.
 
         Returns:
-            Those of this node's own shards, by shard; those that nobody waits for.
+            The reports for this node's own shards, by shard, and the reports that no primary is waiting for.
         """
         own: dict[ShardId, list[Finished]] = {}
         unknown: list[Finished] = []
         held = self._held
         before: ShardId | None = None
         decides = True
-        told: list[Finished] = []  # the reports of that one
+        told: list[Finished] = []  # the reports for `current_shard`
         ended: list[tuple[ShardId, list[Finished], bool]] = []
         for report in reports:
             loan = held.get(report.job)
@@ -331,7 +341,7 @@ class Loans:
             self.flow_control.add_count(shard_id.home, -len(its))
             if decides:
                 own.setdefault(shard_id, []).extend(its)
-            elif shard_id.home.node != self._roster.mine.life.node:  # else it is not known yet whose that is
+            elif shard_id.home.node != self._roster.mine.life.node:  # otherwise the shard's primary is not known yet
                 self._reports.setdefault(shard_id, []).extend(its)
                 self._agenda.loans = True
         if len(self._unsettled) > UNSETTLED_MAX_COUNT:
@@ -341,7 +351,7 @@ class Loans:
         return own, unknown
 
     def _begin_next(self, job: JobId) -> None:
-        """The earlier run of that job is over; the next one begins as soon as anything may."""
+        """Start the queued run of a job whose earlier run has ended, unless this node lacks a majority."""
         if self._majority.holds:
             loan = self._held[job] = self._waits.pop(job)
             self._outbox.start([loan.run])
@@ -351,16 +361,17 @@ class Loans:
             self.flow_control.add_count(loan.shard_id.home, -1)
 
     def on_settled(self, sender: Life, message: Settled) -> None:
+        """Drop the reports that the primary has committed."""
         unsettled = self._unsettled
         shard_id: ShardId | None = message.shard_id
         for job in message.jobs:
             loan = unsettled.get(job)
             if loan is not None and (loan.shard_id is shard_id or loan.shard_id == message.shard_id):
-                shard_id = loan.shard_id  # most have come with the same grant
+                shard_id = loan.shard_id  # most assignments share this object, so the identity test succeeds
                 del unsettled[job]
 
     def on_recall(self, sender: Life, message: Recall) -> None:
-        """Stop them; those that are over are told of anyway."""
+        """Stop the listed runs, or return them if they are still queued. Finished runs are reported as usual."""
         for job in message.jobs:
             waits = self._waits.get(job)
             if waits is not None and waits.shard_id == message.shard_id:
@@ -375,20 +386,20 @@ class Loans:
                 self.starts.stop(job)
 
     def on_not_yours(self, sender: Life, message: NotYours) -> None:
-        """A home does not wait for these: it has given this node up, or listens to another that runs them as well."""
+        """Abandon runs that their primary no longer needs, because it declared this node dead or reassigned them."""
         for job in message.jobs:
             loan = self._held.get(job)
             if loan is not None and loan.shard_id == message.shard_id:
                 self._break_off(loan)
 
     def _break_off(self, loan: Loan) -> None:
-        """Its end matters to nobody."""
+        """Stop a run, and discard its report when it arrives."""
         self._uncount(loan)
         loan.shard_id = None
         self.starts.stop(loan.run.job)
 
     def cannot_stop(self, job: JobId) -> bool:
-        """The executor can't stop that one. Returns: whether it is this node's own."""
+        """Handle a run that the executor cannot stop. Return True for a local job, and notify the primary otherwise."""
         loan = self._held.get(job)
         if loan is not None:
             loan.unstoppable = True
@@ -400,12 +411,12 @@ class Loans:
         return False
 
     def on_check(self, sender: Life, message: CheckLoans) -> None:
-        """A home has not heard of these for long."""
+        """Reply to a primary that asks about old assignments: resend reports, and list the jobs that are not here."""
         gone: list[JobId] = []
         for job in message.jobs:
             unsettled = self._unsettled.get(job)
             if unsettled is not None and unsettled.shard_id == message.shard_id and unsettled.report is not None:
-                self._reports.setdefault(message.shard_id, []).append(unsettled.report)  # it was not heard
+                self._reports.setdefault(message.shard_id, []).append(unsettled.report)  # the first report was lost
             elif not self.holds(job, message.shard_id):
                 gone.append(job)
         back = self.take_refused(gone)
@@ -417,20 +428,20 @@ class Loans:
             self._outbox.post(sender, NotHeld(message.shard_id, gone))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
-        """Whether that job of that shard is held, or has ended and nobody knows yet."""
+        """Return whether this node has an assignment or an unacknowledged report for `job` from this shard."""
         return any(
             (loan := table.get(job)) is not None and loan.shard_id == shard_id
             for table in (self._held, self._waits, self._unsettled)
         )
 
     def thaw(self, shard_id: ShardId) -> None:
-        """This node decides about that shard again."""
+        """Note that this node is the active primary of a shard again, so that it applies the reports kept for it."""
         self._late.add(shard_id)
 
-    # --- other homes ----------------------------------------------------------------------------------------------
+    # --- changes of primary -------------------------------------------------------------------------------------------
 
     def held_of(self, shard_id: ShardId) -> list[LoanHeld]:
-        """What is held of a shard, and what has ended and is not settled."""
+        """Return the assignments from a shard, including finished ones whose report is not acknowledged."""
         told: list[LoanHeld] = []
         for table in (self._held, self._waits, self._unsettled):
             for loan in table.values():
@@ -439,7 +450,11 @@ class Loans:
         return told
 
     def answer_loans(self, to: Life, ref: int, shard_id: ShardId, heir: ShardId | None, *, kept: bool) -> None:
-        """Say it to whoever takes that shard over. `heir`, `kept`: what it is part of, as in `LoansHeld`."""
+        """Send the assignments from a shard to the node that is taking it over, and fence the shard.
+
+        Later assignments from a fenced shard are rejected. `successor` and `has_replica` are sent as the fields `into`
+        and `has_replica` of `ActiveAssignments`.
+        """
         told = self.held_of(shard_id)
         self._over[shard_id] = to
         if len(self._over) > OVER_MAX_COUNT:
@@ -450,17 +465,17 @@ class Loans:
             self._outbox.post(to, LoansHeld(ref, part, heir, first + HELD_PER_MESSAGE < len(told), kept), size)
 
     def go_on(self, shard_id: ShardId, asker: Life) -> None:
-        """Whoever asked what is held of that shard does not take it over: what its home says counts again."""
+        """Accept assignments from a shard again, because `requester` has cancelled its takeover."""
         asked_by = self._over.get(shard_id)
         if asked_by is not None and asked_by.node == asker.node:
             del self._over[shard_id]
-        if asker == shard_id.home:  # it has not listened while it was not sure
+        if asker == shard_id.home:  # the primary ignored reports while it was unsure of its role
             ended = [it.report for it in self._unsettled.values() if it.shard_id == shard_id and it.report is not None]
             if ended:
                 self._reports[shard_id] = ended
 
     def on_shard_moved(self, message: ShardMoved) -> None:
-        """A shard has another home: so have its loans, and what is not settled is told there."""
+        """Move the assignments of a shard to its new primary, and send the unacknowledged reports there."""
         before = message.shard_id
         into = self.moves.record(before, message.into, is_partial=message.more)
         for table in (self._held, self._waits):
@@ -483,7 +498,10 @@ class Loans:
                     self._reports.setdefault(into, []).append(loan.report)
 
     def take_late(self) -> dict[ShardId, list[Finished]]:
-        """Runs that had ended when their shard became this node's. One that is given on at once takes them along."""
+        """Remove and return the unacknowledged reports for the shards that have just become local.
+
+        If such a shard is already being handed off again, its reports stay here and follow it to the next primary.
+        """
         shard_ids, self._late = {it for it in self._late if self._deciding(it) is not None}, set()
         late: dict[ShardId, list[Finished]] = {}
         for job, loan in list(self._unsettled.items()) if shard_ids else ():
@@ -493,10 +511,10 @@ class Loans:
         return late
 
     def forget_home(self, home: Life, now: Life | None) -> None:
-        """It is not there any more: it needs no room, and takes nothing over. Its loans wait for whoever does.
+        """Remove the window and the fences of a member that is gone. Its assignments wait for the next primary.
 
         Args:
-            now: the life under which it goes on; None: it is given up.
+            new: The new incarnation of the member if it has rejoined, or None if it was declared dead or has left.
         """
         if now is None:
             for loan in self._held.values():
@@ -507,15 +525,16 @@ class Loans:
                 del self._over[shard_id]
 
     def be_reborn(self, before: Life) -> None:
-        """Some have given this life up, and what they had lent it; others have never lost sight of it.
+        """Resynchronize with the primaries after this node has rejoined with a new incarnation.
 
-        So what runs for a home that is here goes on until that says that it does not wait for it, and what has ended is
-        told once more. What has not begun is not begun: it may have been lent to another.
+        Some primaries have declared this node dead and reassigned its jobs, and others have not. Started runs continue
+        and are announced again, until their primary replies `RunsObsolete`. Finished runs are reported again. Runs that
+        have not started are dropped, because they may have been assigned to another worker.
         """
         self._reports.clear()
         self._begun.clear()
         self._progress.clear()
-        self._over.clear()  # whoever asked goes on without this node, and does not tell it how that ended
+        self._over.clear()  # a node that is taking over a shard will not send the outcome to the new incarnation
         back: dict[ShardId, list[JobId]] = {}
         for table in (self._held, self._waits):
             for job, loan in list(table.items()):
@@ -540,7 +559,7 @@ class Loans:
         self.flow_control.reset_after_rejoin()
 
     def give_all_back(self) -> None:
-        """The node leaves: nobody lends it anything more."""
+        """Stop accepting jobs and offering slots, because this node is leaving."""
         self.closed = True
         self.flow_control.cancel_offers()
 
@@ -561,24 +580,26 @@ class Loans:
 
     @property
     def is_busy(self) -> bool:
-        """Whether anything is held, or has ended and is not settled by a home that lives."""
+        """Whether this node has an assignment, or a report that a current member has yet to acknowledge."""
         return bool(self._held or self._waits) or any(
             loan.shard_id is not None and loan.shard_id.home in self._roster for loan in self._unsettled.values()
         )
 
     def check(self) -> None:
-        """Raises:
-        Bug: loans are miscounted, or something is to be done and would not be.
+        """Check the invariants of the assignments.
+
+        Raises:
+            Bug: Assignments are miscounted, or pending work is not flagged and would never be done.
         """
         flow_control = self.flow_control
         left = (self._begun, self._progress, self._reports, self._waits, self._late)
         left += (flow_control.waiting, flow_control.throttled)
         if any(left) and not (self._agenda.loans or self._agenda.cluster):
-            raise Bug(f"loans are not on the agenda: {left}")
+            raise Bug(f"assignments have pending work that is not flagged: {left}")
         counts: dict[Life, int] = {}
         for table in (self._held, self._waits):
             for loan in table.values():
                 if loan.shard_id is not None:
                     counts[loan.shard_id.home] = counts.get(loan.shard_id.home, 0) + 1
         if counts != flow_control.counts:
-            raise Bug(f"loans {counts}, counted {flow_control.counts}")
+            raise Bug(f"assignment counts are {flow_control.counts}, expected {counts}")

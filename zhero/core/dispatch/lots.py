@@ -1,4 +1,4 @@
-"""Jobs that are lent, as their executor is told of them: in lots of runs that are alike."""
+"""Packing of assigned jobs into `AssignJobs` messages, in batches of runs that share their metadata."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from ..schema.records import HEAD
 from ..schema.values import JobId, params_bytes
 
 GRANT_BYTES = 128 * 1024
-"""A grant of several jobs has about so many at most."""
+"""Approximate maximum size of a message that assigns more than one job."""
 
 
 def lots_of(shard: Shard, jobs: list[JobId]) -> list[GrantedLot]:
-    """The runs of these, in their order; those that follow one another and are alike are one lot."""
+    """Return the runs of the assigned `jobs` in order. Consecutive runs with the same metadata form one batch."""
     lots: list[GrantedLot] = []
     claims, claimed, rounds = shard.claims, shard.claimed, shard.rounds
     alike: object = None
@@ -44,7 +44,7 @@ def lots_of(shard: Shard, jobs: list[JobId]) -> list[GrantedLot]:
 
 
 def in_grants(lots: list[GrantedLot]) -> list[tuple[list[GrantedLot], int]]:
-    """Lots in messages of a bearable size, each with about how many bytes it takes."""
+    """Split `batches` into messages of limited size, and return each message's batches and approximate size."""
     size = 100 + sum(
         [200 + lot.header.carried_bytes + len(lot.saved) + 25 * len(lot.jobs) + params_bytes(lot.jobs) for lot in lots]
     )

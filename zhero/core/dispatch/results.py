@@ -1,14 +1,8 @@
-"""From whom reports come, and what else an end means: the way between executors and the shards of this node.
+"""Routing of worker reports to this node's shards, and of finished jobs to the components that need them.
 
-An executor is this node or another member; either way its report counts for the shard that it names, if this node
-decides about that one. What it says of its room (`window`) counts even where the report does not. When a job of a shard
-has ended, those who count, wait, spread or plan are told of it here, all in one place.
-
-Two sides of a split that meet tell one another what they have taken over, so an executor may know before its home does
-where that gives its shard. Then an end comes here before its job: it waits until the job is here, or until nobody can
-be about to give it any more, and is settled only then.
-
-State: ends that came before their jobs. Bound: what executors keep until it is settled.
+A report comes from this node's executor or from another member. It is applied only if this node is the active primary
+of the shard that it names, but the window in it always counts. When a job finishes, this module updates the counters,
+emits the event, and notifies waiting callers, broadcasts and schedules.
 """
 
 from __future__ import annotations
@@ -34,14 +28,14 @@ from .verdicts import Verdicts
 from .waiters import Waiters
 
 EARLY_MS = 5_000
-"""So long after a member has come it may still be about to give a shard."""
+"""Time after a member joins during which it may still be about to hand a shard to this node."""
 
 
 class Results:
-    """Hands reports to the shards they are about, and ends to all who care.
+    """The component that passes reports to their shards, and announces finished jobs.
 
     Args:
-        backups: at how many others an end has to be held before whoever waits is told.
+        backups: The number of backups that must have a result before waiting callers receive it.
     """
 
     def __init__(
@@ -66,29 +60,29 @@ class Results:
         self._outbox = outbox
         self._backups = backups
         self._early: list[tuple[Life, Reported]] = []
-        self._early_until_ms: int | None = None  # None: there are none
+        self._early_until_ms: int | None = None  # None if there are no early reports
 
-    # --- of the own executor --------------------------------------------------------------------------------------
+    # --- reports from the local executor ------------------------------------------------------------------------------
 
     def on_own_started(self, jobs: Sequence[JobId], now_ms: int) -> None:
-        """These have begun here."""
+        """Record that `jobs`, from this node's own shards, have started on this node."""
         for log in self._shards:
             self._verdicts.on_started(log, self._roster.mine.life, jobs, now_ms)
 
     def on_own_progress(self, told: Mapping[JobId, Progress]) -> None:
-        """So far are these, which run here."""
+        """Record the progress of jobs from this node's own shards that run on this node."""
         for log in self._shards:
             for job, progress in told.items():
                 log.shard.note_progress(job, self._roster.mine.life, progress)
 
     def on_own(self, reports: Mapping[ShardId, list[Finished]], now_ms: int) -> None:
-        """These have ended here, by the shards that they are of."""
+        """Apply the reports of runs that finished on this node, grouped by shard."""
         for name, ended in reports.items():
             log = self._shards.deciding(name)
             if log is not None:
                 self._verdicts.on_reports(log, self._roster.mine.life, ended, now_ms)
 
-    # --- of other members -----------------------------------------------------------------------------------------
+    # --- reports from other workers -----------------------------------------------------------------------------------
 
     def on_began(self, sender: Life, message: Began, now_ms: int) -> None:
         log = self._shards.deciding(message.shard_id)
@@ -103,7 +97,10 @@ class Results:
             self._outbox.post(sender, NotYours(message.shard_id, others), 60 + 20 * len(others))
 
     def _is_anothers(self, shard: Shard, job: JobId, executor: Life) -> bool:
-        """Whether that one runs it for nobody. What is not known here may be on its way, with the shard it is of."""
+        """Return whether `worker` is running a job that is no longer assigned to it.
+
+        An unknown job is not obsolete, because its shard may be on its way to this node.
+        """
         record = shard.record(job)
         return (record is None or record.executor != executor) and _is_known(shard, job)
 
@@ -117,6 +114,8 @@ class Results:
                 _hold_back(log, sender, report.job, report)
             return
         reports, grown_at_ms = message.reports, self._roster.grown_at_ms
+        # After a network partition heals, a worker can learn of a handoff before the handoff arrives here. Keep its
+        # reports, unacknowledged, until their jobs arrive or no handoff can be expected any more.
         if grown_at_ms is not None and now_ms < grown_at_ms + EARLY_MS:
             early = [it for it in reports if it.job not in log.shard.claims and not _is_known(log.shard, it.job)]
             if early:
@@ -128,7 +127,7 @@ class Results:
             self._verdicts.on_reports(log, sender, reports, now_ms)
 
     def hear_early(self, now_ms: int) -> None:
-        """Jobs may have come whose ends were here before them."""
+        """Apply the reports that arrived before their jobs, if the jobs are here now or the wait has expired."""
         if self._early_until_ms is None:
             return
         early, self._early = self._early, []
@@ -136,7 +135,7 @@ class Results:
         for sender, message in early:
             log = self._shards.deciding(message.shard_id)
             if log is None:
-                continue  # it is told again to whoever is home of it then
+                continue  # the worker will send the report again to the next primary
             come = [it for it in message.reports if is_over or _is_known(log.shard, it.job)]
             if come:
                 self._verdicts.on_reports(log, sender, come, now_ms)
@@ -147,7 +146,7 @@ class Results:
             self._early_until_ms = None
 
     def deadline_ms(self) -> int | None:
-        """When to wait no longer for the jobs of ends that came before them."""
+        """Return when to stop waiting for the jobs of early reports, or None if there are none."""
         return self._early_until_ms
 
     def on_give_back(self, sender: Life, message: GiveBack, now_ms: int) -> None:
@@ -172,18 +171,18 @@ class Results:
         if log is not None:
             self._verdicts.on_not_held(log, sender, message.jobs, now_ms)
 
-    # --- ends -----------------------------------------------------------------------------------------------------
+    # --- finished jobs ------------------------------------------------------------------------------------------------
 
     def settle(self, log: ShardLog, now_ms: int) -> bool:
-        """Tell of the jobs of a shard that have ended, or are not wanted any more.
+        """Announce the jobs of a shard that have finished or moved away since the last call.
 
         Returns:
-            Whether others have to look again: anything but a plain end may have made more entries.
+            Whether new entries may have been appended, so that the engine must process pending work again.
         """
         if log.shard.given:
             given, log.shard.given = log.shard.given, []
             for job in given:
-                if job not in log.shard:  # else it has come again, with its parts
+                if job not in log.shard:  # otherwise the job has been imported again, with its child jobs
                     self._waiters.on_given(job)
         if not log.shard.endings:
             return False
@@ -205,7 +204,7 @@ class Results:
             if ending.displaced is not None:
                 displaced = ending.displaced
                 self._outbox.tell(DeadLetterDropped(displaced.job, displaced.header.task))
-            if ending.parts is None and not is_gathered:  # of an "all" job its parts are counted
+            if ending.parts is None and not is_gathered:  # a broadcast is counted by its child jobs
                 self._waiters.count_ended(record.header.task, ending.outcome.status, 1)
             if self._waiters.waits_for(record.job):
                 self._answer(log, record.job, record.executor, ending.outcome, ending.parts)
@@ -244,13 +243,12 @@ class Results:
         outcome: Outcome,
         parts: dict[Life, Outcome] | None,
     ) -> None:
-        """Whoever waits for it is told, once copies know: at once where the one that counts has run it.
-
-        It keeps what it has reported until that is settled, and goes by it if it takes the job over. But no journal
-        has that.
-        """
-        has_succeeded = outcome.status is Status.SUCCEEDED and parts is None  # other ends may be the home's own doing
+        """Send the result of a job to the waiting callers as soon as it would survive a failover."""
+        # If the only backup ran the job, it keeps its report until the ack and would use it in a takeover. That makes a
+        # commit unnecessary, unless a journal must have the result too.
+        has_succeeded = outcome.status is Status.SUCCEEDED and parts is None
         is_backup = log.written is None and executor in log.followers and executor == log.only_backup(self._backups)
+        # Only a success is certain to come from the worker: the primary may have decided any other outcome.
         has_run_it = has_succeeded and is_backup
         if has_run_it or log.is_committed(self._backups):
             self._waiters.on_ended(job, outcome, parts)
@@ -259,12 +257,12 @@ class Results:
 
 
 def _hold_back(log: ShardLog, executor: Life, job: JobId, report: Finished | None) -> None:
-    """Keep what it says of its loan, in case this node goes on with that shard."""
+    """Keep a report for a frozen shard, in case this node resumes it. None means that the job was returned."""
     record = log.shard.record(job)
     if record is not None and record.executor == executor:
         log.held_back[job] = (executor, report)
 
 
 def _is_known(shard: Shard, job: JobId) -> bool:
-    """Whether it is here, or was."""
+    """Return whether `job` is in the shard or is known to have been."""
     return job in shard or shard.is_over(job)

@@ -1,7 +1,7 @@
-"""Rounds of periodic tasks whose schedule has gone on without them.
+"""Removal of scheduled runs that their schedule has superseded.
 
-Two sides of a split make rounds of their own. When they meet, the schedule with the higher number holds, and a round
-that the other side had made is not run if nobody has begun it.
+Each side of a network partition creates its own occurrences of a periodic task. When the partition heals, the schedule
+with the higher occurrence number wins, and an older occurrence is dropped if it has not started.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from ..schema.values import JobId, State
 
 
 def drop_overtaken(log: ShardLog, jobs: Sequence[JobId]) -> None:
-    """What came back unbegun is not run, if it is a round whose schedule has met one that was ahead, and gone on."""
+    """Drop those of the returned `jobs` that are superseded occurrences and have never started."""
     shard = log.shard
     drop(log, [job for job in jobs if is_overtaken(shard, job) and is_fresh(shard, job)])
 
 
 def is_overtaken(shard: Shard, job: JobId) -> bool:
-    """Whether it is a round whose schedule has gone on without it."""
+    """Return whether `job` is an occurrence whose schedule has already advanced past it."""
     task, number = shard.rounds.get(job, ("", 0))
     plan = shard.plans.get(task)
     return plan is not None and number < plan.number
 
 
 def is_fresh(shard: Shard, job: JobId) -> bool:
-    """Whether it is here, and nobody has ever begun it."""
+    """Return whether `job` is ready in this shard and has never been started."""
     record = shard.records.get(job)
     return shard.state(job) is State.READY and (record is None or not record.attempt)
 
 
 def drop(log: ShardLog, jobs: list[JobId]) -> None:
-    """These are not run here any more, and nobody is told that they have ended."""
+    """Remove `jobs` from the shard without reporting them as finished."""
     if jobs:
         log.append(Moved(jobs))

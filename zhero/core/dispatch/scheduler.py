@@ -1,20 +1,17 @@
-"""When: delayed jobs become ready, and periodic tasks have their rounds.
+"""The scheduler: it makes delayed jobs ready when they are due, and creates the runs of periodic tasks.
 
-Whatever waits for a time waits in a shard: delayed jobs and schedules in `delayed`, retry waits at the job's home. An
-instant is compared with the clock that is passed in and with no other, and nothing is ever early.
+A periodic task has one schedule per cluster, in the delayed shard. One `ScheduleAdvanced` entry both advances the
+schedule and enqueues the job of an *occurrence*. The job's id is a hash of the task name and the occurrence number, so
+two owners that create the same occurrence create the same job. Numbers start at the creation time divided by the
+period, and only grow.
 
-A periodic task has one `Plan` per cluster. Round k is one entry, `Advanced`, which moves the plan on and puts the job
-of that round; the job's id is a hash of (task, k), so two homes that make round k make the same job. k begins at
-time / frequency when the plan is first made, and only grows. With fixed delay the entry that ends a round also sets
-when the next one is due; with a fixed rate the grid does, and a round that overruns its period skips the points it
-has missed. So an overdue round runs once, however many periods have passed. A periodic "all" is due one period after
-it was dispatched.
+- The first occurrence is due one period after the schedule is created, or immediately with `run_on_start`.
+- An overdue schedule runs once, however many periods have passed. Nothing ever runs early.
+- With scope "all", the period counts from the dispatch of an occurrence, not from its end.
+- A changed period applies immediately, counted from the end of the last occurrence.
+- A schedule is inactive while no member defines its task as periodic.
 
-The first round is due one full period after the plan is made, or at once (`run_on_start`). A changed frequency counts
-from the end of the last round, at once. A plan whose task no member has, or has as a periodic one, sleeps, and wakes
-when one does.
-
-Which rounds a task has that runs by the calendar, `timetable.py` says.
+`cron_scheduler.py` handles tasks with a cron expression.
 """
 
 from __future__ import annotations
@@ -47,16 +44,20 @@ from .calendar import Following, never
 from .timetable import Timetable
 
 DUE_MAX_COUNT = 1_000
-"""Jobs that become ready in one turn; the next follows at once."""
+"""Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""
 _BAD_ENDS = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, Status.LOST)
 
 
 class Schedule:
-    """Promotes what is due. State: the rounds that were due next and now will not be, until the engine takes them.
+    """The component that promotes due jobs and, on the owner, advances the schedules of periodic tasks.
 
     Args:
-        seen: task -> highest number of a round that this node has seen; a new schedule goes on from there.
-        paused: tasks that have no rounds now.
+        last_occurrences: The highest occurrence number that this node has seen for each task. A new schedule continues
+            from there.
+        paused: The tasks for which no occurrences are created.
+
+    Attributes:
+        skipped: The job ids of upcoming occurrences that will not run. The engine consumes this list.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class Schedule:
 
     @property
     def _plans(self) -> dict[str, Plan]:
-        """Empty where another member is the owner."""
+        """The schedules by task, or an empty dict if this node is not the active owner."""
         log = self._shards.delayed
         return {} if log is None or log.frozen else log.shard.plans
 
@@ -97,17 +98,17 @@ class Schedule:
     # --- periodic tasks -------------------------------------------------------------------------------------------
 
     def on_tasks(self, before: Mapping[str, TaskSpec], now_ms: int) -> None:
-        """Definitions have changed: every periodic one has its plan from now on.
+        """Create or update the schedule of every periodic task after the task definitions have changed.
 
         Args:
-            before: what they were.
+            old_specs: The previous definitions, by task name.
         """
         plans = self._plans
         for spec in self._specs.values():
             plan = plans.get(spec.name)
             old = before.get(spec.name)
             if not spec.is_periodic or (plan is not None and plan.stopped):
-                continue  # whoever starts it again plans it anew
+                continue  # `start` updates a stopped schedule
             if spec.cron:
                 self._timetable.follow(spec, now_ms, tells=old is None or old.cron != spec.cron)
             elif plan is None or plan.by_calendar:
@@ -116,7 +117,7 @@ class Schedule:
                 self._plan(spec, max(now_ms // spec.frequency_ms, 0 if planned_at_ms(seen) else seen), due_at_ms)
                 self._tell(spec.name, now_ms)
             elif plan.frequency_ms != spec.frequency_ms or plan.fixed_rate != spec.fixed_rate:
-                # While a round runs `due_at_ms` is still that of the round, and its end will move it on.
+                # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
                 later_ms = spec.frequency_ms - plan.frequency_ms if plan.waits else 0
                 self._plan(spec, plan.number, plan.due_at_ms + later_ms)
                 if plan.waits:
@@ -127,7 +128,7 @@ class Schedule:
             plan = plans.get(old.name)
             if plan is not None and old.is_periodic and not self._is_periodic(old.name) and not plan.stopped:
                 gone = old.name not in self._specs
-                why = "no member has the task any more" if gone else "it is not periodic any more"
+                why = "no member defines the task any more" if gone else "the task is no longer periodic"
                 self._outbox.tell(TaskUnscheduled(old.name, why))
 
     def _is_periodic(self, task: str) -> bool:
@@ -135,12 +136,12 @@ class Schedule:
         return spec is not None and spec.is_periodic
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId | None:
-        """Schedule a stopped task again: the next round is due in `delay_ms`, or one period (0).
+        """Restart a stopped schedule. The next occurrence is due after `delay_ms`, or after one period if that is 0.
 
-        A round of before that is still running delays it: it is also due one period after the end of that.
+        If an earlier occurrence is still running, the next one is due no sooner than one period after it finishes.
 
         Returns:
-            The job of the next round; None: it is scheduled already.
+            The job id of the next occurrence, or None if the schedule is already active.
         """
         plan = self._plans.get(spec.name)
         if plan is not None and not plan.stopped:
@@ -150,14 +151,14 @@ class Schedule:
         if plan is not None and plan.by_calendar:
             plan = None
         number = now_ms // spec.frequency_ms
-        if plan is not None:  # `number` stays that of the round which is running
+        if plan is not None:  # keep the number of an occurrence that is still running
             number = plan.number if plan.running != NO_JOB else max(number, plan.number)
         self._plan(spec, number, after(now_ms, delay_ms or spec.frequency_ms))
         self._tell(spec.name, now_ms)
         return round_id(spec.name, number + 1)
 
     def stop(self, task: str, why: str) -> bool:
-        """No round after the one that may be running. False: it has no schedule, or is stopped."""
+        """Stop the schedule of `task`, and return whether it was active. A running occurrence is not affected."""
         plan = self._plans.get(task)
         if plan is None or plan.stopped:
             return False
@@ -167,7 +168,7 @@ class Schedule:
         return True
 
     def skip(self, job: JobId, now_ms: int) -> bool:
-        """Cancel the round that is due next, if `job` is one: the following one is due a period later."""
+        """Skip the next occurrence of a schedule if its id is `job`, and return whether it was."""
         plan = self._plan_of(job)
         if plan is None:
             return False
@@ -188,18 +189,18 @@ class Schedule:
         self._outbox.tell(TaskScheduled(task, span_until(now_ms, plan.due_at_ms)))
 
     def on_ended(self, ending: Ending, now_ms: int) -> None:
-        """A job has ended: if it was a round, its schedule goes on, or stops where its task does not survive errors."""
+        """Update a schedule after an occurrence has finished. Stop it if the task must not continue after errors."""
         task, status = ending.record.header.task, ending.outcome.status
         spec = self._specs.get(task)
         if not ending.number or spec is None:
             return
         if status in _BAD_ENDS and not spec.reenqueue_on_error:
-            self.stop(task, f"a round ended as {status.value}, and reenqueue_on_error is off")
+            self.stop(task, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off")
         if spec.cron:
             self._timetable.on_ended(spec, ending.number, now_ms)
 
     def on_time_of_day(self, ahead_ms: int, now_ms: int) -> None:
-        """The wall clock was set: it is so much ahead of the engine's."""
+        """Recompute the cron schedules after the wall clock was set. It is now `wall_offset_ms` ahead of the engine."""
         self._timetable.ahead_ms = ahead_ms
         for plan in list(self._plans.values()):
             spec = self._specs.get(plan.task)
@@ -209,7 +210,7 @@ class Schedule:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int, *, rounds: bool) -> None:
-        """Promote what is due, so many of them in one turn; `rounds`: also begin rounds."""
+        """Make up to `DUE_MAX_COUNT` due jobs ready in each shard. If `run_schedules`, also create due occurrences."""
         for log in self._shards:
             due = [] if log.frozen else log.shard.due(now_ms, DUE_MAX_COUNT)
             if due:
@@ -245,7 +246,7 @@ class Schedule:
         return [plan for plan in plans if self._next_number(plan)]
 
     def on_resumed(self, now_ms: int) -> None:
-        """Some tasks may not be paused any more: what became due meanwhile is left out."""
+        """Skip the occurrences that became due during a pause, after some tasks may have been resumed."""
         for plan in self._waiting_plans():
             task, spec = plan.task, self._specs[plan.task]
             if plan.due_at_ms > now_ms:
@@ -257,20 +258,20 @@ class Schedule:
             self._tell(task, now_ms)
 
     def _next_number(self, plan: Plan) -> int:
-        """Of the round that follows; 0: none does, as nobody has the task, or none can tell."""
+        """Return the number of the next occurrence, or 0 if the task is not periodic or has no known next time."""
         spec = self._specs.get(plan.task)
         if spec is None or not spec.is_periodic:
             return 0
         return self._timetable.next_instant(spec, plan) if spec.cron else plan.number + 1
 
     def _plan_of(self, job: JobId) -> Plan | None:
-        """The plan whose next round would be `job`."""
+        """Return the schedule whose next occurrence would have the id `job`, or None."""
         for plan in self._waiting_plans():
             if round_id(plan.task, self._next_number(plan)) == job:
                 return plan
         return None
 
-    # --- for people -----------------------------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------------------------------
 
     def infos(self, now_ms: int) -> list[PlanInfo]:
         plans, waiting = self._plans.values(), self._waiting_plans()
@@ -288,7 +289,7 @@ class Schedule:
         ]
 
     def next_rounds(self) -> list[JobInfo]:
-        """Between rounds a plan shows as the delayed job of the next one."""
+        """Describe the next occurrence of each waiting schedule as a delayed job, for listings."""
         return [self._next_round(plan) for plan in self._waiting_plans()]
 
     def next_round(self, job: JobId) -> JobInfo | None:
@@ -318,8 +319,10 @@ class Schedule:
         )
 
     def check(self) -> None:
-        """Raises:
-        Bug: a periodic task that a member has is not scheduled exactly once.
+        """Check that the schedules match the task definitions.
+
+        Raises:
+            Bug: A periodic task has no schedule, or its schedule has a different period.
         """
         plans = self._plans
         for spec in self._specs.values():
@@ -327,7 +330,7 @@ class Schedule:
                 continue
             plan = plans.get(spec.name)
             if plan is None:
-                raise Bug(f"periodic task {spec.name} has no plan")
+                raise Bug(f"periodic task {spec.name} has no schedule")
             meant = (BY_CALENDAR_MS, False) if spec.cron else (spec.frequency_ms, spec.fixed_rate)
             if not plan.stopped and (plan.frequency_ms, plan.fixed_rate) != meant:
-                raise Bug(f"{plan} does not follow {spec}")
+                raise Bug(f"{plan} does not match {spec}")

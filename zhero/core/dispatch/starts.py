@@ -1,13 +1,11 @@
-"""Runs that were lent together with their copy begin when the journal of this node has that copy.
+"""A gate that delays runs until this node's journal has their log entries.
 
-A home need not wait for the receipt of the one member that is to run a job: that member knows best how far it is. Where
-it keeps a journal, a run waits here until the receipt is said. So a job that kills its process is on the disk by then,
-and one that blocks its loop does not hold up its own enqueue.
+A primary may assign a job to its only backup without waiting for that backup's ack. If the backup has a journal, the
+run waits here until the ack is sent. A job that crashes its process is then already on disk, and a job that blocks the
+event loop does not delay its own enqueue call.
 
-To all others such a run is held and has not begun, like one that waits for a slot. After a pause it waits on until
-this node knows that it still counts.
-
-State: the runs that wait, by grant. Bound: the loans of this node.
+To other nodes, a waiting run looks like any assignment that has not started. After a process pause, the engine keeps
+the gate closed until this node has confirmed that it is still a member.
 """
 
 from __future__ import annotations
@@ -19,13 +17,13 @@ from ..schema.values import JobId, Run, ShardId
 
 
 class Starts:
-    """Hands runs to the executor, now or once their copies are written.
+    """The component that passes runs to the executor once their entries are in the local journal.
 
     Args:
-        receipt_reaches: whether this node's receipt for a shard reaches an entry, or it keeps no copy any more.
+        is_acked: Returns whether this node can acknowledge an entry of a shard, or no longer has the replica.
 
     Attributes:
-        waiting: shard, number of the entry that is waited for, runs; in the order of their grants.
+        waiting: A `(shard, entry index, runs)` tuple for each waiting group of runs, in order of assignment.
     """
 
     def __init__(self, outbox: Outbox, receipt_reaches: Callable[[ShardId, int], bool]) -> None:
@@ -34,14 +32,14 @@ class Starts:
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
 
     def begin(self, runs: list[Run], shard_id: ShardId, number: int) -> None:
-        """Begin these when the copy of that shard has that entry, and after those of it that wait already."""
+        """Start `runs` once entry `index` of the shard is acknowledged, and after the shard's earlier waiting runs."""
         if self.waiting or (number and not self._receipt_reaches(shard_id, number)):
             self.waiting.append((shard_id, number, runs))
         else:
             self._outbox.start(runs)
 
     def settle(self) -> None:
-        """Begin those whose copies are written by now."""
+        """Start the waiting runs whose entries are now in the journal."""
         waiting, self.waiting = self.waiting, []
         behind: list[ShardId] = []
         for shard_id, number, runs in waiting:
@@ -52,7 +50,7 @@ class Starts:
                 self._outbox.start(runs)
 
     def stop(self, job: JobId) -> None:
-        """End a run. One that waits is given to the executor for that, which reports it and never begins it."""
+        """Stop a run. A waiting run is first passed to the executor, which reports it without starting it."""
         for _, _, runs in self.waiting:
             self._outbox.start([run for run in runs if run.job == job])
             runs[:] = [run for run in runs if run.job != job]

@@ -1,20 +1,15 @@
-"""The rounds of tasks that run by the calendar (`cron`): each instant once, whoever owns the schedules.
+"""Scheduling of cron tasks. Each cron time runs at most once, even if the owner changes.
 
-A round is numbered by the instant that it stands for, in ms since the epoch, and its job's id is a hash of task and
-number: so whoever makes the round of an instant makes the same job. A plan's `number` is the instant up to which all is
-done, and only grows; `due_at_ms` follows from it, and is worked out anew when definitions, the time of day or the owner
-change.
+The number of an occurrence is its cron time in milliseconds since the epoch, so every owner derives the same job id for
+it. A schedule's `number` is the time up to which all occurrences are done. Its `due_at_ms` is recomputed from that when
+the definition, the wall clock or the owner changes.
 
-- What became due while nobody could begin it (all members were away, or slept) runs once, for the latest of these
-  instants, unless that is later than the task's `max_late_ms`.
-- What became due while the last round still ran is left out, and that is told. Of a task of scope "all" each member
-  that is still busy leaves its part out.
-- A definition that changes holds from now on: an instant that it would have had this morning does not run.
+- If occurrences were missed because no node was running, only the latest one runs, and only within `max_late_ms`.
+- Occurrences that become due while the previous one is running are skipped, with an event. With scope "all", only the
+  members that are still busy skip it.
+- A changed expression applies from now on. Earlier times that match it do not run.
 
-Members that know of no calendar keep such a plan as one of a very short period, whose task has none: it sleeps with
-them, and goes on where it was when somebody who knows owns it again.
-
-State: none of its own but the calendar's.
+A member without cron support sees such a schedule as inactive, and keeps it unchanged for a later owner.
 """
 
 from __future__ import annotations
@@ -31,14 +26,14 @@ from .calendar import AHEAD_MAX_MS, Calendar, Following
 
 
 class Timetable:
-    """Plans these rounds and makes them, where this node is the owner.
+    """The component that computes and creates the occurrences of cron tasks while this node is the owner.
 
     Args:
-        plans: the schedules, task -> plan.
-        append: adds an entry to their shard.
-        shard: that one.
-        seen: task -> highest number of a round that this node has seen.
-        skipped: rounds that were due next and now will not be are added here.
+        schedules: Returns the schedules by task name.
+        append: Appends an entry to the log of the delayed shard.
+        shard: Returns the delayed shard.
+        last_occurrences: The highest occurrence number that this node has seen for each task.
+        skipped: The list that receives the job ids of upcoming occurrences that will not run.
     """
 
     def __init__(
@@ -61,7 +56,7 @@ class Timetable:
 
     @property
     def ahead_ms(self) -> int:
-        """What the time of day has more than the engine's clock."""
+        """Wall clock minus engine clock, in milliseconds."""
         return self._calendar.ahead_ms
 
     @ahead_ms.setter
@@ -69,21 +64,21 @@ class Timetable:
         self._calendar.ahead_ms = ahead_ms
 
     def next_instant(self, spec: TaskSpec, plan: Plan) -> int:
-        """What the next round stands for; 0: there is none, or this node can't tell."""
+        """Return the cron time of the next occurrence, or 0 if there is none or this node cannot compute it."""
         return self._calendar.after(spec, plan.number) or 0
 
-    # --- planning -------------------------------------------------------------------------------------------------
+    # --- schedules ----------------------------------------------------------------------------------------------------
 
     def follow(self, spec: TaskSpec, now_ms: int, *, tells: bool = False) -> None:
-        """Definitions, the time of day or the owner may have changed: the schedule is as they have it.
+        """Recompute the schedule of a task after its definition, the wall clock or the owner may have changed.
 
         Args:
-            tells: also of a schedule that is what it was.
+            always_emit: Whether to emit `TaskScheduled` even if the cron expression has not changed.
         """
         plan = self._plans().get(spec.name)
         is_new = plan is None or not plan.by_calendar or plan.cron not in ("", spec.cron)
         if plan is not None and plan.running != NO_JOB:
-            if is_new:  # the number stays that of the round which is running, and its end says what follows
+            if is_new:  # keep the number of the running occurrence; the next one is computed when it finishes
                 self._append(Planned(spec.name, BY_CALENDAR_MS, False, plan.number, plan.due_at_ms, spec.cron))
             return
         self.plan_after(spec, self._done(spec, self._calendar.now(now_ms) if is_new else 0, now_ms), now_ms)
@@ -91,15 +86,18 @@ class Timetable:
             self._tell(spec, now_ms)
 
     def _done(self, spec: TaskSpec, least: int, now_ms: int) -> int:
-        """Up to which instant all rounds have been, or are not wanted: `least` or what is known of them."""
+        """Return the wall-clock time up to which all occurrences of a task have run or are skipped.
+
+        The result is at least `minimum_ms`, unless the wall clock was set back by more than `CLOCK_ROLLBACK_MAX_MS`.
+        """
         now, plan = self._calendar.now(now_ms), self._plans().get(spec.name)
         known = self._seen.get(spec.name, 0) if plan is None else plan.number
-        if not planned_at_ms(known):  # none, or those of a period
+        if not planned_at_ms(known):  # there was no occurrence, or the task had a fixed period before
             return least or now
         return now if known > now + AHEAD_MAX_MS else max(least, known)
 
     def plan_after(self, spec: TaskSpec, done: int, now_ms: int) -> None:
-        """The next round is that of the first instant after `done`."""
+        """Schedule the next occurrence for the first cron time after `done_until_ms`."""
         plan, instant = self._plans().get(spec.name), self._calendar.after(spec, done)
         due_at_ms = now_ms if instant is None else self._calendar.due_at_ms(spec, instant)
         if plan is None or plan.stopped or (plan.number, plan.due_at_ms, plan.cron) != (done, due_at_ms, spec.cron):
@@ -110,34 +108,34 @@ class Timetable:
         plan = self._plans()[spec.name]
         instant = self._calendar.after(spec, plan.number)
         if instant is None:
-            why = self._calendar.lacks.get(spec.name, "its cron has no further instant")
+            why = self._calendar.lacks.get(spec.name, "the cron expression matches no future time")
             self._outbox.tell(TaskUnscheduled(spec.name, why))
         else:
             self._outbox.tell(TaskScheduled(spec.name, span_until(now_ms, plan.due_at_ms), spec.cron, instant))
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId:
-        """Schedule a stopped task again, for the first instant after the delay. Returns: the job of that round."""
+        """Restart a stopped schedule at the first cron time after `delay_ms`, and return that occurrence's job id."""
         plan = self._plans().get(spec.name)
         done = self._done(spec, self._calendar.now(now_ms) + delay_ms, now_ms)
         self.plan_after(spec, done if plan is None or plan.running == NO_JOB else plan.number, now_ms)
         self._tell(spec, now_ms)
         return round_id(spec.name, self._calendar.after(spec, done) or done)
 
-    # --- rounds ---------------------------------------------------------------------------------------------------
+    # --- occurrences --------------------------------------------------------------------------------------------------
 
     def advance(self, spec: TaskSpec, now_ms: int) -> None:
-        """The next round is due."""
+        """Create the latest due occurrence of a task, or skip it if it is too late or already exists."""
         calendar, plan, shard = self._calendar, self._plans()[spec.name], self._shard()
         latest = calendar.latest(spec, plan.number, now_ms)
-        if latest is None:  # the time of day was set back
+        if latest is None:  # the wall clock was set back
             self.plan_after(spec, plan.number, now_ms)
             return
         job = round_id(spec.name, latest)
         late_ms = calendar.now(now_ms) - calendar.due(spec, latest)
         if spec.max_late_ms and late_ms > spec.max_late_ms:
-            self._leave_out(spec, plan, latest, f"it would be {late_ms} ms late, and max_late is {spec.max_late_ms} ms")
+            self._leave_out(spec, plan, latest, f"the run is {late_ms} ms late and max_late is {spec.max_late_ms} ms")
             self.plan_after(spec, latest, now_ms)
-        elif job in shard or shard.is_over(job):  # a clock that was ahead has made it
+        elif job in shard or shard.is_over(job):  # already created while a clock was ahead
             self.plan_after(spec, latest, now_ms)
         else:
             first = self.next_instant(spec, plan)
@@ -148,14 +146,14 @@ class Timetable:
             self._append(Advanced(spec.header(), job, latest, now_ms, due_at_ms))
 
     def on_ended(self, spec: TaskSpec, number: int, now_ms: int) -> None:
-        """That round has ended: if the schedule has waited for it, no other runs for what became due meanwhile."""
+        """Skip the cron times that passed while occurrence `number` was running, and schedule the next one."""
         plan = self._plans().get(spec.name)
         if plan is None or not plan.waits or plan.number != number or spec.scope == "all":
             return
-        self.leave_out_due(spec, now_ms, "the round before it still ran")
+        self.leave_out_due(spec, now_ms, "the previous run was still running")
 
     def leave_out_due(self, spec: TaskSpec, now_ms: int, why: str = "the task was paused") -> None:
-        """No round runs for what is due by now."""
+        """Skip all occurrences that are due now, and schedule the next one."""
         done = self._done(spec, 0, now_ms)
         latest = self._calendar.latest(spec, done, now_ms)
         if latest is not None:
@@ -163,6 +161,6 @@ class Timetable:
         self.plan_after(spec, latest or done, now_ms)
 
     def _leave_out(self, spec: TaskSpec, plan: Plan, latest: int, why: str) -> None:
-        """There is no round for that instant, nor for those before it."""
+        """Report that the occurrences up to and including the cron time `latest` will not run."""
         self._skipped.extend({round_id(spec.name, it) for it in (self.next_instant(spec, plan), latest)})
         self._outbox.tell(RoundLeftOut(spec.name, latest, why))

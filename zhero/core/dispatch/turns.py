@@ -1,13 +1,12 @@
-"""Whose turn it is to be lent a job.
+"""Load balancing between workers, by stride scheduling.
 
-A turn moves a member on by 1 / slots, so shares follow slots whatever the order in which results come back; a member
-that had no room keeps its turn.
+Each worker has a *virtual time*. An assignment advances it by `STRIDE / slots`, and the worker with the lowest virtual
+time is next. Jobs are therefore shared in proportion to slots, whatever the order in which results return. A worker
+without free capacity keeps its turn.
 
-A node is quicker with its own jobs than with those it sends, so of a burst of short ones it would run nearly all. While
-a member that has no room answers quickly (`QUICK_MS`) no other runs ahead of it by more than `LEAD_COUNT` jobs for each
-of its slots; one that is busy for longer is not waited for, and what it has missed is forgiven.
-
-State: member -> its account. Bound: the roster.
+A node completes local jobs faster than remote ones, so it would run almost all of a burst of short jobs itself. To
+prevent this, no worker may lead a responsive worker by more than `LEAD_MAX_COUNT` jobs per slot. The dispatcher does
+not wait for a worker that stays busy for longer than `RESPONSIVE_MS`.
 """
 
 from __future__ import annotations
@@ -18,18 +17,23 @@ from ..lazy_dataclass import dataclass
 from ..schema.values import Life
 
 STRIDE = 1_000_000
-"""How far a lend moves the turn of a member with one slot."""
+"""The virtual time that one assignment costs a worker with one slot."""
 QUICK_MS = 50
-"""A member that was lent to, or answered, within so long is waited for."""
+"""Time after an assignment or a reply during which a worker counts as responsive, so that others wait for it."""
 LEAD_COUNT = 4
 
 
 @dataclass(slots=True)
 class Account:
-    """What a home knows of one member. `window`: None: as many as its slots.
+    """The primary's view of one worker.
 
-    `asked`: it was told that jobs wait here; `offered`: it has room and waits for an answer. `last_first`: which shard
-    it is served from first the next time.
+    Attributes:
+        virtual_time: The work assigned so far, relative to the worker's slots. The lowest value is served next.
+        window: How many jobs the worker accepts from this primary at once, or None for as many as it has slots.
+        is_notified: Whether `WorkAvailable` was sent to the worker since its last window update.
+        has_offered: Whether the worker has offered slots and is waiting for a reply.
+        responsive_until_ms: The time until which the worker counts as responsive.
+        reverses_shards: Whether the worker's next jobs are taken from the delayed shard first.
     """
 
     turn: int
@@ -41,14 +45,14 @@ class Account:
 
 
 class Accounts(dict[Life, Account]):
-    """Member -> its account. One that has none gets one when it is looked up, and the next turn."""
+    """The state of each worker. Looking up an unknown worker adds it with the lowest current virtual time."""
 
     def __missing__(self, life: Life) -> Account:
         account = self[life] = Account(min((it.turn for it in self.values()), default=0))
         return account
 
     def next(self, lives: Iterable[Life]) -> Life:
-        """Whose turn it is, of these; there is one at least."""
+        """Return the candidate with the lowest virtual time. There must be at least one candidate."""
         first, *others = lives
         for life in others:
             if (self[life].turn, life) < (self[first].turn, first):
@@ -56,7 +60,7 @@ class Accounts(dict[Life, Account]):
         return first
 
     def left_behind(self, life: Life, with_room: Container[Life], now_ms: int) -> list[Life]:
-        """Members that answer quickly and have no room, of which that one is too far ahead."""
+        """Return the responsive workers without free capacity that are too far behind `worker`."""
         least = self[life].turn - LEAD_COUNT * STRIDE
         behind: list[Life] = []
         for other, account in self.items():
@@ -65,7 +69,7 @@ class Accounts(dict[Life, Account]):
         return behind
 
     def forgive(self) -> None:
-        """Whoever had no room for long does not get all that it has missed."""
+        """Cap how far any worker is behind, so that one that was busy for long does not get all the turns it missed."""
         accounts, most = self.values(), 0
         for account in accounts:
             if account.turn > most:

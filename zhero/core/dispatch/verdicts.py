@@ -1,9 +1,9 @@
-"""What executors report becomes entries: a run has begun, or ended in one of several ways.
+"""Conversion of worker reports into log entries.
 
-The verdict is the executor's, so a home needs no definition to act on it. A report counts if the job is lent to that
-executor as that attempt; one of an older attempt or life, or of a job that has ended meanwhile, is ignored. Of a run
-that was done before anybody could be told that it had begun only the end is reported. A remote
-executor keeps what it has reported until copies know of it too (`Settled`).
+The worker chooses the *disposition* of a finished run (done, retry, snooze, dead letter or cancelled), so the primary
+needs no task definition. A report counts only if the job is assigned to that worker with that attempt number. A very
+short run may be reported as finished without being reported as started. A remote worker keeps its report until the
+primary has committed it and sent `ReportsAcked`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CANCELLED = Outcome(Status.CANCELLED)
 
 
 class Verdicts:
-    """Takes what executors report of jobs that this node is home of."""
+    """The component that applies worker reports to the jobs of which this node is the primary."""
 
     def __init__(self, roster: Roster, waiters: Waiters, outbox: Outbox) -> None:
         self._roster = roster
@@ -35,7 +35,7 @@ class Verdicts:
         self._outbox = outbox
 
     def on_started(self, log: ShardLog, executor: Life, jobs: Sequence[JobId], now_ms: int) -> None:
-        """The executor has begun these."""
+        """Mark those of `jobs` that are assigned to `worker` as running."""
         started: list[Record] = []
         for job in jobs:
             held = log.shard.record(job)
@@ -54,9 +54,10 @@ class Verdicts:
                 self._outbox.tell(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
 
     def on_reports(self, log: ShardLog, executor: Life, reports: Sequence[Finished], now_ms: int) -> None:
-        """The executor has ended these, one way or another."""
+        """Append the entries for runs that have finished on `worker`, and acknowledge the reports once committed."""
         shard = log.shard
-        claims = {} if self._outbox.listening else shard.claims  # who listens hears of each that it has begun
+        # listeners need a start event for each job, so skip the fast path
+        claims = {} if self._outbox.listening else shard.claims
         done: dict[JobId, Outcome] = {}
         untold: list[Record] = []
         by_task, succeeded = self._waiters.by_task, Verdict.DONE
@@ -71,7 +72,7 @@ class Verdicts:
                 and job not in done
             ):
                 done[job] = report.outcome
-                by_task[claim.header.task]["started"] += 1  # it has no record, and needs none
+                by_task[claim.header.task]["started"] += 1  # fast path: no record is created
                 continue
             record = shard.record(job)
             if (
@@ -84,7 +85,8 @@ class Verdicts:
             elif report.verdict is Verdict.DONE and record.header.step is not None:
                 if record.state is State.LENT:
                     self._count_started([record])
-                log.append(RetryAt(job, report.outcome, now_ms + SOMEDAY_MS, counted=False))  # it keeps its result
+                # keep the result for later steps
+                log.append(RetryAt(job, report.outcome, now_ms + SOMEDAY_MS, counted=False))
             elif report.verdict is Verdict.DONE:
                 done[job] = report.outcome
                 if record.state is State.LENT:
@@ -104,7 +106,7 @@ class Verdicts:
             self._outbox.post(executor, settled, 60 + 20 * len(settled.jobs))
 
     def on_back(self, log: ShardLog, executor: Life, jobs: Sequence[JobId], now_ms: int) -> None:
-        """It has not started these."""
+        """Requeue jobs that `worker` returned without starting them, or finish them if they were cancelled."""
         back: list[JobId] = []
         for job in jobs:
             record = log.shard.record(job)
@@ -115,11 +117,11 @@ class Verdicts:
             else:
                 back.append(job)
         if back:
-            log.append(Returned(back[::-1]))  # each comes before all others
+            log.append(Returned(back[::-1]))  # in reverse, because each job goes to the front of the queue
         drop_overtaken(log, back)
 
     def hear_held_back(self, log: ShardLog, now_ms: int) -> None:
-        """Act on what executors have said while the shard was frozen."""
+        """Apply the reports and returned jobs that were buffered while the shard was frozen."""
         held_back, log.held_back = log.held_back, {}
         back: dict[Life, list[JobId]] = {}
         for job, (executor, report) in held_back.items():
@@ -131,7 +133,10 @@ class Verdicts:
             self.on_back(log, executor, jobs, now_ms)
 
     def on_not_held(self, log: ShardLog, executor: Life, jobs: Sequence[JobId], now_ms: int) -> None:
-        """It does not know of these: they got lost with a home, or between two."""
+        """Handle assigned jobs that `worker` does not have, because they were lost in a change of primary.
+
+        The jobs are requeued, unless they were cancelled, may run at most once, or are superseded occurrences.
+        """
         again: list[JobId] = []
         for job in jobs:
             record = log.shard.record(job)

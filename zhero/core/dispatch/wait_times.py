@@ -30,7 +30,7 @@ class WaitTimes:
         wait_ms = bucket = 0
         for job in jobs:
             state = claims[job] if job in claims else shard.record_of(job)
-            if state is not previous:  # jobs that were enqueued together share one claim
+            if state is not previous:  # jobs that were enqueued together share one in-flight batch
                 previous, cells = state, self.by_task[state.header.task]
                 # No calls to `max`: this runs before the job starts, so it adds to the latency.
                 due_at_ms = state.due_at_ms if state.due_at_ms > state.enqueued_at_ms else state.enqueued_at_ms

@@ -1,9 +1,8 @@
-"""Who waits for the end of a job, and what is counted of each task.
+"""The callers that are waiting for jobs to finish, and the job counters of each task.
 
-Callers wait per job and are answered when it ends, as soon as its copies know. Only jobs of this node's own shards
-are waited for here: when another home takes one over, its waiters are taken along (`take_waiters`).
-
-State: job -> those who wait for its end; counters by task. Bounds: `waiters_max_count`; one set of counters per task.
+A caller receives its reply when the outcome of the job is committed. Callers wait here only for jobs in this node's
+shards. When a shard moves to another primary, `Waiters.take_waiters` removes its callers so that they can be
+redirected. `Limits.waiters_max_count` bounds the number of callers.
 """
 
 from __future__ import annotations
@@ -24,19 +23,23 @@ COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 
 
 class Waiters:
-    """Tells callers how their jobs ended, and counts."""
+    """The callers that wait for job results or cancellations, and the per-task job counters."""
 
     def __init__(self, roster: Roster, shards: Shards, limits: Limits, outbox: Outbox) -> None:
         self._roster = roster
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
-        self._waiters: dict[JobId, list[tuple[Asker, bool]]] = {}  # job -> (who, wants to know if cancelled)
+        self._waiters: dict[JobId, list[tuple[Asker, bool]]] = {}  # job -> (caller, is a cancel request)
         self._waits_for: dict[Asker, JobId] = {}
-        self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))  # task -> name -> count
+        # task -> counter name -> count
+        self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))
 
     def on_await(self, asker: Asker, job: JobId, *, planned: bool) -> None:
-        """Answer with `Ended`, now or when the job ends. `planned`: it is the next round of a schedule."""
+        """Reply to `caller` with the result of `job`, now or when the job finishes.
+
+        `is_next_occurrence` is true if the job does not exist yet because it is the next run of a schedule.
+        """
         for log in self._shards:
             shard = log.shard
             outcome = shard.memory.outcome(job)
@@ -51,9 +54,9 @@ class Waiters:
         self.wait(asker, job, cancel=False)
 
     def wait(self, asker: Asker, job: JobId, *, cancel: bool) -> None:
-        """Have `asker` told when the job ends; `cancel`: only whether it ended as cancelled.
+        """Register `caller` for a reply when `job` finishes. With `cancel`, the reply is whether it was cancelled.
 
-        A client that repeats its request, with the same ref, waits once.
+        A repeated request from a client replaces the earlier one.
         """
         if asker in self._waits_for:
             self.give_up(asker)
@@ -64,7 +67,7 @@ class Waiters:
         self._waits_for[asker] = job
 
     def give_up(self, asker: Asker) -> None:
-        """`asker` does not wait any more."""
+        """Stop waiting on behalf of `caller`, without a reply."""
         job = self._waits_for.pop(asker, None)
         if job is not None:
             left = [waiter for waiter in self._waiters.pop(job) if waiter[0] != asker]
@@ -72,17 +75,17 @@ class Waiters:
                 self._waiters[job] = left
 
     def waited_for(self, jobs: Sequence[JobId], outcomes: Sequence[Outcome]) -> list[tuple[JobId, Outcome]]:
-        """Those of these of which anybody wants to know how they end: few, of many that end together."""
+        """Return the `(job, outcome)` pairs of those `jobs` for which a caller is waiting."""
         if not self._waiters:
             return []
         return [*compress(zip(jobs, outcomes, strict=True), map(self._waiters.__contains__, jobs))]
 
     def waits_for(self, job: JobId) -> bool:
-        """Whether anybody wants to know how that job ends."""
+        """Return whether any caller is waiting for `job`."""
         return job in self._waiters
 
     def take_waiters(self, log: ShardLog) -> list[tuple[Asker, JobId, bool]]:
-        """Another home answers for these jobs now: who waits for which, and whether for a cancel."""
+        """Remove the callers that wait for jobs of a moved shard, and return `(caller, job, cancel)` tuples."""
         taken: list[tuple[Asker, JobId, bool]] = []
         for job in [job for job in self._waiters if job in log.shard or log.shard.memory.outcome(job)]:
             taken += [(asker, job, cancel) for asker, cancel in self._waiters[job]]
@@ -91,22 +94,22 @@ class Waiters:
         return taken
 
     def forget_member(self, life: Life) -> None:
-        """It waits for nothing any more."""
+        """Remove all waiting requests that came from `member`."""
         for asker in [it for it in self._waits_for if isinstance(it, Peer) and it.life == life]:
             self.give_up(asker)
 
     def on_skipped(self, job: JobId) -> None:
-        """The next round of a schedule will not be."""
+        """Reply "cancelled" to the callers that wait for a scheduled occurrence that will not run."""
         self.on_ended(job, Outcome(Status.CANCELLED), None)
 
     def on_given(self, job: JobId) -> None:
-        """It will not run here, and how it ended elsewhere, if it did, is not known."""
+        """Reply to the callers that wait for a job that has left this shard with an unknown outcome."""
         for asker, cancel in self._waiters.pop(job, ()):
             del self._waits_for[asker]
             self._outbox.answer(asker, Did(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def on_ended(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None) -> None:
-        """Copies know of it: tell those who wait."""
+        """Reply to the callers that wait for `job`. Call this once the outcome is committed."""
         for asker, cancel in self._waiters.pop(job, ()):
             del self._waits_for[asker]
             if cancel:
@@ -115,7 +118,7 @@ class Waiters:
                 self._outbox.answer(asker, self._ended(job, outcome, parts))
 
     def on_cannot_cancel(self, job: JobId) -> None:
-        """The job runs on: whoever wanted it cancelled, or the job it is a part of, hears so now, not at its end."""
+        """Reply now to the callers that tried to cancel `job` or its parent, because the run cannot be stopped."""
         for log in self._shards:
             record = log.shard.records.get(job)
             if record is not None and record.parent:
@@ -134,14 +137,14 @@ class Waiters:
         return Ended(job, outcome, [PartEnded(self._member(life), part) for life, part in parts.items()])
 
     def _member(self, life: Life) -> Member:
-        """Whoever that was; of one that is forgotten, its id is left."""
+        """Return the details of a member, or a placeholder with only its id if the member has been forgotten."""
         found = self._roster.member(life)
         return Member(life, life.node.hex()[:8], "", 0, "") if found is None else found
 
-    # --- counts ---------------------------------------------------------------------------------------------------
+    # --- counters -----------------------------------------------------------------------------------------------------
 
     def count_ended(self, task: str, status: Status, count: int) -> None:
-        """So many jobs of that task have ended so."""
+        """Add `count` jobs of `task` that finished with `status` to the counters."""
         counters = self.by_task[task]
         if status is Status.SUCCEEDED:
             counters["succeeded"] += count
@@ -151,9 +154,11 @@ class Waiters:
             counters["dead"] += count
 
     def check(self) -> None:
-        """Raises:
-        Bug: those who wait are not kept alike in both directions, or too many.
+        """Check that the two maps between callers and jobs agree.
+
+        Raises:
+            Bug: The maps differ, or there are too many callers.
         """
         waits_for = {asker: job for job, waiters in self._waiters.items() for asker, _ in waiters}
         if waits_for != self._waits_for or len(waits_for) > self._limits.waiters_max_count:
-            raise Bug(f"{len(waits_for)} wait for jobs, {len(self._waits_for)} are known to")
+            raise Bug(f"waiter maps differ or are too large: by_job={len(waits_for)} by_caller={len(self._waits_for)}")
