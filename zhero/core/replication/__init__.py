@@ -1,5 +1,5 @@
-"""Copies of shards: numbered entries go from a home to its backups.
+"""Replication: a primary sends the numbered log entries of its shards to its backups.
 
-`log.py` numbers the entries and knows which are committed; `home.py` chooses backups and sends them the entries;
-`backup.py` keeps the replicas of others' shards.
+`log.py` numbers the entries and tracks which are committed. `primary.py` chooses the backups and sends them the
+entries. `backup.py` stores the replicas that this node keeps for other primaries.
 """

@@ -1,14 +1,13 @@
-"""The copies that this node keeps of shards of others, so that these survive their homes.
+"""The backup's side of replication: the replicas that this node stores for other primaries.
 
-A home that has chosen this node sends a snapshot, piece by piece, and then every entry, over the link, in order; so a
-copy is whole once the last piece has come, and the receipt for entry n stands for all up to n. There is one receipt in
-a turn. Where much is remembered of jobs that have ended that follows between the entries: a copy that has all of it is
-*complete*, and of two that reach equally far it takes over. How homes choose and wait is in `home.py`.
+A primary sends a snapshot in chunks and then every entry, in order, over a reliable link. A replica is *in sync* once
+the last chunk has arrived. The backup sends at most one ack per shard and loop iteration, which covers all earlier
+entries. If the shard has many stored results, they arrive later, between the entries. When two replicas have the same
+last index, the one with all results is preferred for a takeover.
 
-What does not fit into a copy makes it worthless: it is dropped, and its home begins a new one, not at once every time,
-or two that do not understand one another would do nothing else.
+A replica to which a message cannot be applied has *diverged*. It is dropped, and the primary sends a new snapshot.
 
-State: the copies, and receipts that are owed. Bound: `COPIES_MAX_COUNT` for each member.
+`primary.py` implements the other side.
 """
 
 from __future__ import annotations
@@ -30,19 +29,30 @@ from ..schema.values import Header, Life, ShardId
 from .log import Shards
 
 COPIES_MAX_COUNT = 8
-"""Copies of one home: of its two shards, and of those that they were before."""
+"""Maximum number of replicas for one primary: its two current shards, and earlier terms of them."""
 MISFIT_MS = 250
 MISFIT_MAX_MS = 60_000
-"""A home whose entries did not fit hears so after `MISFIT_MS`, then each time after twice as long, up to this."""
+"""Initial and maximum delay before a primary is notified that its replica has diverged.
+
+The delay doubles each time. Otherwise two incompatible nodes would do nothing but exchange snapshots.
+"""
 
 
 @dataclass(slots=True)
 class Replica:
-    """What this node has of another's shard.
+    """This node's copy of another primary's shard.
 
-    `is_whole`: all pieces of the snapshot have come. `is_complete`: so has all that was remembered of ended jobs.
-    `behind_ms`: what the clock of its home lacks to this node's, or a little more, as the first message showed.
-    `is_still`: it is being taken over, and does not change any more. `is_spare`: its home can do without it.
+    Attributes:
+        last_index: The index of the last entry that was applied.
+        clock_offset_ms: This node's clock minus the primary's, plus the latency of the first message.
+        is_in_sync: Whether all chunks of the snapshot have arrived.
+        has_all_results: Whether all stored results have arrived as well.
+        is_frozen: Whether the replica is being taken over, so that it accepts no more changes.
+        is_spare: Whether the primary no longer needs this replica.
+        backups: The members that have an in-sync replica of the shard.
+        journaled_index: The index of the last entry in this node's journal, or -1.
+        unjournaled_chunks: The chunks that have not been passed to the journal yet.
+        unjournaled_entries: The entries that have not been passed to the journal yet.
     """
 
     shard: Shard
@@ -53,16 +63,19 @@ class Replica:
     is_still: bool = False
     is_spare: bool = False
     followers: list[Life] = field(default_factory=list[Life])
-    written: int = -1  # up to which entry the journal has it, if there is one
-    pieces: list[Chunk] = field(default_factory=list[Chunk])  # not yet given to it
-    kept_entries: list[Entry] = field(default_factory=list[Entry])  # the same
+    written: int = -1
+    pieces: list[Chunk] = field(default_factory=list[Chunk])
+    kept_entries: list[Entry] = field(default_factory=list[Entry])
 
 
 @dataclass(slots=True)
 class _Misfit:
-    """A copy that was dropped, for what its home said of it made no sense.
+    """The retry state of a replica that was dropped because a message from its primary could not be applied.
 
-    `times`: how often; `tell_at_ms`: when its home is to hear so; None: it has. `is_open`: it has not begun anew yet.
+    Attributes:
+        count: How many times the replica has diverged.
+        notify_at_ms: When to notify the primary, or None if it has been notified.
+        awaits_resync: Whether the primary has not started a new snapshot yet.
     """
 
     times: int = 0
@@ -71,7 +84,7 @@ class _Misfit:
 
 
 class Replicas:
-    """The copies that this node keeps for others."""
+    """The replicas that this node stores as a backup of other primaries."""
 
     def __init__(self, shards: Shards, limits: Limits, outbox: Outbox) -> None:
         self._shards = shards
@@ -79,12 +92,12 @@ class Replicas:
         self._outbox = outbox
         self._agenda = outbox.agenda
         self._copies: dict[ShardId, Replica] = {}
-        self._owed: dict[ShardId, None] = {}  # receipts to say
+        self._owed: dict[ShardId, None] = {}  # the shards whose primary must get an ack
         self._misfits: dict[ShardId, _Misfit] = {}
-        self.keeps_entries = False  # there is a journal, and a receipt says no more than what it has
+        self.keeps_entries = False  # if true, an ack covers only entries that are in the journal
         self._disk_is_full = self._journal_is_late = False
         self._leaves = False
-        self._valid_header: Header | None = None  # of the last put, and most likely of the next
+        self._valid_header: Header | None = None  # the last validated header, which the next `Put` probably shares
 
     def __contains__(self, shard_id: ShardId) -> bool:
         return shard_id in self._copies
@@ -93,17 +106,17 @@ class Replicas:
         return iter(self._copies.items())
 
     def get(self, shard_id: ShardId) -> Replica | None:
-        """A whole copy of that shard."""
+        """Return the replica of a shard if it is in sync, and None otherwise."""
         replica = self._copies.get(shard_id)
         return replica if replica is not None and replica.is_whole else None
 
     def leave(self) -> None:
-        """This node will soon be gone: tell the homes of its copies."""
+        """Notify the primaries of all replicas that this node is about to leave."""
         self._leaves = True
         self._owe_all()
 
     def _owe(self, shard_id: ShardId) -> None:
-        """Its home is to get a receipt."""
+        """Mark a shard as needing an ack, which `process_pending` will send."""
         self._owed[shard_id] = None
         self._agenda.receipts = True
 
@@ -113,12 +126,12 @@ class Replicas:
                 self._owe(shard_id)
 
     def are_needed(self, roster: Roster) -> bool:
-        """Whether a home that lives relies on a copy here."""
+        """Return whether a primary that is still a member depends on a replica on this node."""
         return any(not replica.is_spare and shard_id.home in roster for shard_id, replica in self._copies.items())
 
     @property
     def disk_is_full(self) -> bool:
-        """Whether the journal can't write for now."""
+        """Whether the journal cannot be written because the disk is full."""
         return self._disk_is_full
 
     @disk_is_full.setter
@@ -128,7 +141,7 @@ class Replicas:
 
     @property
     def journal_is_late(self) -> bool:
-        """Whether the journal lacks something, and nobody waits for it."""
+        """Whether the journal has fallen so far behind that acks no longer wait for it."""
         return self._journal_is_late
 
     @journal_is_late.setter
@@ -137,7 +150,7 @@ class Replicas:
         self._owe_all()
 
     def keep_no_more(self) -> None:
-        """There is no journal any more."""
+        """Stop journaling the replicas, and discard the data that was not written yet."""
         self.keeps_entries = False
         for replica in self._copies.values():
             replica.pieces, replica.kept_entries = [], []
@@ -145,16 +158,14 @@ class Replicas:
 
     @property
     def _says_memory(self) -> bool:
-        """Whether receipts say what is in memory: what runs elsewhere must not wait for room on a disk here."""
+        """Whether acks cover entries that are only in memory, so that this node's disk cannot block other nodes."""
         return self._disk_is_full or self._journal_is_late or not self.keeps_entries
 
     def full(self) -> int:
-        """How much of what it may hold this node does, in percent: its own jobs, and the copies.
-
-        A copy that is taken in piece by piece comes to count as own jobs, not as both. With a full disk it is all.
-        """
+        """Return the percentage of this node's job limits that its shards and replicas use. A full disk is 100."""
         if self._disk_is_full:
             return 100
+        # The jobs of a frozen replica are being imported into a local shard, so do not count them twice.
         copies = (replica.shard for replica in self._copies.values() if not replica.is_still)
         kept = [*(log.shard for log in self._shards), *copies]
         jobs, size = sum(map(len, kept)), sum(it.bytes for it in kept)
@@ -165,11 +176,11 @@ class Replicas:
         return None if replica is None or replica.is_still else replica
 
     def of(self, home: Life) -> list[ShardId]:
-        """What that member was home of."""
+        """Return the shards of `primary` for which this node has a replica."""
         return [shard_id for shard_id in self._copies if shard_id.home == home]
 
     def drop(self, shard_id: ShardId) -> None:
-        """It is needed no more, or no good."""
+        """Delete the replica of a shard, if there is one."""
         self._copies.pop(shard_id, None)
         self._owed.pop(shard_id, None)
 
@@ -178,13 +189,13 @@ class Replicas:
         if shard_id.home != sender:
             return
         if not is_number(message.number, message.at_ms, shard_id.term):
-            raise ValueError("no shard has such numbers")
+            raise ValueError("invalid index, timestamp or term for a replica")
         others = [it for it in self.of(sender) if it != shard_id]
         if len(others) >= COPIES_MAX_COUNT:
             self.drop(others[0])
         if shard_id in self._misfits:
             self._misfits[shard_id].is_open = False
-        self._owed.pop(shard_id, None)  # that there was none
+        self._owed.pop(shard_id, None)  # a pending ack would report that there is no replica
         shard = Shard(shard_id.name, sender, 0, self._limits, is_claimed=False)
         self._copies[shard_id] = Replica(shard, message.number, now_ms - message.at_ms)
 
@@ -194,7 +205,7 @@ class Replicas:
             return
         try:
             self._take_in(replica, message)
-        except Exception as error:  # whatever its home says
+        except Exception as error:  # no message from a primary may crash this node
             self._drop_misfit(sender, message, error, now_ms)
 
     def _drop_misfit(self, sender: Life, message: Copied | Entries, error: Exception, now_ms: int) -> None:
@@ -207,7 +218,7 @@ class Replicas:
 
     def _take_in(self, replica: Replica, message: Copied) -> None:
         if not is_valid_chunk(message.chunk):
-            raise ValueError("no shard has such a piece")
+            raise ValueError("invalid snapshot chunk")
         if replica.is_whole:
             replica.shard.memory.take_in(message.chunk.ended, message.chunk.ids, message.chunk.tombs)
         else:
@@ -227,21 +238,21 @@ class Replicas:
             return
         replica = self._changing(message.shard_id)
         if replica is None and ((misfit := self._misfits.get(message.shard_id)) is None or not misfit.is_open):
-            self._owe(message.shard_id)  # else it would wait for receipts for ever
+            self._owe(message.shard_id)  # report the missing replica, or the primary would wait for acks for ever
         if replica is None or not replica.is_whole:
             return
         try:
             self._apply(replica, message)
-        except Exception as error:  # whatever its home says
+        except Exception as error:  # no message from a primary may crash this node
             self._drop_misfit(sender, message, error, now_ms)
 
     def _apply(self, replica: Replica, message: Entries) -> None:
         if message.first != replica.number + 1:
-            raise ValueError(f"entries from {message.first} on, after {replica.number}")
+            raise ValueError(f"entries start at index {message.first}, but the last index is {replica.number}")
         for entry in message.entries:
             is_seen = type(entry) is Put and entry.header is self._valid_header
             if not (is_seen or is_valid_entry(entry)):
-                raise ValueError(f"no shard has such a {type(entry).__name__}")
+                raise ValueError(f"invalid {type(entry).__name__} entry")
             if type(entry) is Put:
                 self._valid_header = entry.header
             replica.shard.apply(entry)
@@ -254,11 +265,11 @@ class Replicas:
             self._owe(message.shard_id)
 
     def put(self, shard_id: ShardId, replica: Replica) -> None:
-        """It was recovered."""
+        """Add a replica that was recovered from the journal."""
         self._copies[shard_id] = replica
 
     def on_written(self, replica: Replica, number: int) -> None:
-        """The journal has that copy up to there."""
+        """Record that the journal has `replica` up to entry `index`, and schedule an ack."""
         replica.written = number
         for shard_id, kept in self._copies.items():
             if kept is replica:
@@ -266,7 +277,10 @@ class Replicas:
                 break
 
     def receipt_reaches(self, shard_id: ShardId, number: int) -> bool:
-        """Whether the receipt for that shard reaches that entry, which has come; True also where none will any more."""
+        """Return whether this node's ack for a shard covers entry `index`, which has already arrived.
+
+        Also return True if no such ack will ever be sent, for example because the replica was dropped.
+        """
         replica = self._changing(shard_id) if self.keeps_entries else None
         if replica is None or not replica.is_whole or self._says_memory:
             return True
@@ -282,7 +296,7 @@ class Replicas:
             self.drop(message.shard_id)
 
     def settle(self) -> None:
-        """Say what has been received."""
+        """Send the pending acks."""
         for shard_id in self._owed:
             replica = self._changing(shard_id)
             if replica is None:
@@ -298,14 +312,16 @@ class Replicas:
         self._agenda.receipts = False
 
     def check(self) -> None:
-        """Raises:
-        Bug: a receipt is owed, and would not be said.
+        """Check that pending acks are flagged as pending work.
+
+        Raises:
+            Bug: An ack is pending but would never be sent.
         """
         if self._owed and not self._agenda.receipts:
-            raise Bug("receipts are owed, and not on the agenda")
+            raise Bug("acks are pending but not flagged as pending work")
 
     def forget(self, roster: Roster, now_ms: int) -> None:
-        """What whose time is over, by the clocks of their homes. A home whose entries did not fit hears so."""
+        """Expire the stored results of each replica by its primary's clock, and report diverged replicas."""
         for shard_id, misfit in list(self._misfits.items()):
             if shard_id.home not in roster:
                 del self._misfits[shard_id]
@@ -319,7 +335,7 @@ class Replicas:
             replica.shard.memory.forget(now_ms - (replica.behind_ms if behind_ms is None else behind_ms))
 
     def reach(self, shard_id: ShardId) -> ReplicaReach:
-        """How far the copy of that shard reaches."""
+        """Return how far this node's replica of a shard reaches, as the message used to choose a new primary."""
         replica = self.get(shard_id)
         return (
             ReplicaReach(shard_id, 0)

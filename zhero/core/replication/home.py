@@ -1,23 +1,14 @@
-"""Copies: each shard is followed by other members, so that it survives its home.
+"""The primary's side of replication: choosing backups, and sending them snapshots and log entries.
 
-The home chooses followers, the own shard's by rendezvous hash (a member on another host first), the delayed one's by
-age: the next-oldest are the backups of the owner. A new one gets a snapshot and then every entry, over the link, in
-order; so its copy is whole once the last piece has come, and a receipt for entry n stands for all up to n. A home sends
-at most one message of entries per turn and follower; a follower one receipt.
+A new backup receives a snapshot and then every entry, in order, over a reliable link. Its replica is *in sync* once the
+last snapshot chunk has arrived, and its ack for an entry covers all earlier entries. Entries are batched per loop
+iteration, and so are acks.
 
-A snapshot of many jobs is told piece by piece, one in each turn (`copy_on_write.py`), as the link has room for it; what
-is decided meanwhile comes behind it, so new jobs wait for copies. So where much is remembered of jobs that have ended,
-the snapshot is of the jobs alone, and the rest follows between the entries, each piece as it is by then; one is under
-way at a time. A copy that has all of it is *complete*; of two that reach equally far it takes over.
+The number of replicas that a commit needs falls only when a member dies or leaves. A backup that is slow, almost full
+or leaving is replaced: the primary first adds another backup, and removes the old one when the new one has caught up.
+If a full backup cannot be replaced, the primary accepts no new jobs.
 
-Only a member that is dead or has left lowers the number of copies that are waited for. One that owes a receipt for
-`SLOW_MS` gets a helper: the next in line follows too, and replaces it when its own copy is whole. One that holds more
-than `FULL` percent of what it may is replaced, too, if another has room; if none has, the home takes no new jobs. One
-that leaves says so with a receipt, and stays until others have what it has, or its home says that nobody else could.
-
-What the followers do with it is in `backup.py`.
-
-State: the followers of each shard (`shards.py`).
+`backup.py` implements the other side.
 """
 
 from __future__ import annotations
@@ -40,17 +31,25 @@ from ..schema.values import Life, earliest, params_bytes
 from .log import Follower, Loading, ShardLog, Shards
 
 TELL_MS = 30_000
-"""Copies that are missing for longer are worth a word: a deploy may leave one node alone until the next has started."""
+"""Time for which jobs must be under-replicated before that is reported.
+
+A rolling deploy may briefly leave one node alone, which needs no warning.
+"""
 SLOW_MS = 1_000
-"""A follower that owes a receipt for longer gets a helper."""
+"""Time without an expected ack after which the primary adds another backup."""
 PIECE_FACTOR = 8
-"""Jobs wait for their copies while a snapshot is told, so its pieces are larger than others, by so much."""
+"""Size of a snapshot chunk relative to other chunks. It is larger because new jobs wait during a snapshot."""
 ROOM_MS = 5
-"""So often it is looked whether the link to a follower has room for the next one."""
+"""Interval at which the primary checks whether the link to a backup can take the next snapshot chunk."""
 
 
 class Replication:
-    """Sees to it that what this node is home of has its copies."""
+    """The component that keeps each of this node's shards replicated on enough backups.
+
+    Args:
+        link_has_capacity: Returns whether the link to a member can take more messages.
+        orphaned_count: Returns the number of jobs without a live primary for which this node is responsible.
+    """
 
     def __init__(
         self,
@@ -62,8 +61,6 @@ class Replication:
         has_room: Callable[[Life], bool],
         homeless: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`has_room`: whether more can be said to a member; `homeless`: how many jobs whose home is gone this node
-        speaks for."""
         self._roster = roster
         self._majority = majority
         self._shards = shards
@@ -74,15 +71,17 @@ class Replication:
         self._told_degraded = 0
         self._degraded_since_ms: int | None = None
         self._chosen_at_ms = 0
-        self.closed = False  # the node has left
+        self.closed = False  # if true, this node has left the cluster
 
     def on_received(self, sender: Life, message: Received, now_ms: int) -> None:
+        """Record how far a backup has replicated a shard, or that it has dropped its replica."""
         if message.leaves and (row := self._roster.get(sender)) is not None:
             row.leaves = self._outbox.agenda.cluster = True
         log = self._shards.get(message.shard_id)
         follower = None if log is None else log.followers.get(sender)
         if log is not None and follower is not None and message.number == NO_COPY:
-            del log.followers[sender]  # it has taken this home for gone, for a while
+            # the backup has dropped its replica, for example while it considered this node dead
+            del log.followers[sender]
             self._outbox.agenda.cluster = True
             self._tell_followers(log)
             return
@@ -101,13 +100,13 @@ class Replication:
         for life in whole:
             self._outbox.post(life, Followers(log.id, whole, log.followers[life].is_spare))
 
-    # --- choosing -------------------------------------------------------------------------------------------------
+    # --- choosing backups ---------------------------------------------------------------------------------------------
 
     def settle(self, now_ms: int) -> bool:
-        """Choose followers, hand entries on, let go on what has its copies.
+        """Choose backups, send snapshots and entries, and release the work that is committed.
 
         Returns:
-            Whether anything went on.
+            Whether any work was released.
         """
         went_on = False
         self._chosen_at_ms = now_ms
@@ -115,7 +114,7 @@ class Replication:
             return False
         for log in list(self._shards):
             if log.home != self._roster.mine.life:
-                continue  # it is not known yet whose it is
+                continue  # after a restart or a rejoin, this node may no longer be the primary
             self._choose(log, now_ms)
             self.flush(log, now_ms)
             self._load(log, now_ms)
@@ -139,7 +138,8 @@ class Replication:
         full = self._to_replace(log, wanted)
         if len(followers) < wanted or full or self._is_slow(log, wanted, now_ms):
             for row in self._candidates(log):
-                # Seed 7200238: one that leaves was to help where another was slow, and was let go, in each turn again.
+                # Never add a leaving member to help a slow backup: it would be removed and added again in every loop
+                # iteration (seed 7200238).
                 if len(followers) > wanted or (len(followers) == wanted and (row.lagging or row.leaves)):
                     break
                 if row.life not in followers and not (full and row.full > ROOMY):
@@ -155,7 +155,7 @@ class Replication:
         return max([self._limits.backups, *log.shard.copies_asked])
 
     def _is_slow(self, log: ShardLog, wanted: int, now_ms: int) -> bool:
-        """Whether one keeps its home waiting, and nobody helps yet."""
+        """Return whether a backup is late with an ack and no extra backup has been added yet."""
         if not 0 < len(log.followers) <= wanted:
             return False
         for follower in log.followers.values():
@@ -164,16 +164,16 @@ class Replication:
         return False
 
     def _followers_with(self, log: ShardLog, what: Callable[[Row], bool]) -> list[Life]:
-        """Followers of which that is so."""
+        """Return the backups of a shard whose member satisfies `predicate`."""
         found: list[Life] = []
-        for life in log.followers:  # asked with each enqueue
+        for life in log.followers:  # a plain loop, because this runs for every enqueue
             row = self._roster.get(life)
             if row is not None and what(row):
                 found.append(life)
         return found
 
     def _to_replace(self, log: ShardLog, wanted: int) -> bool:
-        """Whether one is full, somebody else has room, and nobody helps yet."""
+        """Return whether a backup is full, another member has space, and no extra backup has been added yet."""
         if not 0 < len(log.followers) <= wanted or not self._followers_with(log, _is_full):
             return False
         return any(
@@ -181,7 +181,7 @@ class Replication:
         )
 
     def _replace_leavers(self, log: ShardLog, now_ms: int) -> None:
-        """As many are to follow of those that stay as if they were all that there are."""
+        """Add backups until the shard has enough of them among the members that are not leaving."""
         staying = [row for row in self._candidates(log) if not row.leaves]
         missing = min(self._wanted(log), len(staying))
         missing -= sum(row.life in log.followers for row in staying)
@@ -191,10 +191,10 @@ class Replication:
                 missing -= 1
 
     def full_backup(self, log: ShardLog) -> str:
-        """Name of one that is full and can't be replaced; empty: there is none."""
+        """Return the name of a backup that is full and cannot be replaced, or an empty string."""
         full = self._followers_with(log, _is_full)
         if not full or len(log.followers) > min(self._wanted(log), log.others_count):
-            return ""  # whoever is to replace it follows already
+            return ""  # a replacement has already been added
         return "" if self._to_replace(log, len(log.followers)) else self._roster.name_of(full[0])
 
     def has_unknown_backup(self, log: ShardLog) -> bool:
@@ -203,12 +203,12 @@ class Replication:
         return any(row is not None and row.protocol is None for row in rows)
 
     def knows_all(self, log: ShardLog) -> bool:
-        """Whether all who keep a copy know each kind of entry. Members of zhero 0.1.0 lack `Replaced` and `Saved`."""
+        """Return whether all backups support every entry type. zhero 0.1.0 lacks `Replaced` and `CheckpointSaved`."""
         rows = [self._roster.get(life) for life in log.followers]
         return all(row is None or row.protocol for row in rows)
 
     def _let_go(self, log: ShardLog, wanted: int, now_ms: int) -> None:
-        """More follow than have to: who leaves, is full or is furthest behind goes, once others have what it has."""
+        """Remove one surplus backup once the others have caught up. Prefer one that is leaving, full or behind."""
         followers = log.followers
         leaving, full = self._followers_with(log, _leaves), self._followers_with(log, _is_full)
         last = max(
@@ -223,7 +223,7 @@ class Replication:
             self._tell_followers(log)
 
     def _is_spare(self, log: ShardLog, leaver: Life) -> bool:
-        """Whether those that stay have all that this one has, as many of them as are to."""
+        """Return whether enough of the backups that are staying have everything that `leaving_member` has."""
         receipt = max(0, log.followers[leaver].receipt)
         staying = [row.life for row in self._roster.peers if not row.leaves]
         here = [it for life in staying if (it := log.followers.get(life)) is not None]
@@ -231,19 +231,27 @@ class Replication:
         return enough >= min(self._wanted(log), len(staying))
 
     def _release(self, log: ShardLog, leaver: Life) -> None:
-        """Tell one that leaves when it need not wait any more, though it follows for as long as it is here."""
+        """Notify a leaving backup once it is no longer needed. It keeps receiving entries until it has left."""
         follower = log.followers.get(leaver)
         if follower is not None and not follower.is_spare and self._is_spare(log, leaver):
             follower.is_spare = True
             self._tell_followers(log)
 
     def _is_there(self, life: Life, follower: Follower, now_ms: int) -> bool:
-        """Whether it is only slow; one that may be on the other side of a split could take over from here."""
+        """Return whether a backup is merely slow, and not possibly behind a network partition.
+
+        An unreachable backup must not be removed, because it could take over the shard from its replica.
+        """
         row = self._roster.get(life)
         beats = row is not None and row.lagging and now_ms - row.heard_at_ms < SLOW_MS
         return beats or self._majority.answers_since(life, follower.waits_since_ms)
 
     def _candidates(self, log: ShardLog) -> list[Row]:
+        """Return the peers in order of preference as backups of a shard.
+
+        The delayed shard prefers the oldest members, which are the next owners. A node's own shard prefers other hosts,
+        and then uses rendezvous hashing.
+        """
         rows = self._roster.peers
         if log.name == "delayed":
             return sorted(rows, key=lambda row: (row.leaves, row.full > FULL, row.lagging, row.joined, row.life))
@@ -266,6 +274,8 @@ class Replication:
         self._outbox.post(to, Follow(log.id, log.last, now_ms))
         shard, piece_bytes = log.shard, self._limits.piece_bytes
         remembered = shard.memory.jobs()
+        # New jobs wait until the snapshot is complete. If there are many stored results, leave them out of it and send
+        # them later, between entries.
         if len(remembered) > self._limits.at_once_count:
             follower.remembered, follower.owes_piece = export_memory(shard, remembered, piece_bytes), True
             remembered = []
@@ -274,7 +284,7 @@ class Replication:
         log.snapshots.append(snapshot)
 
     def _load(self, log: ShardLog, now_ms: int) -> None:
-        """The next piece of its snapshot, to each follower that lacks some; all of them where there are few jobs."""
+        """Send the next snapshot chunk to each backup that needs one. A small shard is sent all at once."""
         for life, follower in list(log.followers.items()):
             it = follower.loading
             if it is not None and it.snapshot.is_void:
@@ -300,7 +310,7 @@ class Replication:
         follower.loading = None
 
     def _tell_remembered(self, log: ShardLog) -> None:
-        """The next piece of what is remembered of jobs that have ended, to each that has all before it."""
+        """Send the next chunk of stored results to each backup that has acknowledged the previous one."""
         for life, follower in log.followers.items():
             if follower.remembered is not None and not follower.owes_piece:
                 chunk = next(follower.remembered, None)
@@ -309,10 +319,10 @@ class Replication:
                 follower.owes_piece = follower.remembered is not None
                 self._outbox.post(life, Copied(log.id, chunk, False, follower.owes_piece), self._limits.piece_bytes)
 
-    # --- handing on -----------------------------------------------------------------------------------------------
+    # --- sending entries ----------------------------------------------------------------------------------------------
 
     def flush(self, log: ShardLog, now_ms: int) -> None:
-        """Say to its followers what has been decided."""
+        """Send the unsent entries of a shard to its backups."""
         log.seal()
         if not log.pending:
             return
@@ -322,7 +332,7 @@ class Replication:
         first = log.shard.last - len(entries) + 1
         part: list[Entry] = []
         size = 0
-        for entry in entries:  # in messages of a bearable size
+        for entry in entries:  # split the entries into messages that fit into a frame
             its_size = _about_bytes(entry)
             if part and size + its_size > LINK_FRAME_BYTES:
                 self._hand_on(log, Entries(log.id, first, part), size, now_ms)
@@ -340,12 +350,12 @@ class Replication:
             follower.waits_since_ms = follower.waits_since_ms or now_ms
 
     def has_all(self, log: ShardLog, life: Life) -> bool:
-        """Whether that member's copy is whole, so that it has all of the shard with the last entry."""
+        """Return whether a member is an in-sync backup of the shard and has all its stored results."""
         it = log.followers.get(life)
         return it is not None and it.receipt >= 0 and it.remembered is None and not it.owes_piece
 
     def retire(self, log: ShardLog) -> None:
-        """It has another home: no copies of it are needed any more."""
+        """Stop replicating a shard that has moved to another primary, and ask its backups to drop their replicas."""
         for life in log.followers:
             self._outbox.post(life, Unfollow(log.id))
         log.followers.clear()
@@ -354,16 +364,16 @@ class Replication:
         log.pending.clear()
 
     def renew(self, log: ShardLog) -> None:
-        """Its home goes on under another life: all copies begin anew."""
+        """Forget the backups of a shard after this node has rejoined, so that replication starts from new snapshots."""
         log.followers.clear()
         log.snapshots.clear()
         log.seal()
         log.pending.clear()
 
-    # --- for people -----------------------------------------------------------------------------------------------
+    # --- status -------------------------------------------------------------------------------------------------------
 
     def degraded(self) -> int:
-        """Jobs that have fewer copies than was asked for. A node that has always been alone misses none."""
+        """Count the jobs with fewer replicas than configured. The count is 0 on a node that has always been alone."""
         if not self._roster.others and not self._roster.gone:
             return 0
         return sum(self._lacking(log) for log in self._shards) + self._homeless()
@@ -375,7 +385,7 @@ class Replication:
         return len(log.shard) if lacking > 0 else 0
 
     def warn(self, now_ms: int) -> None:
-        """Tell of copies that have been missing for long, once, and when there are enough again."""
+        """Emit `Degraded` once when jobs have been under-replicated for a while, and again when that ends."""
         degraded = self.degraded()
         if bool(degraded) is bool(self._told_degraded):
             self._degraded_since_ms = None
@@ -387,12 +397,12 @@ class Replication:
 
     @property
     def is_steady(self) -> bool:
-        """Whether who follows is chosen, has all, and nobody has to hear of it."""
+        """Whether every shard has all its backups in sync, and no `Degraded` event is pending or in effect."""
         is_told = not self._told_degraded and self._degraded_since_ms is None
         return is_told and not self.closed and all(map(self._is_steady, self._shards))
 
     def _is_steady(self, log: ShardLog) -> bool:
-        """Whether as many follow as are to, each has all, and none is to be replaced."""
+        """Return whether a shard has enough backups, all are complete, and none needs to be replaced."""
         followers = log.followers
         if len(followers) != min(self._wanted(log), log.others_count) or log.home != self._roster.mine.life:
             return False
@@ -402,7 +412,7 @@ class Replication:
         return not (lacks or self._followers_with(log, _leaves) or self._followers_with(log, _is_full))
 
     def deadline_ms(self) -> int | None:
-        """When a follower gets the next piece, or counts as slow, or missing copies are worth a word."""
+        """Return when a snapshot chunk is due, a backup becomes slow or `Degraded` is due, whichever is first."""
         at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + TELL_MS
         for log in self._shards.logs:
             if self.closed or log.home != self._roster.mine.life:
@@ -415,17 +425,19 @@ class Replication:
         return at_ms
 
     def check(self) -> None:
-        """Raises:
-        Bug: somebody follows who is not here, or has received what was not said.
+        """Check the state of the backups.
+
+        Raises:
+            Bug: A backup is not a member, or has acknowledged an entry that does not exist.
         """
         for log in self._shards:
             for life, follower in log.followers.items():
                 if life not in self._roster or follower.receipt > log.last:
-                    raise Bug(f"{life} follows {log.id} up to {follower.receipt}, it has {log.last}")
+                    raise Bug(f"invalid backup {life} of {log.id}: acked={follower.receipt} last_index={log.last}")
 
 
 def _is_full(row: Row) -> bool:
-    """Whether it can hardly take any more."""
+    """Return whether a member has almost reached its limit of stored jobs."""
     return row.full > FULL
 
 
@@ -444,7 +456,7 @@ def _about_bytes(entry: Entry) -> int:
         return 100 + 20 * len(entry.jobs)
     if type(entry) is Done:
         outcomes = entry.outcomes
-        if len(set(map(id, outcomes))) == 1:  # it is said once, and that is so most of the time
+        if len(set(map(id, outcomes))) == 1:  # the common case: one shared outcome, which is encoded once
             return 50 + 20 * len(outcomes) + len(outcomes[0].result)
         return 50 + sum([len(outcome.result) + 40 for outcome in outcomes])
     if isinstance(entry, Imported):

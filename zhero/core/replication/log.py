@@ -1,10 +1,9 @@
-"""The log of a shard: its entries in order, who has copies of them, and the shards that a node is home of.
+"""The replicated log of a shard, and the set of shards of which this node is the primary.
 
-The home appends. The log numbers the entry and applies it to the shard at once; what others may see of it waits until
-it is *committed*: so many followers have said that they have all entries up to it, or as many as there are. Until then
-jobs that it made ready stay out of the line (`Shard.release`), and callers who are to be told wait (`when_committed`).
-
-State: per log, its followers and what waits for them. Invariant: numbers grow by one, applied in order.
+When the primary appends an entry, the log numbers it and applies it to the shard immediately. The entry is *committed*
+once the requested number of backups (or all possible ones, in a small cluster) have acknowledged it, and the journal
+has it if there is one. Until then, the jobs that it made ready are not dispatched, and replies to callers wait
+(`ShardLog.when_committed`).
 """
 
 from __future__ import annotations
@@ -23,16 +22,19 @@ from ..schema.records import Chunk
 from ..schema.values import Finished, JobId, Life, Limit, ShardId, ShardName, params_bytes
 
 JOINED_MAX_COUNT = 1_000
-"""Jobs that one entry may have where several puts have become one."""
+"""Maximum number of jobs in an entry that is merged from several `Put` entries."""
 JOINED_MAX_BYTES = 64 * 1024
-"""The same for their params."""
+"""Maximum size of the arguments in an entry that is merged from several `Put` entries."""
 
 
 @dataclass(slots=True)
 class Loading:
-    """A snapshot on its way to a follower, a piece in each turn. `at_ms`: when the next one may be told.
+    """A snapshot that is being sent to a backup, one chunk per loop iteration.
 
-    `entries`: what was decided since it began, with about how many bytes that is; it is told after the last piece.
+    Attributes:
+        at_ms: The earliest time at which to send the next chunk.
+        entries: The messages with entries appended since the snapshot began, with their approximate sizes. They are
+            sent after the last chunk.
     """
 
     snapshot: Snapshot
@@ -43,12 +45,15 @@ class Loading:
 
 @dataclass(slots=True)
 class Follower:
-    """A member that keeps a copy. `receipt`: it has all up to there; -1: its copy is not whole yet.
+    """The primary's view of one backup of a shard.
 
-    `waits_since_ms`: since when it owes the next receipt; 0: it owes none.
-    `remembered`: what is still to be told of jobs that have ended; `owes_piece`: it has not said yet that it has all so
-    far. `is_spare`: it leaves, and has been told that it need not wait to be replaced. `loading`: None: all
-    live jobs have been said.
+    Attributes:
+        acked_index: The index of the last acknowledged entry, or -1 if the replica is not in sync yet.
+        ack_due_since_ms: The time since which the primary has been waiting for an ack, or 0 if it is not waiting.
+        is_spare: Whether the backup is leaving and has been notified that it need not wait for a replacement.
+        result_chunks: The stored results that remain to be sent, or None.
+        awaits_chunk_ack: Whether the last chunk of stored results is still unacknowledged.
+        transfer: The snapshot that is being sent, or None once all live jobs have been sent.
     """
 
     receipt: int = -1
@@ -60,13 +65,14 @@ class Follower:
 
 
 class ShardLog:
-    """A shard, the numbers of its entries and the copies of it.
+    """A shard on its primary, together with the state of its replication.
 
-    `tap`: hears of each entry; a put may still grow until the end of the turn (`_join`). `term`: of the delayed shard,
-    one more with each owner; of a member's own, one more with each that it has given away in one life. `frozen`: its
-    home may be another one by now: nothing of it is lent, and nothing decided. `held_back`: what members said of
-    their loans meanwhile, an end or None: given back. `is_strict`: whoever could take it over has to have an entry
-    before it is held: so no side of a split begins what the other does not know of.
+    Attributes:
+        is_frozen: Whether another node may be the primary now. A frozen shard gets no assignments or other decisions.
+        buffered_reports: The worker and its report for each job reported while frozen. None means a returned job.
+        is_strict: Whether a commit needs the ack of every in-sync backup. In majority mode, this ensures that one side
+            of a network partition never starts a job that the other side does not know about.
+        on_append: An observer of each new entry and its index. A `Put` can still grow until `seal` is called.
     """
 
     __slots__ = (
@@ -80,25 +86,25 @@ class ShardLog:
         self.name: ShardName = shard.name
         self.id = ShardId(self.name, shard.home, term)
         self.followers: dict[Life, Follower] = {}
-        self.others_count = 0  # members that could keep a copy
-        self.copies_chosen: set[int] = set()  # what somebody had asked for when followers were last chosen
+        self.others_count = 0  # number of members that could be backups
+        self.copies_chosen: set[int] = set()  # the replica counts requested when backups were last chosen
         self.frozen = False
-        self.held_back: dict[JobId, tuple[Life, Finished | None]] = {}  # of jobs that are lent to these members
+        self.held_back: dict[JobId, tuple[Life, Finished | None]] = {}
         self.is_strict = shard.limits.majority
-        self.pending: list[Entry] = []  # not yet sent to the followers
-        self.snapshots: list[Snapshot] = []  # those that followers are being told
+        self.pending: list[Entry] = []  # not yet sent to the backups
+        self.snapshots: list[Snapshot] = []  # the snapshots that are being sent to backups
         self.tap: Callable[[int, Entry], None] | None = None
-        self.written: int | None = None  # number of the last entry that the journal has; None: there is none
-        self.kept_entries: list[Entry] = []  # not yet given to it
-        self.journal_is_late = False  # so nothing waits for it
-        self._open: Put | None = None  # the last entry, if other puts may join it
-        self._open_bytes = 0  # its params, counted when the first one joins; 0: not yet
-        self.waits: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # copies -> what waits for them
+        self.written: int | None = None  # index of the last entry in the journal; None without a journal
+        self.kept_entries: list[Entry] = []  # not yet passed to the journal
+        self.journal_is_late = False  # if true, commits do not wait for the journal
+        self._open: Put | None = None  # the last entry, if later `Put` entries may be merged into it
+        self._open_bytes = 0  # size of its arguments; 0 until the first merge
+        self.waits: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
         shard.withholds = True
 
     @property
     def home(self) -> Life:
-        """The life under which it is known; the shard knows of the next one first."""
+        """The primary's incarnation in the shard's id. After a rejoin, `shard.primary` changes before this does."""
         return self.id.home
 
     @home.setter
@@ -107,6 +113,7 @@ class ShardLog:
 
     @property
     def term(self) -> int:
+        """The term in the shard's id. It grows with each new owner, or each time a node hands off its own shard."""
         return self.id.term
 
     @term.setter
@@ -115,11 +122,11 @@ class ShardLog:
 
     @property
     def last(self) -> int:
-        """Number of the last entry."""
+        """The index of the last entry."""
         return self.shard.last
 
     def append(self, entry: Entry) -> None:
-        """Decide it: from here on it has happened."""
+        """Apply `entry` to the shard, and queue it for the backups and the journal."""
         for snapshot in self.snapshots:
             snapshot.before(entry)
         if self._open is not None and type(entry) is Put and self._join(self._open, entry):
@@ -137,9 +144,9 @@ class ShardLog:
             self.tap(self.shard.last, entry)
 
     def _join(self, last: Put, entry: Put) -> bool:
-        """Make it a part of the last entry, if that is a put of jobs alike which nobody else has seen yet.
+        """Merge `entry` into the last entry if both have the same header and timestamps, and return whether it fit.
 
-        So a hundred callers that enqueue in one turn make one entry.
+        A hundred enqueue calls in one loop iteration thus produce a single entry.
         """
         if (
             last.header is not entry.header
@@ -160,22 +167,25 @@ class ShardLog:
         return True
 
     def seal(self) -> None:
-        """Others see what has been appended: it stays as it is."""
+        """Prevent further merges into the last entry, because it is about to be sent or written."""
         self._open = None
 
     def keep(self) -> None:
-        """There is a journal: it gets all that is appended from now on, and nothing is held that it has not."""
+        """Pass all later entries to the journal, and commit them only once the journal has them."""
         self.seal()
         self.written = self.shard.last
         self.shard.is_journaled = True
 
     def committed(self, copies: int) -> int:
-        """All entries up to this one have so many copies, or as many as can be; the journal's is one more."""
+        """Return the index of the last entry that the journal and `replica_count` backups have.
+
+        If the cluster has fewer possible backups than `replica_count`, all of them are enough.
+        """
         needed = copies if copies < self.others_count else self.others_count
         written = None if self.journal_is_late else self.written
         if needed <= 0:
             return self.shard.last if written is None else written
-        if needed == len(self.followers) == 1:  # asked by every caller
+        if needed == len(self.followers) == 1:  # fast path: this runs for every caller
             (follower,) = self.followers.values()
             held = follower.receipt
         else:
@@ -186,9 +196,9 @@ class ShardLog:
         return held if written is None or held < written else written
 
     def only_backup(self, copies: int) -> Life | None:
-        """The one member whose copy an entry waits for, for so many; None: it waits for several, or for none.
+        """Return the backup if a commit with `replica_count` replicas depends on exactly one, and None otherwise.
 
-        What that member does of its own it need not be waited for: it is as far as that itself.
+        Work that is sent to that backup need not wait for the commit, because the backup has the entries first.
         """
         if len(self.followers) != 1 or min(copies, self.others_count) != 1:
             return None
@@ -197,25 +207,25 @@ class ShardLog:
         return life if is_complete and not self.is_strict else None
 
     def when_committed(self, copies: int, act: Callable[[], None]) -> None:
-        """Do it once all that has been decided so far has so many copies: now, or in `release`."""
+        """Call `callback` once all current entries are committed: immediately, or later from `release_committed`."""
         if self.is_committed(copies):
             act()
         else:
             self.wait(copies, act)
 
     def wait(self, copies: int, act: Callable[[], None]) -> None:
-        """The same for who has just seen that it has not."""
+        """Register `callback` like `when_committed`, for a caller that knows that the log is not committed yet."""
         if copies not in self.waits:
             self.shard.copies_asked.add(copies)
             self.waits[copies] = deque()
         self.waits[copies].append((self.shard.last, act))
 
     def is_committed(self, copies: int) -> bool:
-        """Whether all that has been decided so far has so many copies, and nobody waits for as many."""
+        """Return whether all entries are committed with `replica_count` replicas, and no callback is waiting."""
         return not self.waits.get(copies) and self.committed(copies) >= self.shard.last
 
     def release(self) -> bool:
-        """Let go on what has its copies by now. Returns: whether anything did."""
+        """Release the jobs and run the callbacks whose entries are committed. Return whether there were any."""
         went_on = bool(self.shard.withheld.lines) and self.shard.release(self.committed)
         for copies in list(self.waits) if self.waits else ():
             waits, number = self.waits[copies], self.committed(copies)
@@ -227,16 +237,17 @@ class ShardLog:
         return went_on
 
     def let_go(self) -> None:
-        """Another home holds all of it: nothing waits any more."""
+        """Run all waiting callbacks, because another primary now has the whole shard."""
         for waits in self.waits.values():
             while waits:
                 waits.popleft()[1]()
 
 
 class Shards:
-    """What this node is home of: its own shard and, as long as it is the owner, the delayed one.
+    """The shards of which this node is the primary: its own shard and, while it is the owner, the delayed shard.
 
-    `logs`: these one or two, for what is asked many times with each job.
+    Attributes:
+        logs: The one or two logs, stored as a tuple because they are iterated many times per job.
     """
 
     __slots__ = ("_holds", "_journal_is_late", "_keeps", "_limits", "delayed", "logs", "on_new", "own")
@@ -251,31 +262,31 @@ class Shards:
         self._limits: Mapping[str, Limit] = {}
 
     def hold(self, holds: Holds | None, tasks: Collection[str]) -> None:
-        """Some jobs of these tasks are paused, here and in shards to come."""
+        """Set the rule that pauses individual jobs of `tasks`, for current and future shards."""
         before, self._holds = self._holds, (holds, tasks)
         for log in self:
             log.shard.hold(holds, {*before[1], *tasks})
 
     def follow_limits(self, limits: Mapping[str, Limit]) -> None:
-        """That is what they allow from now on, by name, here and in shards to come."""
+        """Set the current definitions of the limits, by name, for current and future shards."""
         self._limits = limits
         for log in self:
             log.shard.follow_limits(limits)
 
     def keep_entries(self) -> None:
-        """There is a journal, for these and all to come."""
+        """Start journaling the entries of current and future shards."""
         self._keeps = True
         for log in self:
             log.keep()
 
     def keep_no_more(self) -> None:
-        """There is none any more."""
+        """Stop journaling, and discard the entries that were not written yet."""
         self._keeps = False
         for log in self:
             log.written, log.kept_entries, log.shard.is_journaled = None, [], False
 
     def wait_for_journal(self, *, waits: bool) -> None:
-        """Whether what is decided counts only once the journal has it; for these and all to come."""
+        """Set whether commits wait for the journal, for current and future shards."""
         self._journal_is_late = not waits
         for log in self:
             log.journal_is_late = not waits
@@ -284,12 +295,12 @@ class Shards:
         return iter(self.logs)
 
     def prepare(self, log: ShardLog) -> None:
-        """It may become one of this node's, and takes entries already."""
+        """Enable journaling for a log that receives entries before it is activated."""
         if self._keeps:
             log.keep()
 
     def begin(self, log: ShardLog) -> ShardLog:
-        """It is one of this node's from now on, in the place of the one of that name."""
+        """Make `log` one of this node's shards, replacing the shard with the same name, and return it."""
         if log.name == "own":
             self.own = log
         else:
@@ -305,25 +316,25 @@ class Shards:
         return log
 
     def lose_delayed(self) -> None:
-        """Another member is the owner."""
+        """Remove the delayed shard, because another member is now the owner."""
         self.delayed, self.logs = None, (self.own,)
 
     def get(self, shard_id: ShardId) -> ShardLog | None:
-        """That shard, if this node is its home."""
+        """Return the log of a shard if this node is its primary, even if the shard is frozen."""
         for mine in self.logs:
             if mine.id == shard_id:
                 return mine
         return None
 
     def deciding(self, shard_id: ShardId) -> ShardLog | None:
-        """That shard, if this node is its home and decides about it now."""
+        """Return the log of a shard if this node is its primary and the shard is not frozen."""
         for mine in self.logs:
             if mine.id == shard_id:
                 return None if mine.frozen else mine
         return None
 
     def holding(self, job: JobId) -> ShardLog | None:
-        """The shard whose shard has that job, live or as a dead letter."""
+        """Return the log whose shard has `job` as a live job or a dead letter, or None."""
         for log in self.logs:
             if job in log.shard:
                 return log
