@@ -1,1 +1,1 @@
-"""Who belongs together: names, addresses, keys."""
+"""Cluster names, addresses, keys and discovery: how nodes and clients find and trust each other."""

@@ -1,14 +1,11 @@
-"""Addresses: where others reach this node, what a name stands for, and whether somebody listens at an endpoint.
+"""Choose a node's public address, resolve host names, and probe whether anything listens at an endpoint.
 
-Names are looked up here, in the loop's own threads, and never by libzmq, which would keep its one I/O thread (and so
-the beats) waiting for a slow name server.
+Names are resolved here, in the loop's thread pool. libzmq would block its only I/O thread, and with it the heartbeats,
+on a slow name server.
 
-A connect is *refused* if the host itself says that nobody listens, or a firewall does. Only that is told: silence, no
-route, no descriptor left and success all show nothing. Whether it was a firewall this host knows of its own addresses:
-nobody can take one where somebody listens.
-
-A killed process loses its connections a moment before its listener, and in that moment the system still takes connects
-for it; so one counts as taken only when somebody speaks, and is tried again when it is reset.
+A probe is a plain TCP connection attempt. Only a *refused* connection is evidence that a listener is gone; a timeout, a
+missing route or a lack of descriptors proves nothing. A firewall can refuse connections too. For its own addresses a
+host can rule that out, because an address that has a listener cannot be bound.
 """
 
 from __future__ import annotations
@@ -27,22 +24,22 @@ from .directory import ANY_HOST, address_of, endpoint_of, nearby
 
 PROBE_S = 1.0
 NEARBY_S = 0.25
-"""How long a connect to a node of this host may take."""
+"""Timeout of a probe of a node on this host."""
 REFUSED_AGAIN_S = 1.0
-"""After a connect that another host has refused, or a firewall."""
+"""Delay before a second probe, when the refusal may have come from a firewall."""
 AGAIN_S = 0.01
-"""Between two connects, where the first one was taken and reset."""
+"""Delay before a new connection attempt, when the previous one was accepted and then reset."""
 STRAGGLERS_S = 2 * AGAIN_S
-"""Enough for a port of this host to refuse, also at the second connect."""
+"""Extra time for the remaining probes. It is enough for a local port to refuse even a second attempt."""
 FAR_AWAY = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses of documentation, which lie beyond every router: what leads there is the way out of this host."""
+"""Addresses reserved for documentation. The route to them is the host's default route."""
 NAMED_MAX_COUNT = 100
-"""Addresses behind one name that are used."""
+"""Limit on the addresses that are used for one host name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where others reach a node. See `Member`."""
+    """The endpoints at which peers reach a node. See `MemberInfo`."""
 
     endpoint: str
     beats: str
@@ -50,16 +47,16 @@ class Place:
 
 
 def place_of(inbox: str, beats: str, advertise: str | None, seeds: Iterable[str]) -> Place:
-    """Where others reach what is bound here.
+    """Return the endpoints at which peers reach this node's bound sockets.
+
+    A node that is bound to all interfaces uses the first of these addresses that exists: that of the route to the first
+    remote seed, that of the default route, any routable address of this host, the loopback address.
 
     Args:
-        inbox, beats: the endpoints as bound.
-        advertise: what a person says. Beats are one port above; port 0: the ports that are bound.
-        seeds: endpoints with addresses, no names.
-
-    A node that has bound every address of its host is reached at that of the interface which leads to the first seed
-    that is not on this host; without one, at that of the interface which leads out of the host; without one, at the
-    first address of this host that others can reach. Only a host that has none is left with the loopback address.
+        inbox: The bound endpoint for messages.
+        heartbeat_endpoint: The bound endpoint for heartbeats.
+        advertise: The `advertise` setting. Heartbeats use the next higher port. Port 0 keeps the bound ports.
+        seeds: The seed endpoints, with host names already resolved.
     """
     host, port = address_of(inbox) or ("", 0)
     _, beats_port = address_of(beats) or ("", 0)
@@ -74,7 +71,7 @@ def place_of(inbox: str, beats: str, advertise: str | None, seeds: Iterable[str]
 
 
 def _own_address(bound: str, seeds: Iterable[str]) -> str:
-    """The address of this host towards others; `bound` is one that stands for all."""
+    """Return the address at which other hosts reach this one. `bound` is the wildcard address that was bound."""
     far = [address[0] for address in map(address_of, seeds) if address is not None and not is_loopback(address[0])]
     families = (socket.AF_INET6, socket.AF_INET) if bound == "::" else (socket.AF_INET,)
     for target in (*far[:1], *(FAR_AWAY[family] for family in families)):
@@ -87,7 +84,7 @@ def _own_address(bound: str, seeds: Iterable[str]) -> str:
 
 
 def _addresses(family: socket.AddressFamily) -> Iterator[str]:
-    """The addresses of this host's interfaces that other hosts can reach, as far as the system tells."""
+    """Yield the addresses of this host's interfaces that other hosts can reach."""
     for _, name in socket.if_nameindex():
         found = _address_of_interface(name) if family is socket.AF_INET else _ipv6_address_of_interface(name)
         if found is not None and _is_for_others(found):
@@ -95,7 +92,7 @@ def _addresses(family: socket.AddressFamily) -> Iterator[str]:
 
 
 def _address_of_interface(name: str) -> str | None:
-    """Its first IPv4 address: there is no portable call for that, and this one is the same on Linux and the BSDs."""
+    """Return an interface's first IPv4 address. There is no portable API, but this works on Linux and BSD."""
     if sys.platform == "win32":
         return None
     import fcntl
@@ -104,7 +101,7 @@ def _address_of_interface(name: str) -> str | None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         try:
             answer = fcntl.ioctl(asking, request, name.encode()[:15].ljust(40, b"\0"))
-        except OSError:  # it has none
+        except OSError:  # the interface has no IPv4 address
             return None
     return socket.inet_ntoa(answer[20:24])
 
@@ -119,13 +116,13 @@ def _ipv6_address_of_interface(name: str) -> str | None:
 
 
 def _is_for_others(address: str) -> bool:
-    """A link-local address means something else on every host."""
+    """Return whether other hosts can use the address. A link-local address is ambiguous, so they cannot."""
     found = ipaddress.ip_address(address.partition("%")[0])
     return not (found.is_loopback or found.is_link_local or found.is_unspecified)
 
 
 def _address_towards(host: str, family: socket.AddressFamily) -> str | None:
-    """The address of the interface that leads there. Nothing is sent: a UDP socket connects by itself."""
+    """Return the local address of the route to `host`, if it is routable. Connecting a UDP socket sends nothing."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as asking:
             asking.connect((host, 9))
@@ -136,7 +133,7 @@ def _address_towards(host: str, family: socket.AddressFamily) -> str | None:
 
 
 def is_ip(host: str) -> bool:
-    """Whether it is an address, no name."""
+    """Return whether `host` is an IP address and not a name."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -145,15 +142,15 @@ def is_ip(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this host reaches it."""
+    """Return whether `host` is "localhost" or a loopback address."""
     return host == "localhost" or (is_ip(host) and ipaddress.ip_address(host).is_loopback)
 
 
 async def resolve(endpoint: str) -> list[str]:
-    """The endpoints with addresses that an endpoint stands for: itself, or one for each address of its name.
+    """Resolve an endpoint's host, and return one endpoint per IP address.
 
     Raises:
-        OSError: the name is not known (now).
+        OSError: The name does not resolve at present.
     """
     host, port = address_of(endpoint) or ("", 0)
     if is_ip(host) or host in ANY_HOST:
@@ -164,10 +161,7 @@ async def resolve(endpoint: str) -> list[str]:
 
 
 async def is_refused(endpoint: str, within_s: float = PROBE_S) -> bool:
-    """Whether the host of the endpoint refuses a plain connect; of a name, each of its addresses.
-
-    Cost: a connect, `within_s` at most.
-    """
+    """Return whether every address of the endpoint refuses a TCP connection within the timeout."""
     try:
         async with asyncio.timeout(within_s):
             near = await resolve(endpoint)
@@ -178,16 +172,16 @@ async def is_refused(endpoint: str, within_s: float = PROBE_S) -> bool:
 
 
 async def look_for_listener(endpoint: str, within_s: float = PROBE_S) -> Listener:
-    """What a plain connect shows. Cost: see `is_refused`."""
+    """Probe an endpoint. Return GONE if it is certainly unused, REFUSED if it only refuses, and otherwise UNKNOWN."""
     if not await is_refused(endpoint, within_s):
         return Listener.UNKNOWN
     return Listener.GONE if is_free_here(endpoint) else Listener.REFUSED
 
 
 async def is_vacant(endpoint: str, within_s: float = PROBE_S) -> bool:
-    """Whether nobody listens there any more; a firewall that refuses for a moment does not count.
+    """Return whether nothing listens at the endpoint any more.
 
-    Cost: see `is_refused`; where only another host can know it twice that, and `REFUSED_AGAIN_S` between.
+    A remote endpoint must refuse twice, `REFUSED_RETRY_S` apart, so that a firewall's brief refusal does not count.
     """
     found = await look_for_listener(endpoint, within_s)
     if found is Listener.REFUSED:
@@ -197,9 +191,9 @@ async def is_vacant(endpoint: str, within_s: float = PROBE_S) -> bool:
 
 
 def is_free_here(endpoint: str) -> bool:
-    """Whether this host itself knows that nobody listens there: it is one of its own addresses, and could be taken.
+    """Return whether the endpoint is an address of this host and can be bound, which proves that it has no listener.
 
-    Nothing is in the way of a process that begins to listen there meanwhile.
+    The test does not obstruct a process that starts listening there at the same time.
     """
     host, port = address_of(nearby(endpoint)) or ("", 0)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -207,7 +201,7 @@ def is_free_here(endpoint: str) -> bool:
         return False
     try:
         with socket.socket(family, socket.SOCK_STREAM) as trying:
-            if sys.platform != "win32":  # there it would take the address from whoever listens
+            if sys.platform != "win32":  # on Windows this option would take the address from its listener
                 trying.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             trying.bind((host, port))
     except OSError:
@@ -216,7 +210,11 @@ def is_free_here(endpoint: str) -> bool:
 
 
 async def _refuses(endpoint: str) -> bool:
-    """Connect until it is clear: somebody speaks there (libzmq begins by itself), or the connect is refused."""
+    """Connect repeatedly until the connection is refused (True) or the peer sends data (False).
+
+    A killed process loses its connections just before its listening socket, so the system may briefly still accept
+    connections for it. A connection therefore counts only when data arrives; libzmq sends its greeting unprompted.
+    """
     host, port = address_of(endpoint) or ("", 0)
     loop = asyncio.get_running_loop()
     while True:
@@ -228,16 +226,17 @@ async def _refuses(endpoint: str) -> bool:
                     return False
             except ConnectionRefusedError:
                 return True
-            except ConnectionError:  # it was taken by a listener that has gone since
+            except ConnectionError:  # accepted by a listener that has closed since
                 pass
         await asyncio.sleep(AGAIN_S)
 
 
 async def all_vacant(endpoints: Sequence[str], within_s: float, enough: Collection[str] = ()) -> list[bool | None]:
-    """`is_vacant` of each, all at once; None: it was not waited for.
+    """Run `is_vacant` on all endpoints concurrently. The result is None for a probe that was cut short.
 
     Args:
-        enough: once one of these is found not to be vacant, the others get no more than `STRAGGLERS_S`.
+        sufficient: Once one of these endpoints turns out not to be vacant, the other probes get only `STRAGGLERS_S`
+            more.
     """
     found: list[bool | None] = [None] * len(endpoints)
     limit = asyncio.timeout(None)

@@ -1,9 +1,9 @@
-"""Who belongs together: what a node, a client and `zhero doctor` have to agree on, as one value.
+"""The values that nodes, clients and `zhero doctor` must agree on: cluster name, seeds, runtime directory and keys.
 
-Settings make it, and nobody else decides any of it: the name, where to meet, whom to join, and the keys to speak with.
+Only the settings create a `Cluster`, so every component uses the same values.
 
-A program that was updated finds those that were not yet. zhero 0.1.0 named a cluster after the folder of the release
-(`project`), so its nodes may live under a name of before. As long as one does, that name is the one (`living`).
+zhero 0.1.0 named a cluster after the directory of the current release (see `project.py`), so nodes that have not been
+upgraded may run under a *former name*. While any of them runs, new nodes use that name too.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from .private_files import try_lock
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 TURN_S = 2.0
-"""So long a node that starts waits at most for others that do."""
+"""Longest time that a starting node waits for other starting nodes."""
 LOOK_S = 0.01
-NAME_IT = "set cluster (ZHERO_CLUSTER) to one name for all that belong together"
+NAME_IT = "set cluster (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Who belongs together.
+    """The name of a cluster, and the means to find and authenticate its members.
 
     Attributes:
-        name: only those of the same name speak to one another.
-        join: endpoints of nodes to reach; empty: those that meet on this host.
-        runtime_dir: where they meet; None: in the places of this user.
-        secret: None: that of this user on this host, unless it has an `identity`, or is `insecure`.
-        former: names that it had before, the latest first.
-        why: what its name was made from, for people; "": somebody has set it.
-        doubt: why others may belong to it that should not, or the reverse; "": nothing speaks for that.
+        name: The cluster name. Only nodes and clients with the same name communicate.
+        join: The endpoints of nodes to join. If empty, nodes are discovered on this host.
+        runtime_dir: The directory for local discovery, or None for the user's default directories.
+        secret: The shared secret. If None, the user's key on this host is used, unless `identity` or `insecure` is set.
+        former_names: The names that the cluster had before, newest first.
+        name_origin: A description of where the default name came from, or "" if the name was set explicitly.
+        name_warning: The reason why the default name may group the wrong processes, or "".
     """
 
     name: str
@@ -56,24 +56,24 @@ class Cluster:
 
     @property
     def shares_user_key(self) -> bool:
-        """Whether it is the user and the host that keeps strangers out."""
+        """Whether authentication uses the key that is generated for this user on this host."""
         return self.secret is None and not self.insecure and self.identity is None
 
     @property
     def id_prefix(self) -> bytes:
-        """What ids of its nodes on this host begin with."""
+        """The prefix of the node ids that belong to the configured key file, or b"" without one."""
         return b"" if self.identity is None else self.identity.prefix
 
     def meeting(self) -> Meeting:
-        """Where its nodes and clients meet on this host."""
+        """Return the object through which this cluster's processes find each other on this host."""
         return Meeting(self.name, self.runtime_dir)
 
     def keyring(self, meeting: Meeting) -> Keyring:
-        """What to listen and speak with.
+        """Return the keys for listening and connecting.
 
         Raises:
-            ConfigError: this libzmq can't encrypt.
-            RuntimeDirInvalid: the user's own key can't be made or read, or others have a hand in it.
+            ConfigError: This libzmq does not support encryption.
+            RuntimeDirInvalid: The user's key file cannot be created or read, or is not private.
         """
         if self.identity is not None:
             return self.identity.keyring()
@@ -82,21 +82,24 @@ class Cluster:
         return keyring_of(self.secret or meeting.own_secret(), self.name)
 
     def was_named(self, name: str) -> bool:
-        """Whether it had that name before. Releases that are gone had their own, all alike but for the place."""
+        """Return whether `name` is a former name of this cluster.
+
+        For a default name, any name that differs only in the path hash counts, as it may be that of a deleted release.
+        """
         title, _, place = self.name.rpartition("-")
         is_default = bool(self.why) and re.fullmatch(rf"{re.escape(title)}-[0-9a-f]{{{len(place)}}}", name) is not None
         return is_default or name in self.former
 
     def also_known_as(self) -> list[Cluster]:
-        """Itself, and as it was called before."""
+        """Return this cluster, followed by a copy for each former name."""
         return [self, *(replace(self, name=name, former=()) for name in self.former)]
 
     @asynccontextmanager
     async def living(self) -> AsyncGenerator[Cluster]:
-        """It, under the name that its nodes on this host have; where there are none, its own.
+        """Yield the result of `with_active_name` while holding a lock that other starting nodes wait for.
 
-        Nodes that start at the same time wait for one another until each has shown itself, so that all choose alike.
-        Cost: nothing where its name has always been the same; else a connect to each node that shows itself.
+        Announce the node inside the `with` block, so that nodes that start together choose the same name. Without
+        former names, nothing is locked or probed.
         """
         if not self.former or self.join:
             yield self
@@ -105,7 +108,7 @@ class Cluster:
             yield await self.at_present()
 
     async def at_present(self) -> Cluster:
-        """The same for those that only look."""
+        """Return this cluster under the name that its running local nodes use, or unchanged if there are none."""
         if self.former and not self.join:
             for one in self.also_known_as():
                 if any([not await is_gone(entry) for entry in one.meeting().entries()]):
@@ -115,7 +118,7 @@ class Cluster:
 
 @asynccontextmanager
 async def _one_at_a_time(descriptor: int) -> AsyncGenerator[None]:
-    """While this lasts no other process has that file locked; whoever holds it for long is not waited for."""
+    """Lock the open file for the `with` block, then close it. Proceed without the lock if it stays busy too long."""
     loop = asyncio.get_running_loop()
     until = loop.time() + TURN_S
     try:
@@ -127,5 +130,5 @@ async def _one_at_a_time(descriptor: int) -> AsyncGenerator[None]:
 
 
 async def is_gone(entry: Entry) -> bool:
-    """Whether surely nobody listens at the entry's endpoint any more."""
+    """Return whether it is certain that nothing listens at the entry's endpoint."""
     return await is_vacant(entry.endpoint, NEARBY_S)

@@ -1,19 +1,14 @@
-"""How the processes of one user on one host find one another: a private directory with one small file per node.
+"""The runtime directory, in which each node announces itself to the same user's other processes on this host.
 
     <runtime directory>/<cluster>/<node id>.json      mode 0600, in directories of mode 0700
 
-Why a directory: it needs no port, no daemon and no permission, it outlives nothing (it lies where the system clears
-up), and its mode says who may join. What stands in it is a hint and no truth: a node killed at once leaves its file
-behind, so a reader asks the endpoint. A connect that is *refused* shows that nobody listens there any more; anything
-else (an answer, silence, no descriptor left) proves nothing, and the entry stays.
+A directory needs no port, daemon or privilege, the system cleans it up, and its mode controls who may join. It must be
+private, or another user could plant endpoints in it. It serves one host and one network namespace, so containers that
+share a disk each need their own.
 
-The directory is `ZHERO_RUNTIME_DIR`. Without a word there are several (`meeting_places`), and a node shows itself in
-each: not all processes of a user have the same variables, and at the last logout `$XDG_RUNTIME_DIR` is removed with all
-in it. Each has to be ours alone, or a neighbour could plant endpoints in it. It serves one host and one network
-namespace: containers that share a disk each need their own.
-
-Files are replaced whole (written beside, then renamed), so a reader sees the old entry or the new one. What can't be
-read, is too large or makes no sense is skipped: it must not keep a node from starting.
+Entries are only hints, because a killed node leaves its file behind. Readers probe the endpoint, and remove an entry
+only if the connection is refused. Files are replaced atomically. Unreadable, oversized and invalid files are skipped,
+so that they cannot keep a node from starting.
 """
 
 from __future__ import annotations
@@ -36,23 +31,23 @@ from .private_files import replace
 PORT_MAX = 65_535
 SUFFIX = ".json"
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}
-"""Where to reach what listens on every address."""
+"""The loopback address through which to reach each wildcard address."""
 FIXED = () if sys.platform == "win32" else ("/run/user/{}", "/tmp")
-"""What `XDG_RUNTIME_DIR` and `TMPDIR` are for most users, also where a process lacks these variables."""
-ELSEWHERE = "set ZHERO_RUNTIME_DIR to a directory that is yours alone"
+"""The usual values of `XDG_RUNTIME_DIR` and `TMPDIR`, which also serve processes that lack these variables."""
+ELSEWHERE = "set ZHERO_RUNTIME_DIR to a directory that only you can access"
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A node as it shows itself to its neighbours.
+    """A node's announcement in the runtime directory. The field names are the keys of the JSON file.
 
     Attributes:
-        boot: which start of the node; grows.
-        endpoint: where it listens, as bound ("tcp://127.0.0.1:40123").
-        version: of zhero.
-        started_at_ms: on its own clock; for people, and for the order of a list.
-        key: names the secret with which it listens (`Member`); empty: none.
-        door: where it listens besides, for those who come from other hosts; empty: nowhere.
+        boot: The node's boot time, which increases with each start.
+        endpoint: The endpoint that the node has bound, such as "tcp://127.0.0.1:40123".
+        version: The node's zhero version.
+        started_at_ms: The start time on the node's own clock, for display and sorting.
+        key: The mark of the secret that the node listens with (see `secrets.py`), or "" without encryption.
+        door: An additional endpoint on which the node listens for other hosts, or "".
     """
 
     node: NodeId
@@ -67,11 +62,13 @@ class Entry:
 
 
 def meeting_places(override: str | Path | None = None) -> tuple[Path, ...]:
-    """The directories in which nodes of this user on this host meet, or would: nothing is made.
+    """Return the runtime directories of this user on this host, without creating them.
+
+    By default there are several, because a user's processes can have different environments, and `$XDG_RUNTIME_DIR` is
+    deleted at the last logout. The last one is usually known to all of the user's processes.
 
     Args:
-        override: the only one; default: `ZHERO_RUNTIME_DIR`, else all that any process of this user may know of. The
-            last one is there for all of them, in most cases.
+        override: The only directory to use. It defaults to `ZHERO_RUNTIME_DIR`, if that is set.
     """
     chosen = override or os.environ.get("ZHERO_RUNTIME_DIR")
     if chosen:
@@ -88,30 +85,30 @@ def meeting_places(override: str | Path | None = None) -> tuple[Path, ...]:
 
 
 def runtime_dir(override: str | Path | None = None) -> Path:
-    """The first of the `meeting_places`, made if there is none.
+    """Return the first of the `runtime_dirs`, creating it if needed.
 
     Raises:
-        RuntimeDirInvalid: it can't be made or written, or others than this user have a hand in it.
+        RuntimeDirInvalid: The directory cannot be created or written, or is not private.
     """
     return make_place(meeting_places(override)[0])
 
 
 def make_place(path: Path) -> Path:
-    """See to it that this directory is there, and this user's alone.
+    """Create a runtime directory if needed, check that it is private to this user, and return it.
 
     Raises:
-        RuntimeDirInvalid: it can't be made or written, or others than this user have a hand in it.
+        RuntimeDirInvalid: The directory cannot be created or written, or is not private.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         _make_private(path)
     except OSError as error:
-        raise RuntimeDirInvalid(f"can't make the runtime directory {path}: {error.strerror}; {ELSEWHERE}") from error
+        raise RuntimeDirInvalid(f"can't create the runtime directory {path}: {error.strerror}; {ELSEWHERE}") from error
     return path
 
 
 def address_of(endpoint: str) -> tuple[str, int] | None:
-    """Host and port of "tcp://host:port" (an IPv6 host without its brackets), or None if it is no such thing."""
+    """Split "tcp://host:port" into host (without IPv6 brackets) and port. Return None if it is invalid."""
     found = re.fullmatch(r"tcp://(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+|\*)):([0-9]{1,5})", endpoint)
     if found is None or int(found[3]) > PORT_MAX:
         return None
@@ -119,18 +116,18 @@ def address_of(endpoint: str) -> tuple[str, int] | None:
 
 
 def endpoint_of(host: str, port: int) -> str:
-    """The reverse: "tcp://host:port"."""
+    """Return "tcp://host:port", with brackets around an IPv6 host."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
 def nearby(endpoint: str) -> str:
-    """Where to connect to what a node on this host has bound."""
+    """Return the endpoint with a wildcard host replaced by the loopback address."""
     host, port = address_of(endpoint) or ("", 0)
     return endpoint_of(ANY_HOST.get(host, host), port)
 
 
 def clusters(root: Path) -> list[str]:
-    """The clusters that have entries under a runtime directory, sorted."""
+    """Return the sorted names of the clusters that have entries under a runtime directory."""
     try:
         names = sorted(os.listdir(root))
     except OSError:
@@ -139,24 +136,24 @@ def clusters(root: Path) -> list[str]:
 
 
 class Directory:
-    """The entries of one cluster under a runtime directory.
+    """The entries of one cluster in one runtime directory.
 
     Args:
-        root: from `runtime_dir`.
-        cluster: its name; `Settings` has checked it.
+        root: The runtime directory.
+        cluster: The cluster name, which `Settings` has validated.
     """
 
     def __init__(self, root: Path, cluster: str) -> None:
         if not re.fullmatch(CLUSTER_PATTERN, cluster):
-            raise ValueError(f"no name of a cluster: {cluster!r}")
+            raise ValueError(f"invalid cluster name: {cluster!r}")
         self.path = root / cluster
-        self._read: dict[Path, tuple[tuple[int, ...], Entry | None]] = {}  # as it was when last read; bound: the files
+        self._read: dict[Path, tuple[tuple[int, ...], Entry | None]] = {}  # file -> version and entry at the last read
 
     def announce(self, entry: Entry) -> None:
-        """Show a node to its neighbours; again: with what has changed.
+        """Write or update a node's entry.
 
         Raises:
-            RuntimeDirInvalid: the entry can't be written.
+            RuntimeDirInvalid: The entry cannot be written.
         """
         file = self._file(entry.node)
         try:
@@ -166,13 +163,13 @@ class Directory:
             raise RuntimeDirInvalid(f"can't write {file}: {error.strerror}; {ELSEWHERE}") from error
 
     def has(self, entry: Entry) -> bool:
-        """Whether that node has an entry: places for temporary files are tidied up now and then."""
+        """Return whether the node's entry file exists. The system cleans temporary directories from time to time."""
         return os.path.lexists(self._file(entry.node))
 
     def entries(self) -> list[Entry]:
-        """Who showed itself here, alive or not: the longest running first.
+        """Return all entries, including those of dead nodes, oldest first.
 
-        Only files that have changed are read: an idle node looks every few seconds, and entries hardly ever change.
+        Only changed files are read again, since even an idle node calls this every few seconds.
         """
         before, self._read = self._read, {}
         for file in _entry_files(self.path):
@@ -184,11 +181,11 @@ class Directory:
         return sorted((entry for entry in found if entry is not None), key=lambda it: (it.started_at_ms, it.node))
 
     def unreadable(self) -> list[Path]:
-        """Files that should hold an entry, and do not."""
+        """Return the entry files that cannot be read or parsed."""
         return [file for file in _entry_files(self.path) if _read(file) is None and file.exists()]
 
     def remove_stale(self, entry: Entry) -> None:
-        """Remove the entry of a node that is gone; one that a later start of that node wrote stays."""
+        """Remove the entry of a node that is gone, unless a later start of that node has replaced it."""
         file = self._file(entry.node)
         found = _read(file)
         if found is not None and found.boot == entry.boot:
@@ -202,25 +199,25 @@ class Directory:
 
 
 def _is_own(folder: str) -> bool:
-    """After `sudo` or `su` a variable may name another user's directory, where ours would only be in the way."""
+    """Return whether this user owns the directory. After `sudo` or `su`, a variable may name another user's."""
     return os.path.isdir(folder) and (sys.platform == "win32" or os.stat(folder).st_uid == os.geteuid())
 
 
 def _temporary() -> list[Path]:
-    """Where temporary files go: for this process, and for those that have no `TMPDIR`."""
-    import tempfile  # here, as a process that is told its directory need not wait for it
+    """Return the temporary directory of this process, and that of processes without `TMPDIR`."""
+    import tempfile  # imported late: not needed if the runtime directory is configured
 
     try:
         found = [tempfile.gettempdir()]
     except FileNotFoundError as error:
         raise RuntimeDirInvalid(
-            f"there is no place for the runtime directory ({error.strerror}); {ELSEWHERE}"
+            f"found no usable location for the runtime directory ({error.strerror}); {ELSEWHERE}"
         ) from None
     return [Path(it) for it in (*found, *FIXED[1:]) if os.path.isdir(it)]
 
 
 def _make_private(path: Path) -> None:
-    """Make the directory if there is none, and see to it that it is this user's alone."""
+    """Create the directory if needed, and check that it is private to this user."""
     try:
         path.mkdir(mode=0o700)
     except FileExistsError:
@@ -229,16 +226,16 @@ def _make_private(path: Path) -> None:
 
 
 def refuse_shared(path: Path) -> None:
-    """See to it that it is a directory, of this user alone.
+    """Check that the path is a writable directory that only this user can access.
 
     Raises:
-        RuntimeDirInvalid: it is not.
-        OSError: it can't be looked at; it is not there.
+        RuntimeDirInvalid: The check failed.
+        OSError: The path does not exist or cannot be examined.
     """
     found = path.lstat()
     if not stat.S_ISDIR(found.st_mode):
         what = "a link" if stat.S_ISLNK(found.st_mode) else "a file"
-        raise RuntimeDirInvalid(f"the runtime directory {path} is {what}, no directory; {ELSEWHERE}")
+        raise RuntimeDirInvalid(f"the runtime directory {path} is {what}, not a directory; {ELSEWHERE}")
     if sys.platform != "win32":
         if found.st_uid != os.geteuid():
             raise RuntimeDirInvalid(f"the runtime directory {path} belongs to user id {found.st_uid}; {ELSEWHERE}")
@@ -258,7 +255,7 @@ def _entry_files(folder: Path) -> list[Path]:
 
 
 def _stamp(file: Path) -> tuple[int, ...] | None:
-    """Which version of a file this is: one that is written anew is another file. None: it is gone."""
+    """Return a value that changes whenever the file is rewritten, or None if the file is gone."""
     try:
         found = os.lstat(file)
     except OSError:
@@ -267,7 +264,7 @@ def _stamp(file: Path) -> tuple[int, ...] | None:
 
 
 def _read(file: Path) -> Entry | None:
-    """The entry in a file, or None: it is gone, too large, or makes no sense."""
+    """Return the entry in a file, or None if the file is missing, too large or invalid."""
     try:
         if not file.is_file():
             return None
@@ -288,7 +285,7 @@ def _read(file: Path) -> Entry | None:
             "started_at_ms": int(started_at_ms),
             "key": str(key),
         } if text == node.hex() == file.stem and address_of(endpoint):
-            door = cast("dict[str, object]", told).get("door")  # nodes of version 0.1.0 tell none
+            door = cast("dict[str, object]", told).get("door")  # entries of version 0.1.0 lack this key
             return Entry(
                 *(node, boot, name, endpoint, pid, version, started_at_ms, key), door if isinstance(door, str) else ""
             )

@@ -1,23 +1,22 @@
-"""A key pair of each node's own, in place of one secret for all: a list says who may take part, and nobody speaks for
-others.
+"""Per-node key pairs with an allow list, as an alternative to one shared secret.
 
-    key file of a node    its secret key, 32 bytes; never leaves its host
-    allow                 the public keys of all nodes and clients that may take part; the same list for all
+    key file    a node's 32-byte secret key, which never leaves its host
+    allow       the public keys of all nodes and clients that may take part; the same list everywhere
 
-Each listens and connects with its own pair, and knows all others by their public keys, so both ends of a connection
-know whom they have. The first `PREFIX_BYTES` of a node's id are a hash of its public key, the rest is by chance, as
-several processes may share a key file: so an id says which key has to stand behind it, and no list of both is needed.
+Each process listens and connects with its own key pair, so both ends of a connection know their peer. The first
+`PREFIX_BYTES` of a node id are a hash of its public key. The rest is random, because several processes may share a key
+file. An id therefore determines its key, and these rules apply:
 
-    a frame at the inbox      its sender's id must be one of the key that the connection has proved (ZAP's user id)
-    a connection to a member  is made to the key behind the member's id, whatever others say of that member
-    beats of a member         are heard on a socket for its key alone, and must be of ids of that key
-    an answer to a client     must be of an id of the key that it has connected to
+- The sender id of an incoming frame must match the key that its connection has proved (the ZAP user id).
+- A connection to a member uses the key that matches the member's id, whatever other members claim.
+- A member's heartbeats arrive on a socket for its key only, and their ids must match that key.
+- A reply to a client must come from an id that matches the key to which the client connected.
 
-A member can then still lie about others in what it says, as it may lie about itself; it can't say it in their name.
+A member can still send false information about other members, but it cannot impersonate them.
 
-A key is changed by two restarts of all: with both public keys in the list, then, when its node has the new one, without
-the old. A client, too, needs a key file and a place in the list. Which address has which key is not said anywhere, so
-whoever is told only an address tries all keys (as with several secrets): the list is for tens of nodes, not hundreds.
+Rotating a key takes two restarts of all nodes: first with both public keys in the list, then, once the node uses the
+new key, without the old one. Clients also need a key file and an entry in the list. A process that knows only an
+address must try every key, so the list suits tens of nodes, not hundreds.
 """
 
 from __future__ import annotations
@@ -42,14 +41,14 @@ from .text_files import decoded
 
 SECRET_PREFIX, PUBLIC_PREFIX = "zhero-node-", "zhero-public-"
 PREFIX_BYTES = 10
-"""Of an id, which show its key: 80 bits, so nobody finds another key for them."""
+"""Number of node id bytes that identify the key. With 80 bits, finding another matching key is infeasible."""
 ALLOW_MAX_COUNT = 200
 _ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Identity:
-    """A node's own key, and the public keys of all; in Z85, as libzmq takes them. The secret key is never shown."""
+    """A node's key pair and all allowed public keys, in Z85 for libzmq. The `repr` omits the secret key."""
 
     secret: bytes
     public: bytes
@@ -60,11 +59,11 @@ class Identity:
 
     @property
     def prefix(self) -> bytes:
-        """What ids of this node begin with."""
+        """The prefix of the node ids that belong to this key."""
         return prefix_of(self.public)
 
     def keyring(self) -> Keyring:
-        """What its sockets use: its own key first."""
+        """Return the keys for this node's sockets, with its own key first."""
         others = [public for public in self.allowed if public != self.public]
         return Keyring(
             tuple(
@@ -76,28 +75,28 @@ class Identity:
 
 
 def prefix_of(public: bytes) -> bytes:
-    """What the ids of a key begin with."""
+    """Return the prefix of the node ids that belong to a public key."""
     return hashlib.blake2b(b"zhero 1 node " + public, digest_size=PREFIX_BYTES).digest()
 
 
 def new_id(prefix: bytes = b"") -> NodeId:
-    """A new id, of that key if there is one."""
+    """Return a random node id that starts with `prefix`."""
     return NodeId(prefix + os.urandom(_ID_BYTES - len(prefix)))
 
 
-# --- texts and files ----------------------------------------------------------------------------------------------
+# --- text formats and files -------------------------------------------------------------------------------------------
 
 
 def public_text(public: bytes) -> str:
-    """A public key as people pass it on."""
+    """Format a Z85 public key as the text that users put in `allow`."""
     return PUBLIC_PREFIX + base64.urlsafe_b64encode(z85.decode(public)).rstrip(b"=").decode()
 
 
 def make_key_file(file: Path) -> str:
-    """Write a new key into a file of the user's alone; returns the public key, as text.
+    """Write a new secret key to a private file, and return its public key as text.
 
     Raises:
-        OSError: the file exists, or can't be written.
+        OSError: The file exists or cannot be written.
     """
     secret = os.urandom(ROOT_BYTES)
     text = SECRET_PREFIX + base64.urlsafe_b64encode(secret).rstrip(b"=").decode()
@@ -107,31 +106,34 @@ def make_key_file(file: Path) -> str:
 
 
 def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
-    """The key in a file, and who is allowed.
+    """Read a node's key file and the allow list.
 
     Args:
-        allow: public keys, and files with one a line; lines with # are for people.
+        allow: Public keys, and paths of files with one key per line. Lines that start with # are comments.
 
     Raises:
-        ConfigError: a file can't be read, others have a hand in the key file, or a text is no key.
+        ConfigError: A file cannot be read or has unsafe permissions, a key is invalid, or the node's own key is not
+            allowed.
     """
     lines = _lines(key_file, "key_file", private=True)
     if len(lines) != 1 or (secret := _key_in(lines[0], SECRET_PREFIX)) is None:
-        raise ConfigError(f"key_file {key_file} must hold one key of `zhero keygen --node`")
+        raise ConfigError(f"key_file {key_file} must contain exactly one key from `zhero keygen --node`")
     allowed: list[bytes] = []
     for given in allow:
         texts = [given] if given.startswith(PUBLIC_PREFIX) else _lines(Path(given), "allow", private=False)
         for text in texts:
             public = _key_in(text.split()[0], PUBLIC_PREFIX)
             if public is None:
-                raise ConfigError(f"allow: {text[:80]!r} is no public key, as `zhero keygen --node` prints it")
+                raise ConfigError(f"allow: {text[:80]!r} is not a public key as printed by `zhero keygen --node`")
             allowed.append(public)
     allowed = list(dict.fromkeys(allowed))
     own = zmq.curve_public(secret)
     if not 1 <= len(allowed) <= ALLOW_MAX_COUNT:
-        raise ConfigError(f"allow: {len(allowed)} public keys; 1 to {ALLOW_MAX_COUNT} can be")
+        raise ConfigError(f"allow: got {len(allowed)} public keys, but 1 to {ALLOW_MAX_COUNT} are required")
     if own not in allowed:
-        raise ConfigError(f"allow: the own key of key_file {key_file} is missing: add {public_text(own)} on all nodes")
+        raise ConfigError(
+            f"allow: the public key of key_file {key_file} is missing: add {public_text(own)} on all nodes"
+        )
     return Identity(secret, own, tuple(allowed))
 
 
@@ -151,7 +153,7 @@ def _lines(file: Path, what: str, *, private: bool) -> list[str]:
 
 
 def _key_in(text: str, prefix: str) -> bytes | None:
-    """The key that a text is; None: it is none."""
+    """Return the Z85 key in a text with the given prefix, or None if the text is not such a key."""
     if not text.startswith(prefix):
         return None
     try:

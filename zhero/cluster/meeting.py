@@ -1,8 +1,8 @@
-"""Where the nodes and clients of one user on one host meet: the entries and the key are the same in each place.
+"""Local discovery: keep a cluster's node entries and the user's key the same in all runtime directories.
 
-There are several places, as not all processes of a user know of the same ones (`directory.meeting_places`). A place may
-vanish (at a logout, or when temporary files are tidied up) and come back: nodes that run put back what belongs there,
-the key first, so that nobody makes another one. A place that can't be used is passed over as long as there is another.
+There are several directories, because a user's processes do not all know the same ones (see `directory.runtime_dirs`).
+A directory can disappear at logout or when temporary files are cleaned. Running nodes then restore it, starting with
+the key so that no other process generates a new one. An unusable directory is skipped as long as another one works.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ LOCK_FILE = ".starting"
 
 
 class Meeting:
-    """The meeting places of one cluster.
+    """The runtime directories of one cluster, used together.
 
     Args:
-        runtime_dir: the only place; default: those of the user.
+        runtime_dir: The only directory to use, or None for the user's default directories.
     """
 
     def __init__(self, cluster: str, runtime_dir: Path | None) -> None:
         self.cluster = cluster
         self._runtime_dir = runtime_dir
-        self._directories: dict[Path, Directory] = {}  # bound: the places
+        self._directories: dict[Path, Directory] = {}
         self._shown: Entry | None = None
         self._secret: Secret | None = None
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        """The places, whether they are there or not."""
+        """The runtime directories, whether or not they exist."""
         return meeting_places(self._runtime_dir)
 
     def own_secret(self) -> Secret:
-        """That of this user on this host, which is in each place from now on, and stays there (`renew`).
+        """Return this user's secret on this host, and store it in every directory that lacks one.
 
-        Where places have different ones, as processes had that did not know of one another, all are taken, and first
-        the one with which a node listens that is here.
+        Processes that did not see each other may have created different keys. All of them are then returned, starting
+        with one that an announced node listens with.
 
         Raises:
-            RuntimeDirInvalid: no place can be used.
+            RuntimeDirInvalid: No directory can be used.
         """
         made = self._each(make_place)
         texts = own_secret(*made).texts
@@ -57,19 +57,19 @@ class Meeting:
         return self._secret
 
     def announce(self, entry: Entry) -> None:
-        """Show a node in each place.
+        """Write this node's entry to every directory.
 
         Raises:
-            RuntimeDirInvalid: no place can be used.
+            RuntimeDirInvalid: No directory can be used.
         """
         self._shown = entry
         self._each(lambda path: self._directory(make_place(path)).announce(entry))
 
     def renew(self) -> None:
-        """Put back what is missing of the key and of the own entry.
+        """Recreate the key file and this node's entry wherever they are missing.
 
         Raises:
-            RuntimeDirInvalid: no place can be used, or there is another key.
+            RuntimeDirInvalid: Every directory is unusable or has a different key.
         """
 
         def renew(path: Path) -> None:
@@ -82,10 +82,10 @@ class Meeting:
         self._each(renew)
 
     def lock(self) -> int:
-        """Opens the file that nodes lock in turn while they start; the caller closes it.
+        """Open the file that nodes lock while they start. The caller must close the returned descriptor.
 
         Raises:
-            RuntimeDirInvalid: no place can be used.
+            RuntimeDirInvalid: No directory can be used.
         """
         made = self._each(make_place)
         try:
@@ -94,14 +94,14 @@ class Meeting:
             raise RuntimeDirInvalid(f"can't write {made[-1] / LOCK_FILE}: {error.strerror}") from error
 
     def withdraw(self) -> None:
-        """Take back what was announced, if anything. Never raises: a file that stays behind is found stale."""
+        """Remove this node's entry, if any. Errors are ignored, because other nodes remove stale entries."""
         if self._shown is not None:
             with contextlib.suppress(RuntimeDirInvalid):
                 self.remove_stale(self._shown)
             self._shown = None
 
     def entries(self) -> list[Entry]:
-        """Who showed itself here, alive or not: the longest running first."""
+        """Return the latest entry of each node, including dead nodes, oldest first."""
         found: dict[NodeId, Entry] = {}
         for path in self.paths:
             for entry in self._directory(path).entries():
@@ -110,16 +110,16 @@ class Meeting:
         return sorted(found.values(), key=lambda it: (it.started_at_ms, it.node))
 
     def unreadable(self) -> list[Path]:
-        """Files that should hold an entry, and do not."""
+        """Return the entry files that cannot be read or parsed."""
         return [file for path in self.paths for file in self._directory(path).unreadable()]
 
     def remove_stale(self, entry: Entry) -> None:
-        """Remove the entry of a node that is gone; one that a later start of that node wrote stays."""
+        """Remove the entry of a node that is gone, unless a later start of that node has replaced it."""
         for path in self.paths:
             self._directory(path).remove_stale(entry)
 
     def others(self) -> list[str]:
-        """All clusters of this user that have entries here, sorted."""
+        """Return the sorted names of all of this user's clusters that have entries."""
         return sorted({name for path in self.paths for name in clusters(path)})
 
     def _directory(self, path: Path) -> Directory:
@@ -128,10 +128,10 @@ class Meeting:
         return self._directories[path]
 
     def _each(self, act: Callable[[Path], object]) -> list[Path]:
-        """Do it in each place; returns those where it can be done.
+        """Call `action` for each directory, and return the directories for which it succeeded.
 
         Raises:
-            RuntimeDirInvalid: it can't be done anywhere: what is wrong with the first place.
+            RuntimeDirInvalid: The action failed everywhere. This is the error of the first directory.
         """
         done: list[Path] = []
         errors: list[RuntimeDirInvalid] = []

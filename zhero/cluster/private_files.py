@@ -1,4 +1,4 @@
-"""Small files that are their user's alone, and are there whole or not at all; and locks on them."""
+"""Create, atomically replace and lock small files that only their owner can access."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from pathlib import Path
 
 try:
     import fcntl
-except ImportError:  # no such locks there
+except ImportError:  # not available on Windows
     fcntl = None  # type: ignore[assignment]
 
 
 def write_new(file: Path, text: str) -> None:
-    """Write a file that must not be there yet.
+    """Create a file with mode 0600 and write the text to it.
 
     Raises:
-        OSError: it is there, or can't be written.
+        OSError: The file exists or cannot be written.
     """
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "w", encoding="utf-8") as stream:
@@ -24,13 +24,13 @@ def write_new(file: Path, text: str) -> None:
 
 
 def replace(file: Path, text: str) -> None:
-    """Write a file, or leave it as it was: readers see the old one or the new one.
+    """Create or replace a private file, so that readers see either the old or the new contents.
 
     Raises:
-        OSError: it can't be written; there may be no room.
+        OSError: The file cannot be written, for example because the disk is full. It is then unchanged.
     """
     beside = file.with_name(f"{file.name}.new")
-    # A leftover of a process that died here may be anything; what is written into is made here.
+    # A crashed process may have left a file with any mode or type here, so always create a new one.
     beside.unlink(missing_ok=True)
     try:
         write_new(beside, text)
@@ -41,10 +41,12 @@ def replace(file: Path, text: str) -> None:
 
 
 def try_lock(descriptor: int) -> bool:
-    """Lock an open file until it is closed; False: another process has it. Where there are no locks it is always had.
+    """Lock an open file until it is closed. Return False if another process holds the lock.
+
+    On systems without `flock`, always return True.
 
     Raises:
-        OSError: it can't be locked, for another reason.
+        OSError: Locking failed for another reason.
     """
     if fcntl is None:
         return True

@@ -1,17 +1,18 @@
-"""Which program this is: where its project lies, where that is deployed, and what its cluster is called by default.
+"""Find the program's project and its deployment, and derive the default cluster name from them.
 
-The *project* is the first folder, from the working directory upward, that has a `pyproject.toml` or a `zhero.toml`;
-without one, the working directory. In "/", where services begin, that says nothing: there it is looked for from the
-program's own file, or else from its virtual environment.
+The *project* is the nearest directory, from the working directory upward, with a `pyproject.toml` or `zhero.toml`.
+Without one, it is the working directory. Services often start in "/", so in that case the search begins at the
+program's main file or its virtual environment.
 
-A deploy tool unpacks each release into a folder of its own, and moves a link. What the next release has to find again
-(the cluster, its journals) goes by the *site* of a project, which is the same for all releases:
+Deploy tools unpack each release into a new directory and then move a symbolic link. The cluster name and the journals
+must survive that, so they depend on the *deployment* path, which is the same for all releases:
 
-    /srv/shop/releases/17                     /srv/shop
-    /srv/shop/17, beside the link `current`   /srv/shop
-    /srv/shop-17, beside the link `shop`      /srv/shop
+    release                                     deployment
+    /srv/shop/releases/17                       /srv/shop
+    /srv/shop/17, next to the link `current`    /srv/shop
+    /srv/shop-17, next to the link `shop`       /srv/shop
 
-Paths are real ones, whatever links a shell has followed to its working directory: so all shells and services agree.
+Symbolic links in paths are resolved, so all shells and services get the same result.
 """
 
 from __future__ import annotations
@@ -27,23 +28,23 @@ from ..errors import ConfigError
 
 FILES = ("pyproject.toml", "zhero.toml")
 LINKS = ("current", "live", "latest")
-"""What deploy tools call the link to the release that counts."""
+"""Common names of the symbolic link to the active release."""
 ENVIRONMENTS = ("venv", ".venv", "env", ".env", "virtualenv")
-"""Names of a virtual environment that lies in its project."""
+"""Common names of a virtual environment inside a project."""
 RELEASES_MAX_COUNT = 100
-"""Releases of before that are looked at; the latest ones."""
+"""Limit on the releases that are examined. The newest ones are used."""
 TITLE_MAX_LENGTH = 60
-"""Characters of a project's name that its cluster's name keeps."""
+"""Number of characters of the project name that are kept in the cluster name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where a project is deployed.
+    """The location of a project across its releases.
 
     Attributes:
-        path: names the project, whatever release runs.
-        root: the folder that outlives its releases.
-        releases: the project's folder in each release that is there, this one first.
+        path: The path that identifies the project, whichever release is running.
+        root: The directory that outlives individual releases.
+        releases: The project's directory in each existing release, starting with the running one.
     """
 
     path: Path
@@ -56,9 +57,9 @@ class Project:
     """The project of this process.
 
     Attributes:
-        folder: its files.
-        here: the working directory.
-        doubt: why it is not known which program this is; "": it is.
+        folder: The project's directory.
+        cwd: The working directory.
+        warning: The reason why the program could not be identified reliably, or "".
     """
 
     folder: Path
@@ -67,17 +68,17 @@ class Project:
     doubt: str = ""
 
     def title(self, declared: str | None) -> str:
-        """What people call it; `declared`: what its file says."""
+        """Return the project's display name: the name `declared` in its project file, or else its directory name."""
         return declared or self.site.path.name
 
     def cluster(self, declared: str | None) -> str:
-        """The name of its cluster."""
+        """Return the default cluster name, given the name that the project file declares, if any."""
         return cluster_name(self.title(declared), self.site.path)
 
     def former(self, declared: str | None) -> tuple[tuple[Path, str], ...]:
-        """Folder and name of each cluster that zhero 0.1.0 had for this program: it went by the folder of the release.
+        """Return the directory and name of each cluster that zhero 0.1.0 may have created for this program.
 
-        Bound: `RELEASES_MAX_COUNT`, and the working directory.
+        That version named the cluster after the directory of each release.
         """
         now = self.site.path, self.cluster(declared)
         folders = [*self.site.releases, *([self.here] if self.here == ROOT != self.folder else [])]
@@ -89,39 +90,39 @@ ROOT = Path("/")
 
 
 def find_project() -> Project:
-    """The project of this process.
+    """Find the project of this process.
 
     Raises:
-        ConfigError: the working directory was removed.
+        ConfigError: The working directory has been removed.
     """
     try:
         here = Path.cwd()
     except FileNotFoundError:
         raise ConfigError(
-            "the working directory of this process was removed, with an old release for example: start it from one "
-            "that is there"
+            "the working directory of this process was removed, perhaps with an old release: start the process from "
+            "an existing directory"
         ) from None
     folder = _with_file(here)
     if folder is not None:
         return Project(folder, here, site_of(folder))
     if here != ROOT:
-        doubt = "" if _is_known() else f"no project file is in {here} or above it, and this program has no file"
+        doubt = "" if _is_known() else f"there is no project file in or above {here}, and the program has no main file"
         return Project(here, here, site_of(here), doubt)
     start = _program_folder()
     if start is None:
-        return Project(here, here, site_of(here), "it runs in /, and nothing says where its project is")
+        return Project(here, here, site_of(here), "the program runs in / and its project cannot be found")
     folder = _with_file(start) or start
     return Project(folder, here, site_of(folder))
 
 
 def cluster_name(title: str, path: Path) -> str:
-    """The name of the cluster of a project at that path."""
+    """Return the cluster name for a project: its sanitized title and a hash of its path."""
     place = blake2b(os.fsencode(path), digest_size=4).hexdigest()
     return f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-')[:TITLE_MAX_LENGTH] or 'project'}-{place}"
 
 
 def _with_file(start: Path) -> Path | None:
-    """The nearest folder upward that has a project's file."""
+    """Return the nearest directory at or above `start` that has a project file, or None."""
     return next((it for it in (start, *start.parents) if any(os.path.isfile(it / name) for name in FILES)), None)
 
 
@@ -129,7 +130,7 @@ def _with_file(start: Path) -> Path | None:
 
 
 def site_of(folder: Path) -> Site:
-    """Where the project in that folder is deployed: the folder itself, or what outlives its releases."""
+    """Return the deployment of the project in `folder`. Outside a release layout, it is the folder itself."""
     for release in (folder, *folder.parents):
         found = _site_of_release(release)
         if found is not None:
@@ -141,7 +142,7 @@ def site_of(folder: Path) -> Site:
 
 
 def _site_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
-    """Path and root of the site that this folder is a release of, and all its releases; None: it is no release."""
+    """Return the deployment path, the root and all releases if the directory is a release, and otherwise None."""
     above = release.parent
     if not _is_numbered(release.name):
         return None
@@ -156,7 +157,7 @@ def _site_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
 
 
 def _is_numbered(name: str) -> bool:
-    """Whether a folder is called as releases are: by a number, a date, a version or a commit."""
+    """Return whether the name has a digit, as release names do: a number, date, version or commit hash."""
     return any(character.isdigit() for character in name)
 
 
@@ -168,7 +169,7 @@ def _leads_to_release(link: Path, above: Path) -> bool:
 
 
 def _releases(above: Path, begin: str) -> list[Path]:
-    """Folders of releases, the latest first."""
+    """Return the release directories in `parent` whose names start with `prefix`, newest first."""
     try:
         with os.scandir(above) as found:
             entries = [it for it in found if it.name.startswith(begin) and _is_numbered(it.name)]
@@ -182,13 +183,13 @@ def _releases(above: Path, begin: str) -> list[Path]:
 
 
 def _is_known() -> bool:
-    """Whether the program has a file, or a person at a prompt: `python -c` and a pipe have neither."""
+    """Return whether the program has a main file or is interactive. Neither is true of `python -c` or a pipe."""
     main = sys.modules.get("__main__")
     return getattr(main, "__file__", None) is not None or hasattr(sys, "ps1") or "ipykernel" in sys.modules
 
 
 def _program_folder() -> Path | None:
-    """Where the program lies: the folder of its main file (of a package: that above it), or of its environment."""
+    """Return the directory that holds the program's main file or top-level package, or else its virtual environment."""
     main = sys.modules.get("__main__")
     file = getattr(main, "__file__", None)
     if file is not None:
@@ -203,8 +204,8 @@ def _program_folder() -> Path | None:
 
 
 def _is_shared(folder: Path) -> bool:
-    """Whether the commands or libraries in that folder serve many programs."""
-    import sysconfig  # here, as only a program that is started in "/" needs it
+    """Return whether the directory holds commands or libraries that many programs share."""
+    import sysconfig  # imported late: only a program that starts in "/" needs it
 
     paths = [Path(os.path.realpath(sysconfig.get_path(name))) for name in ("purelib", "platlib", "stdlib", "scripts")]
     commands = (paths.pop(), Path("/usr/bin"), Path("/usr/local/bin"), Path(os.path.expanduser("~/.local/bin")))

@@ -1,24 +1,20 @@
-"""Keys: what keeps out everybody who does not hold the cluster's secret.
+"""Derive CurveZMQ keys from the cluster's shared secret, and manage secret files.
 
     secret --> root (32 bytes) --> server key pair, client key pair, mark
 
-All nodes of a cluster hold one secret, and make the same keys of it. Whoever listens proves itself with the server
-pair, whoever connects with the client pair; a node does both. A generated secret *is* the root. A passphrase becomes
-one by scrypt, once per process, salted with the cluster's name, so that trying passphrases against recorded traffic is
-slow and has to be done for each cluster anew. All else is one keyed hash per label. The *mark* names a secret without
-telling anything of it: a member shows which of several secrets it listens with.
+All nodes hold the same secret and derive the same keys. A listening socket authenticates with the server pair, and a
+connecting socket with the client pair. A generated secret is the root itself; a passphrase is turned into a root with
+scrypt. The *mark* identifies a secret without revealing it, so a member can announce which secret it listens with.
 
-Several secrets at once make a change possible without a stop: the first is listened with, all are let in and spoken.
+Several secrets allow rotation without downtime: a node listens with the first, and accepts and connects with all.
 
-Without a secret, one is made for this user on this host, in a file (`.secret`, mode 0600) of the private runtime
-directory: other users of the host stay out too. The file appears whole, under its name, by a link, which fails if there
-is one: of many that start at once one wins, and all read the same.
+Without a configured secret, one is generated for this user on this host and stored as `.secret` (mode 0600) in the
+private runtime directory. That keeps out the host's other users too.
 
-This is membership, no identity: who holds the secret can speak as any member; `identity` is the other way. Texts of
-secrets never appear in a
-`repr`, so neither in logs nor in tracebacks.
+A secret proves membership, not identity: any holder can act as any member. See `identity.py` for per-node keys. Secrets
+never appear in a `repr`, and so never in logs or tracebacks.
 
-Source: CurveZMQ (rfc.zeromq.org/spec/26), ZAP (spec/27), reference to NaCl's curve25519xsalsa20poly1305.
+References: CurveZMQ (rfc.zeromq.org/spec/26), ZAP (rfc.zeromq.org/spec/27), NaCl's curve25519xsalsa20poly1305.
 """
 
 from __future__ import annotations
@@ -45,17 +41,17 @@ from .private_files import write_new
 from .text_files import decoded
 
 PREFIX = "zhero-key-"
-"""What a generated secret begins with, so that people and scanners of repositories know it when they see it."""
+"""The prefix of generated secrets, by which people and secret scanners recognize them."""
 ROOT_BYTES = 32
 PASSPHRASE_MIN_LENGTH = 12
 SECRET_MAX_LENGTH = 1_000
 SECRETS_MAX_COUNT = 4
-"""Two are needed for a change of secret."""
+"""Limit on simultaneous secrets. A rotation needs two."""
 FILE_MAX_BYTES = 16 * 1024
 KEY_FILE = ".secret"
-"""In the runtime directory; no name of a cluster, which begin with a letter or digit."""
+"""The user's key file in the runtime directory. It cannot clash with a cluster name, which never starts with a dot."""
 TOUCH_AFTER_S = 3600.0
-"""A key file is marked as used so often: places for temporary files are cleared of what is old."""
+"""Age at which a key file's timestamp is refreshed, so that the cleanup of old temporary files spares it."""
 DOMAIN = "zhero"
 
 _SCRYPT_COST, _SCRYPT_BLOCK = 2**15, 8
@@ -64,7 +60,7 @@ _SCRYPT_MAX_BYTES = 64 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Secret:
-    """One secret or several, the current one first. Its texts are never shown."""
+    """One or more shared secrets, the current one first. The `repr` hides them."""
 
     texts: tuple[str, ...]
 
@@ -74,7 +70,7 @@ class Secret:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Keys:
-    """What is made of one secret; keys in Z85, as libzmq takes them."""
+    """The keys derived from one secret, in Z85 for libzmq."""
 
     mark: str
     server_public: bytes
@@ -85,10 +81,11 @@ class Keys:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Keyring:
-    """The keys of a node or client, the current ones first; empty: it speaks plainly (`PLAIN`).
+    """The keys of a node or client, the current ones first. An empty keyring (`PLAIN`) means no encryption.
 
     Attributes:
-        named: each is one node's own (`identity`), and its mark is what that node's ids begin with.
+        is_per_node: Whether each key belongs to one node (see `identity.py`). A key's mark is then the prefix of that
+            node's ids.
     """
 
     keys: tuple[Keys, ...]
@@ -96,40 +93,40 @@ class Keyring:
 
     @property
     def mark(self) -> str:
-        """Of what it listens with; "": plainly."""
+        """The mark of the keys that this process listens with, or "" without encryption."""
         return self.keys[0].mark if self.keys else ""
 
     @property
     def marks(self) -> tuple[str, ...]:
-        """Of all that it can speak."""
+        """The marks of all keys that this process can connect with."""
         return tuple(keys.mark for keys in self.keys) or ("",)
 
     @property
     def allowed(self) -> dict[bytes, str]:
-        """Raw public key of each that is let in -> who that is, where keys are of one node each."""
+        """A map from each accepted raw public key to its mark with per-node keys, and otherwise to ""."""
         if self.named:
             return {z85.decode(keys.server_public): keys.mark for keys in self.keys}
         return {z85.decode(keys.client_public): "" for keys in self.keys}
 
     def mark_of(self, node: NodeId, told: str) -> str:
-        """Which of the keys a node listens with; `told`: by itself or others, where ids do not say it."""
+        """Return the mark of the keys that a node listens with: from its id with per-node keys, else as claimed."""
         return node.hex()[: len(self.mark)] if self.named else told
 
     def vouches(self, node: NodeId, mark: str) -> bool:
-        """Whether a node of this id may speak where that key was proved."""
+        """Return whether a connection that authenticated with the key `mark` may send as this node."""
         return not self.named or (bool(mark) and node.hex().startswith(mark))
 
     def serve(self, socket: zmq.Socket[bytes]) -> None:
-        """Let the socket listen with the current keys; before it is bound."""
+        """Make the socket listen with the current keys. Call this before binding it."""
         if not self.keys:
             return
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_SECRETKEY, self.keys[0].server_secret)
         socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN.encode())
-        socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # where nobody answers for the domain, nobody gets in
+        socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # reject all peers if no ZAP handler is running
 
     def speak(self, socket: zmq.Socket[bytes], mark: str) -> None:
-        """Let what the socket connects to from now on be spoken to with these keys; unknown ones: the current ones."""
+        """Make the socket's future connections use the keys with this mark, or the current keys if it is unknown."""
         if not self.keys:
             return
         keys = next((it for it in self.keys if it.mark == mark), self.keys[0])
@@ -142,15 +139,15 @@ PLAIN = Keyring(())
 
 
 def keyring_of(secret: Secret, cluster: str) -> Keyring:
-    """The keys of a node or client that has a secret.
+    """Return the keyring for a shared secret.
 
     Raises:
-        ConfigError: this libzmq can't encrypt.
+        ConfigError: This libzmq does not support encryption.
     """
     if not zmq.has("curve"):
         raise ConfigError(
-            "this libzmq was built without CURVE, so nothing can keep strangers out: install pyzmq from its wheel "
-            "(pip install --force-reinstall --only-binary pyzmq pyzmq), or, in a network that you trust wholly, set "
+            "this libzmq was built without CURVE, so peers cannot be authenticated: install pyzmq from its wheel "
+            "(pip install --force-reinstall --only-binary pyzmq pyzmq), or, on a fully trusted network, set "
             "insecure = true"
         )
     return Keyring(tuple(keys_of(text, cluster) for text in secret.texts))
@@ -160,16 +157,16 @@ def keyring_of(secret: Secret, cluster: str) -> Keyring:
 
 
 def generate() -> str:
-    """A new secret."""
+    """Return a new random secret."""
     return PREFIX + base64.urlsafe_b64encode(os.urandom(ROOT_BYTES)).rstrip(b"=").decode()
 
 
 def wrong_with(text: str) -> str | None:
-    """What a secret must be that this text is not; None: it is one. The text is not in the answer."""
+    """Return None for a valid secret, or else a phrase that completes "must be ...". It never quotes the secret."""
     if text.startswith(PREFIX):
-        return None if _root_in(text) is not None else "whole: this key was cut short or changed"
+        return None if _root_in(text) is not None else "a complete key: this one was truncated or altered"
     if len(text) < PASSPHRASE_MIN_LENGTH:
-        return f"a key of `zhero keygen`, or a passphrase of at least {PASSPHRASE_MIN_LENGTH} characters"
+        return f"a key from `zhero keygen`, or a passphrase of at least {PASSPHRASE_MIN_LENGTH} characters"
     if len(text) > SECRET_MAX_LENGTH or not text.isprintable() or text != text.strip() or "," in text:
         return f"at most {SECRET_MAX_LENGTH} printable characters, without commas or spaces at the ends"
     return None
@@ -177,12 +174,10 @@ def wrong_with(text: str) -> str | None:
 
 @lru_cache(maxsize=16)
 def keys_of(text: str, cluster: str) -> Keys:
-    """The keys made of a secret.
-
-    Cost: 0.1 s and 32 MiB for a passphrase, once; nothing to speak of for a generated one.
-    """
+    """Derive the keys from a secret. A passphrase costs 0.1 s and 32 MiB, so results are cached."""
     root = _root_in(text)
     if root is None:
+        # scrypt makes it slow to try passphrases on recorded traffic, and the salt ties each try to one cluster.
         root = hashlib.scrypt(
             unicodedata.normalize("NFC", text).encode(),
             salt=f"zhero passphrase of {cluster}".encode(),
@@ -203,7 +198,7 @@ def _labelled(root: bytes, label: str, size: int) -> bytes:
 
 
 def _root_in(text: str) -> bytes | None:
-    """The root that a generated secret is; None: it is none."""
+    """Return the root bytes of a generated secret, or None if the text is not one."""
     if not text.startswith(PREFIX):
         return None
     try:
@@ -217,10 +212,10 @@ def _root_in(text: str) -> bytes | None:
 
 
 def read_secret_file(path: Path) -> Secret:
-    """The secrets in a file of the user's, one a line, the current one first; lines with # are for people.
+    """Read a file with one secret per line, the current one first. Lines that start with # are comments.
 
     Raises:
-        ConfigError: it can't be read, others can write it, or a line is no secret.
+        ConfigError: The file cannot be read, other users can write it, or a secret is invalid.
     """
     try:
         with open(path, "rb") as stream:
@@ -234,7 +229,7 @@ def read_secret_file(path: Path) -> Secret:
         raise ConfigError(f"secret_file {path} can be written by others (mode {stat.S_IMODE(mode):o}): chmod 600 it")
     texts = [line for line in lines if line and not line.startswith("#")]
     if not 1 <= len(texts) <= SECRETS_MAX_COUNT or len(data) > FILE_MAX_BYTES:
-        raise ConfigError(f"secret_file {path} must hold 1 to {SECRETS_MAX_COUNT} secrets, one a line")
+        raise ConfigError(f"secret_file {path} must hold 1 to {SECRETS_MAX_COUNT} secrets, one per line")
     for place, text in enumerate(texts, 1):
         wrong = wrong_with(text)
         if wrong is not None:
@@ -243,17 +238,19 @@ def read_secret_file(path: Path) -> Secret:
 
 
 def make_secret_file(file: Path) -> None:
-    """Write a new secret into a file of the user's alone.
+    """Write a new secret to a private file.
 
     Raises:
-        OSError: the file exists, or can't be written.
+        OSError: The file exists or cannot be written.
     """
     write_new(file, generate() + "\n")
 
 
 def who_reads(file: Path) -> str:
-    """What is wrong with a file of secrets that others can read, as one mounted into a container may have to be; "":
-    nothing."""
+    """Return a warning if other users can read the secret file, and otherwise "".
+
+    This is not an error, because a file that is mounted into a container may have to be readable.
+    """
     try:
         mode = file.stat().st_mode
     except OSError:
@@ -264,33 +261,34 @@ def who_reads(file: Path) -> str:
 
 
 def own_secret(*roots: Path) -> Secret:
-    """That of this user on this host; made if there is none yet, and put into each of these directories.
+    """Return this user's secret on this host, generating it if needed, and store it in each directory that lacks it.
 
-    Where they have different ones all are returned: none is replaced, as nodes may listen with it.
+    If the directories have different keys, return all of them and replace none, because nodes may be using them.
 
     Raises:
-        RuntimeDirInvalid: a file can't be made or read, or others have a hand in it.
+        RuntimeDirInvalid: A key file cannot be created or read, or is not private.
     """
     files = [root / KEY_FILE for root in roots]
     file = files[-1]
     try:
         found = [_read_key(file) for file in files if os.path.lexists(file)]
         if not found:
-            place_key(file.parent, generate())  # where most processes look: of several that start at once one wins
+            # most processes know this directory, so concurrent starts agree on one key
+            place_key(file.parent, generate())
             found = [_read_key(file)]
         for file in files:
             if not os.path.lexists(file):
                 place_key(file.parent, found[0])
         return Secret(tuple(dict.fromkeys(found)))
     except OSError as error:
-        raise RuntimeDirInvalid(f"can't make or read the key file {file}: {error.strerror}") from error
+        raise RuntimeDirInvalid(f"can't create or read the key file {file}: {error.strerror}") from error
 
 
 def keep_key(root: Path, secret: Secret) -> None:
-    """See to it that the key file of a running node stays: others of this user could not join without it.
+    """Recreate or touch a running node's key file, which the user's other processes need in order to join.
 
     Raises:
-        RuntimeDirInvalid: another key has taken its place, or it can't be put back.
+        RuntimeDirInvalid: The file has a different key or cannot be restored.
     """
     file = root / KEY_FILE
     try:
@@ -299,21 +297,21 @@ def keep_key(root: Path, secret: Secret) -> None:
         elif time.time() - file.stat().st_mtime > TOUCH_AFTER_S:
             os.utime(file)
         if _read_key(file) not in secret.texts:
-            raise RuntimeDirInvalid(f"the key in {file} is another than the one this node started with: restart it")
+            raise RuntimeDirInvalid(f"the key in {file} differs from the one this node started with: restart the node")
     except OSError as error:
-        raise RuntimeDirInvalid(f"can't keep the key file {file}: {error.strerror}") from error
+        raise RuntimeDirInvalid(f"can't refresh the key file {file}: {error.strerror}") from error
 
 
 def place_key(root: Path, text: str) -> None:
-    """Write the key file, whole or not at all; one that is there stays.
+    """Create the key file atomically, unless it already exists.
 
     Raises:
-        OSError: it can't be written.
+        OSError: The file cannot be written.
     """
     beside = root / f"{KEY_FILE}.{os.getpid()}-{os.urandom(4).hex()}"
     try:
         write_new(beside, text + "\n")
-        with contextlib.suppress(FileExistsError):  # another process was quicker, and its key is the one
+        with contextlib.suppress(FileExistsError):  # another process was first, and all processes use its key
             os.link(beside, root / KEY_FILE)
     finally:
         beside.unlink(missing_ok=True)
@@ -325,7 +323,7 @@ def _read_key(file: Path) -> str:
         found = os.fstat(descriptor)
         data = stream.read(FILE_MAX_BYTES)
     if sys.platform != "win32" and (found.st_uid != os.geteuid() or found.st_mode & 0o077):
-        raise RuntimeDirInvalid(f"the key file {file} is not this user's alone: remove it, and restart your nodes")
+        raise RuntimeDirInvalid(f"the key file {file} is not private to this user: remove it, and restart your nodes")
     text = data.decode(errors="replace").strip()
     if _root_in(text) is None:
         raise RuntimeDirInvalid(f"the key file {file} holds no key: remove it, and restart your nodes")

@@ -1,12 +1,11 @@
-"""Whom to knock at: the endpoints where other members may be found.
+"""Find the *seeds*: the endpoints to which a node sends join requests.
 
-Either what a person has said (`join`), where a name may stand for many addresses (the headless service of a cluster
-manager) and for others each time; or, with nothing said, the neighbours in the runtime directory. There an entry that
-belongs to no known member is tried, and removed if the connect is refused: it was left behind by a kill. Of many only
-the oldest are seeds, and some others. A node waits for its first look, so that one ends as soon as an older neighbour
-has answered; those that are silent until then stay seeds, and are tried at the next look.
+If the `join` setting is given, its host names are resolved on every refresh, because a name (such as a headless
+Kubernetes service) can have many changing addresses. Otherwise the seeds come from the runtime directory. Entries of
+unknown nodes are probed, and removed if the connection is refused, which means that their node was killed.
 
-Both are looked at again: soon after the start, when many may start at once, then every `LOOK_EVERY_S` seconds.
+The seeds are refreshed often just after startup, when many nodes may start together, and then every
+`REFRESH_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -27,21 +26,28 @@ UNRESOLVED_WARN_S = 30.0
 """A service name often resolves only after its first node is ready, so a new name gets this long before a warning."""
 SEEDS_MAX_COUNT = 1_000
 TRIED_AT_ONCE = 8
-"""Entries that are tried together. Where one of them is alive the rest is for the next look: it is only tidied up, and
-when many start at once each would try all."""
+"""Number of entries that are probed concurrently.
+
+If a batch has a live node, the remaining entries wait for the next refresh. Probing is only cleanup, and when many
+nodes start together each would otherwise probe all the others.
+"""
 OLDEST_COUNT, CHANCE_COUNT = 4, 4
-"""So many neighbours are knocked at: a connection costs milliseconds of CPU, and one that lets a node in is enough. The
-oldest may be of another version or stuck, so there are others."""
+"""Numbers of the oldest and of random local nodes to use as seeds.
+
+A connection costs milliseconds of CPU, and one node that accepts the join is enough. The random ones help if the oldest
+are stuck or run another version.
+"""
 SOUND_S = 30.0
-"""An entry that did not refuse is not tried again for so long."""
+"""Time during which an entry that did not refuse a probe is not probed again."""
 
 
 class Seeds:
     """The seeds of one node.
 
     Args:
-        join: endpoints, also with names; empty: those in the directory.
-        node, boot: the own id, and which start this is.
+        join: The configured endpoints, which may have host names. If empty, the runtime directory is used.
+        node: This node's id.
+        boot: This node's boot time.
     """
 
     def __init__(
@@ -53,18 +59,18 @@ class Seeds:
         self._boot = boot
         self._log = logger
         self._rng = rng
-        self._stood_for: dict[str, list[str]] = {}  # seed -> what it stood for last
-        self._sound: dict[tuple[NodeId, int], float] = {}  # node and boot -> when it did not refuse; bound: the entries
-        self._warned: set[str] = set()  # bound: `join`
+        self._stood_for: dict[str, list[str]] = {}  # seed -> endpoints from its last successful lookup
+        self._sound: dict[tuple[NodeId, int], float] = {}  # (node, boot) -> time of the last probe that was not refused
+        self._warned: set[str] = set()  # seeds whose lookup failure has been logged
         self._warn_at = time.monotonic() + UNRESOLVED_WARN_S
         self._has_looked = False
-        self.has_elder = False  # a neighbour was there at the last look that was started before this node
+        self.has_elder = False  # whether the last refresh found a local node that started earlier
 
     async def look(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
-        """The endpoints as they are now, none with a name.
+        """Return the current seed endpoints, with host names resolved.
 
         Args:
-            known: node and boot of members that are alive; their entries are not tried.
+            known: The node id and boot time of each live member. Their entries are not probed.
         """
         found = await self._named() if self._join else await self._neighbours(known)
         self._has_looked = True
@@ -82,7 +88,7 @@ class Seeds:
                         self._log.info("· seed %s does not resolve yet (%s); retrying", seed, error)
                 elif seed not in self._warned:
                     self._warned.add(seed)
-                    self._log.warning("! seed %s is not known (%s); it is looked up again", seed, error)
+                    self._log.warning("! seed %s does not resolve (%s); still retrying", seed, error)
             found += self._stood_for.get(seed, [])
         return found
 
@@ -91,6 +97,8 @@ class Seeds:
         now = time.monotonic()
         self._sound = {key: at for key, at in self._sound.items() if key in others and now - at < SOUND_S}
         strangers = [entry for key, entry in others.items() if key not in known and key not in self._sound]
+        # Startup waits for the first refresh, so end it as soon as an older node answers. Nodes that have not answered
+        # by then remain seeds, and are probed in the next refresh.
         enough = [] if self._has_looked else [entry.endpoint for entry in strangers if self._is_elder(entry)]
         for first in range(0, len(strangers), TRIED_AT_ONCE):
             batch = strangers[first : first + TRIED_AT_ONCE]
@@ -110,7 +118,7 @@ class Seeds:
         return (entry.boot, entry.node) < (self._boot, self._node)
 
     def _chosen(self, entries: Iterable[Entry], known: Collection[tuple[NodeId, int]]) -> list[Entry]:
-        """The oldest, at whom all others knock as well, so that one of them lets all in; and some by chance."""
+        """Choose a few random entries and the oldest ones. All nodes choose the oldest, so they form one cluster."""
         strangers = sorted((it for it in entries if (it.node, it.boot) not in known), key=lambda it: (it.boot, it.node))
         rest = strangers[OLDEST_COUNT:]
         return strangers[:OLDEST_COUNT] + self._rng.sample(rest, min(CHANCE_COUNT, len(rest)))

@@ -1,7 +1,7 @@
-"""Text in files that people write: settings, secrets, keys.
+"""Decode the text files that users write: settings, secrets and keys.
 
-Editors and shells of Windows put a byte-order mark first, and some write UTF-16 then. Such a file says how it is to be
-read, so it is read like that. Without a mark it is UTF-8.
+Windows editors and shells add a byte order mark, and some write UTF-16. A file with such a mark is decoded accordingly,
+and any other file as UTF-8.
 """
 
 from __future__ import annotations
@@ -10,23 +10,23 @@ import codecs
 
 MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-"""Byte-order mark -> how Python calls what follows."""
+"""Each byte order mark with the name of its Python codec."""
 
 
 def decoded(data: bytes) -> str:
-    """The text of a file, with plain line ends.
+    """Decode a file's contents and normalize its line endings.
 
     Raises:
-        ValueError: it is in another encoding, such as Windows-1252; nothing of what it holds is in the message.
+        ValueError: The file has another encoding, such as Windows-1252. The message does not quote the contents.
     """
     encoding = next((name for mark, name in MARKS if data.startswith(mark)), "utf-8")
     try:
         return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line} is not UTF-8: save the file in that encoding") from None
+        raise ValueError(f"line {line} is not UTF-8: save the file as UTF-8") from None
