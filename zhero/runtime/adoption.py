@@ -1,21 +1,13 @@
-"""Takes up the journals of its project that nobody holds, for as long as a node works.
+"""Recover jobs from orphaned journals while a node runs.
 
-A node holds one folder of its project's (`journal/data_dir.py`). Others are left behind: by nodes that were killed and
-not started again, and at a reload, where the old workers still hold theirs when the new ones start.
+Each node locks one slot, a numbered data directory of its project (see `journal/data_dir.py`). A journal is *orphaned*
+if no process has locked its slot. This happens when a node is killed and not restarted, and in a server reload, where
+the old processes still hold their slots when the new ones start.
 
-What is in such a folder comes back as after any restart. For a moment a second node lives in this process, a *guest*,
-with that journal and the identity in it, and without workers. It finds out what is still its own, as whoever was away
-does, and leaves, which hands over all that it has. So nothing here decides about a job, and whoever is killed in the
-middle leaves a folder like any other. A journal in which nothing is left is removed.
-
-Nodes that were here together have copies of one another's jobs, and wait for one another when they come back. So guests
-come together, too. And as long as this node waits for others it takes up what it finds, empty or not: one of these may
-be who it waits for.
-
-A guest listens at a free port, which all members have to reach, and it would count where a majority does. So there is
-none where only the port of this node may be reached, or where it works only with a majority (`may_have_guests`).
-
-State: the guests; folder -> when it is looked at again. Bounds: `GUESTS_MAX_COUNT`; the folders that there are.
+For each orphaned journal, this process briefly runs a *recovery node*: a second node with that journal, the identity
+stored in it, and no workers. Like any restarted node, it finds out which shards it is still the primary of. It then
+leaves the cluster, which hands off its jobs. This module therefore makes no decisions about jobs, and a crash during
+recovery leaves only another orphaned journal. A journal that ends up empty is removed.
 """
 
 from __future__ import annotations
@@ -48,44 +40,49 @@ from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import Site
 
 FIRST_S = 1.0
-"""After a start: others that start at the same time take up the folders that they had."""
+"""Delay of the first scan, so that nodes that start at the same time can lock their own slots first."""
 WAITING_S = 0.5
-"""Between two looks as long as this node waits for others that were here before."""
+"""Time between scans while this node waits for its former peers."""
 LOOK_S = 5.0
 SOON_S = 0.5
-"""After a member has gone: its process lets go of its folder in the end."""
+"""Delay of the scan after a member has left or died. Its process releases its slot last."""
 AGAIN_S = 60.0
-"""A folder that was taken up, or can't be, is looked at again after so long."""
+"""Time before the next attempt on a slot that could not be used or still has a journal after recovery."""
 LOOK_AT_GUESTS_S = 0.05
 SETTLE_S = 10.0
-"""How long a guest gets, besides `solo_after`, to find out what is still its own."""
+"""Time, on top of `solo_after`, for a recovery node to find out which shards it is still the primary of."""
 HAND_OVER_S = 5.0
-"""How long a guest gets to leave; what it has then stays in its journal, and is taken up later."""
+"""Time for a recovery node to leave. Jobs that it has not handed off stay in its journal for a later attempt."""
 HURRY_S = 2.0
-"""How long guests get to settle once this node leaves itself."""
+"""Time for recovery nodes to finish reconciling once this node starts to leave."""
 GUESTS_MAX_COUNT = 8
-"""At a time. Each has four threads, and a connection to each member."""
+"""Limit on concurrent recovery nodes. Each needs four threads and a connection to every member."""
 _GUEST_NAME = re.compile(r"-journal-\d+$")
 
 
 def may_have_guests(site: Site, endpoint: str, *, majority: bool) -> bool:
-    """Whether a second node in this process could be a member like any other. `endpoint`: where this one listens."""
+    """Return whether a second node in this process could be an ordinary member. This node listens at `endpoint`.
+
+    A recovery node listens on a random port, which all members must be able to reach. It would also count towards a
+    majority, so there are no recovery nodes in majority mode.
+    """
     host, port = address_of(site.bind) or ("", 0)
     _, advertised = address_of(site.advertise or "") or ("", 0)
     _, own = address_of(endpoint) or ("", 0)
-    is_free = is_loopback(host) or port != own  # another node of this host has that port, and others do without
+    # If another local node has the configured port, this node already depends on other ports being reachable.
+    is_free = is_loopback(host) or port != own
     return is_free and not advertised and not majority
 
 
 class Adoption:
-    """Looks now and then for folders that nobody holds.
+    """A background task that scans for orphaned journals and recovers them.
 
     Args:
-        setup: of the node that takes them up.
-        roots: where they may be.
-        durability: as the node's own journal has it.
-        members: returns the member list of this node.
-        waits: whether this one still waits for others.
+        setup: The setup of the node in this process.
+        roots: Returns the directories that contain slots.
+        durability: The durability level of this node's own journal.
+        members: Returns this node's member list.
+        is_waiting_for_peers: Returns whether this node still waits for its former peers.
     """
 
     def __init__(
@@ -105,18 +102,18 @@ class Adoption:
         self._guests: list[_Guest] = []
         self._wanted = asyncio.Event()
         self._ends = asyncio.Event()
-        self._until = math.inf  # when guests have to go, settled or not
+        self._until = math.inf  # when recovery nodes must leave, reconciled or not
         self._task: asyncio.Task[None] | None = None
         self._recovering_until = -math.inf
         self._watcher: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        """Look from now on."""
+        """Start scanning."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
     def look_soon(self) -> None:
-        """Somebody has gone."""
+        """Scan early, because a member has left or died."""
         self._wanted.set()
         self._expect_recovery()
 
@@ -125,29 +122,29 @@ class Adoption:
         return time.monotonic() < self._recovering_until and not self._ends.is_set()
 
     def end(self) -> None:
-        """Take up no more. Guests that are here may hand over what they have: who is cut off runs jobs again."""
+        """Stop scanning. Running recovery nodes may finish their handoff, since aborting it would run jobs twice."""
         if not self._ends.is_set():
             self._until = min(self._until, time.monotonic() + HURRY_S)
             self._ends.set()
             self._wanted.set()
 
     async def close(self) -> None:
-        """Close what is open."""
+        """Stop scanning, and wait until all recovery nodes are closed."""
         self.end()
         task = self._task
         if task is not None and task.get_loop() is asyncio.get_running_loop():
             await asyncio.wait([task, self._watcher or task])
-        for guest in self._guests:  # else that loop was closed
+        for guest in self._guests:  # any that remain ran on a loop that has been closed
             await guest.close()
 
     def let_go(self) -> None:
-        """In a child that was forked: close what it has inherited."""
+        """Close the descriptors that a forked child has inherited from the recovery nodes."""
         for guest in self._guests:
             guest.let_go()
 
     async def _run(self) -> None:
         await self._wait(FIRST_S)
-        with contextlib.suppress(NotRunning):  # the node has ended by itself
+        with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while not self._ends.is_set():
                 waits = self._waits()
                 found = await in_thread("zhero-journals", partial(self._find, self._nodes(), waits=waits))
@@ -158,7 +155,6 @@ class Adoption:
                     await self._wait(WAITING_S if waits else LOOK_S)
 
     def _nodes(self) -> Collection[NodeId]:
-        """Those that are alive."""
         return {it.member.life.node for it in self._alive()}
 
     def _alive(self) -> list[MemberStatus]:
@@ -172,7 +168,7 @@ class Adoption:
                 self._wanted.clear()
                 await asyncio.sleep(SOON_S)
 
-    # --- progress of the recovery ---------------------------------------------------------------------------------
+    # --- recovery progress --------------------------------------------------------------------------------------------
 
     def _expect_recovery(self) -> None:
         self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
@@ -191,19 +187,20 @@ class Adoption:
                         await self._ends.wait()
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
-        """Return whether each journal belongs to a regular member, apart from those that this node has given up on.
+        """Return whether each journal belongs to a regular member, ignoring those whose recovery is postponed.
 
-        A lock is no proof: its holder may be a node that has not joined yet, or a guest that is still handing over.
+        A lock proves nothing: its holder may be a node that has not joined yet, or a recovery node that is still
+        handing off.
         """
         now, visited = time.monotonic(), {guest.folder for guest in self._guests}
         pids = [pid for folder, pid in holders.items() if folder in visited or self._later.get(folder, now) <= now]
         members = [it.member.pid for it in self._alive() if not _GUEST_NAME.search(it.member.name)]
         return Counter(pids) <= Counter(members)
 
-    # --- looking --------------------------------------------------------------------------------------------------
+    # --- scanning -----------------------------------------------------------------------------------------------------
 
     def _find(self, alive: Collection[NodeId], *, waits: bool) -> list[DataDir]:
-        """Folders that have something for a node, locked; in a thread."""
+        """Lock and return the orphaned slots that need a recovery node. This blocks, so it runs in a thread."""
         found: list[DataDir] = []
         now = time.monotonic()
         for folder in [folder for root in self._roots() for folder in unheld(root)]:
@@ -211,21 +208,23 @@ class Adoption:
                 continue
             try:
                 held = DataDir(folder)
-            except DataDirLocked:  # a node that starts has taken it
+            except DataDirLocked:  # a starting node has just locked it
                 continue
-            except DataDirInvalid:  # it is another machine's, or another user's
+            except DataDirInvalid:  # it belongs to another machine or user
                 self._later[folder] = now + AGAIN_S
                 continue
+            # Even an empty journal may belong to a former peer that this node is waiting for.
             if waits or _is_needed(held, alive):
                 found.append(held)
             else:
                 held.close()
         return found
 
-    # --- guests ---------------------------------------------------------------------------------------------------
+    # --- recovery nodes -----------------------------------------------------------------------------------------------
 
     async def _have_guests(self) -> None:
-        """Open them, let them find out what is still theirs, and have them hand it over."""
+        """Start the recovery nodes, wait until they have reconciled their shards, and hand off their jobs."""
+        # Start them together: former peers have replicas of each other's shards and wait for each other.
         await asyncio.gather(*[guest.open() for guest in self._guests])
         if not self._ends.is_set():
             self._until = time.monotonic() + self._setup.limits.solo_after_ms / 1000 + SETTLE_S
@@ -246,7 +245,7 @@ class Adoption:
             self._setup,
             site=replace(site, name=name, bind=endpoint_of(host, 0)),
             workers=0,
-            limits=replace(self._setup.limits, journal_wait_ms=0),  # what it has not written it has not handed over
+            limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,
             on_failure=lambda: None,
             heard=lambda: False,
@@ -256,7 +255,7 @@ class Adoption:
 
 
 class _Guest:
-    """A node with a journal that was left behind."""
+    """A temporary node that hands off the jobs of one orphaned journal."""
 
     def __init__(self, held: DataDir, setup: Setup) -> None:
         self.folder = held.folder
@@ -266,18 +265,20 @@ class _Guest:
         self._is_open = False
 
     async def open(self) -> None:
-        """Be a member. Where that can't be, the journal stays as it is."""
-        LOG.info("· nobody holds %s: its jobs are taken up", self._held.folder)
+        """Join the cluster. On failure, log a warning and leave the journal unchanged."""
+        LOG.info("· recovering orphaned journal path=%s", self._held.folder)
         try:
             await self._driver.open(self._stack)
             self._driver.visit()
             self._is_open = True
         except (ZheroError, OSError) as error:
-            LOG.warning("! the jobs in %s wait: %s", self._held.folder, error)
+            LOG.warning(
+                "! cannot recover orphaned journal; its jobs stay on disk path=%s: %s", self._held.folder, error
+            )
 
     @property
     def is_settled(self) -> bool:
-        """Whether it knows what is still its own."""
+        """Whether the node knows which shards it is still the primary of, or is not open."""
         return not self._is_open or self._driver.is_settled
 
     def _hear(self, fact: Fact) -> None:
@@ -285,7 +286,7 @@ class _Guest:
             self._driver.leave(0)
 
     async def hand_over(self, alive: Collection[NodeId]) -> bool:
-        """Leave and release the folder. Return whether the journal remains, because it has what these nodes lack."""
+        """Leave the cluster and unlock the slot. Return whether the journal is kept because it is still needed."""
         if self._is_open:
             await self._driver.leave(HAND_OVER_S)
             self._is_open = False
@@ -295,21 +296,21 @@ class _Guest:
         return is_needed
 
     async def close(self) -> None:
-        """Close it as it is."""
+        """Close the node and unlock the slot without a handoff."""
         self._is_open = False
         await self._stack.aclose()
         self._held.close()
 
     def let_go(self) -> None:
-        """In a child that was forked: close what it has inherited."""
+        """Close the descriptors that a forked child has inherited."""
         if self._is_open:
             self._driver.let_go()
         self._held.close()
 
 
 def _is_needed(held: DataDir, alive: Collection[NodeId]) -> bool:
-    """Whether a guest has something to do there; a journal in which nothing is left is removed."""
-    from .journal.leftovers import leftover, remove  # here, as a node without a journal needs no database
+    """Return whether the journal still has something to recover. If it does not, remove it."""
+    from .journal.leftovers import leftover, remove  # imported late: a node without a journal needs no SQLite
 
     left = leftover(held.folder)
     if left.is_needed(alive) or left.is_remembered:
@@ -320,7 +321,7 @@ def _is_needed(held: DataDir, alive: Collection[NodeId]) -> bool:
 
 
 def _quiet() -> logging.Logger:
-    """For guests: that they come and go is no news."""
+    """Return a logger for recovery nodes, whose routine joining and leaving is not worth logging."""
     logger = logging.Logger("zhero", logging.ERROR)
     logger.parent = LOG
     return logger

@@ -1,7 +1,8 @@
-"""The one timer of the loop that stands for all that waits for a time in the engine.
+"""The single event loop timer behind all of the engine's timeouts.
 
-To ask the engine for its deadline costs as much as to run a job, and any input may have moved it. So inputs only say
-`soon`, and the deadline is looked at when the job is on its way: at most every `LOOK_EVERY_MS`, however many there are.
+Any input can move the engine's next deadline, but computing that deadline costs as much as running a job. So an input
+only calls `Alarm.check_soon`. The deadline is computed after the job is on its way, at most once per
+`CHECK_INTERVAL_MS`.
 """
 
 from __future__ import annotations
@@ -12,36 +13,36 @@ from collections.abc import Callable
 from .clock import Clock
 
 LOOK_EVERY_MS = 5
-"""Inputs that follow one another lead to a look so often: what is due sooner than all before is late by so much."""
+"""Time between deadline checks while inputs keep arriving. A new, earlier deadline can be missed by this much."""
 LOOK_AFTER_MS = 2
-"""After a pause the look follows an input by so much: a job has reached another process by then."""
+"""Time from the first input after a pause to the deadline check. By then the job has reached another process."""
 
 
 class Alarm:
-    """Rings once on the running loop, and is then set anew by whoever hears it."""
+    """A one-shot timer on the running loop. Its callback must set it again."""
 
     def __init__(self, clock: Clock, ring: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._clock = clock
         self._ring = ring
         self._timer: asyncio.TimerHandle | None = None
-        self._at_ms: int | None = None  # None: it is not set
+        self._at_ms: int | None = None  # None if the timer is not set
         self._looked_at_ms = 0
         self._is_closed = False
 
     def set(self, deadline_ms: int | None, now_ms: int) -> None:
-        """The engine was asked just now, and this is its deadline."""
+        """Set the timer to the deadline that the engine has just reported."""
         self._looked_at_ms = now_ms
         if deadline_ms != self._at_ms:
             self._move(deadline_ms)
 
     def soon(self, now_ms: int) -> None:
-        """The deadline may have come nearer."""
+        """Make sure that the timer fires soon, because an input may have moved the deadline closer."""
         if self._at_ms is None or self._at_ms > now_ms + LOOK_EVERY_MS:
             self._move(max(self._looked_at_ms + LOOK_EVERY_MS, now_ms + LOOK_AFTER_MS))
 
     def close(self) -> None:
-        """Never ring again."""
+        """Cancel the timer permanently."""
         self._is_closed = True
         self._move(None)
 

@@ -1,15 +1,11 @@
-"""Enqueues of many callers that become one call.
+"""Merge the enqueues of many callers into one engine call.
 
-An enqueue costs the engine nearly the same for one job as for a hundred. So while somebody waits for an answer already,
-those that come in the same turn of the loop and are alike (one task, and the same options) are put to the engine
-together, as one batch. Each caller is answered for its own job: a batch that is refused is put again job by job, so as
-many are taken as can be, and each hears what is wrong with its own. Any other call is made after those before it.
+An enqueue costs the engine almost as much for one job as for a hundred. So while one caller is already waiting, further
+enqueues that arrive in the same loop iteration with the same task and options are submitted as one batch. Each caller
+still gets the answer for its own job. Other kinds of call are submitted after the batches that precede them.
 
-`likeness` is the rule of who may join. What a task's definition makes of its jobs is not known here, so the answer
-tells it: a job that counts as another one (`unique`) is answered with that one's id, and a batch of a periodic task is
-refused.
-
-State: what waits for the end of this turn. Bounds: `JOBS_MAX_COUNT` and `PARAMS_MAX_BYTES` a batch.
+This module does not know task definitions and relies on the engine's answer instead: a duplicate (`unique`) job is
+answered with the id of the existing job, and a batch for a periodic task is refused.
 """
 
 from __future__ import annotations
@@ -28,24 +24,25 @@ PARAMS_MAX_BYTES = 64 * 1024
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
 SHARED = ("task", "priority", "announce", "function", "definition", "carried")
-"""Fields of `Enqueue` that mean the same for each job of a call: calls that agree in them may be one."""
+"""Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
 ALONE = ("delay_ms", "keyed", "key", "typed", "only", "follows", "unique", "steps", "gives")
-"""All others but `jobs`: a call that says one of them is made alone."""
+"""The remaining fields of `Enqueue`, except `jobs`. A call that sets any of them is never batched."""
 
 _shared, _alone = attrgetter(*SHARED), attrgetter(*ALONE)
 
 
 def likeness(call: Enqueue, apart: Container[str] = ()) -> Hashable | None:
-    """What is equal of calls that may be one batch; None: this one joins none, as no call of a task `apart` does."""
+    """Return a key that is equal for calls that can share a batch, or None if this call cannot be batched."""
     return None if len(call.jobs) != 1 or call.task in apart or any(_alone(call)) else _shared(call)
 
 
 class Batch:
-    """One call for many callers: to whoever answers it, it is like one who waits.
+    """One `Enqueue` call for many callers. It has the methods of a future, and splits the answer among the callers.
 
     Args:
-        first, waiter: the call that it begins with, and who waits for that.
-        again: puts the call of one caller alone.
+        first: The call that starts the batch.
+        waiter: The future for the answer to `first`.
+        resubmit: Submits one caller's job on its own.
     """
 
     def __init__(self, first: Enqueue, waiter: Waiter, again: Callable[[Enqueue, Waiter], object]) -> None:
@@ -55,11 +52,11 @@ class Batch:
         self._bytes = len(first.jobs[0][1])
 
     def join(self, call: Enqueue, waiter: Waiter) -> bool:
-        """One more job, and who waits for it. Returns: False if there is no room."""
+        """Add a single-job call and its future. Return False if the batch is full."""
         size_bytes, count = self._bytes + len(call.jobs[0][1]), len(self._waiters)
         if count >= JOBS_MAX_COUNT or size_bytes > PARAMS_MAX_BYTES:
             return False
-        if count == 1:  # until now it is the first caller's own
+        if count == 1:  # copy the call, which still belongs to the first caller
             self.call = replace(self.call, jobs=[*self.call.jobs])
         self.call.jobs += call.jobs
         self._waiters.append(waiter)
@@ -67,11 +64,11 @@ class Batch:
         return True
 
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Return whether every caller has been answered or has cancelled."""
         return all(waiter.done() for waiter in self._waiters)
 
     def set_result(self, answer: Answer) -> None:
-        """Tell each what became of its own job."""
+        """Give each caller the answer for its own job."""
         if isinstance(answer, Accepted):
             for (asked, _), job, waiter in zip(self.call.jobs, answer.jobs, self._waiters, strict=True):
                 if not waiter.done():
@@ -84,29 +81,33 @@ class Batch:
         elif isinstance(answer, Refused) and answer.why is Refusal.NOT_ACCEPTED:
             for (job, _), waiter in waiting:
                 waiter.set_result(Refused(answer.why, f"{job:032x}"))
-        else:  # nothing was taken, and what is wrong with all may not be wrong with one
+        else:  # Nothing was enqueued. Resubmit one by one: some jobs may succeed, and the rest get their own errors.
             for named, waiter in waiting:
                 self._again(replace(self.call, jobs=[named]), waiter)
 
     def set_exception(self, error: BaseException) -> None:
-        """Nobody gets an answer."""
+        """Fail every caller that is still waiting."""
         for waiter in self._waiters:
             fail(waiter, error)
 
 
 def fail(waiter: Waiter | Batch, error: BaseException) -> None:
-    """Whoever still waits there hears that there will be no answer."""
+    """Set the error on a future or batch, unless it is already done."""
     if waiter.done():
         return
     if not isinstance(waiter, asyncio.Future):
         waiter.set_exception(error)
-    elif not waiter.get_loop().is_closed():  # else nobody there can hear it
+    elif not waiter.get_loop().is_closed():  # on a closed loop, no caller is left to receive it
         waiter.set_exception(error)
-        waiter.exception()  # not everybody who asked still looks
+        waiter.exception()  # mark it as retrieved, because the caller may never await it
 
 
 class Together:
-    """The batches of one turn; `batches`: in the order of their first jobs."""
+    """The batches of the current loop iteration.
+
+    Attributes:
+        batches: The batches, in the order of their first jobs.
+    """
 
     def __init__(self, again: Callable[[Enqueue, Waiter], object]) -> None:
         self._again = again
@@ -114,7 +115,10 @@ class Together:
         self._open: dict[Hashable, Batch] = {}
 
     def join(self, alike: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
-        """A call with that `likeness`; `in_order`: it passes no other. Returns: whether a batch begins with it."""
+        """Add a call to the open batch with its `batch_key`. Return whether that required a new batch.
+
+        With `in_order`, the call may join only the newest batch, so that it overtakes no other call.
+        """
         batch = self._open.get(alike)
         if batch is not None and (not in_order or batch is self.batches[-1]) and batch.join(call, waiter):
             return False
@@ -123,7 +127,7 @@ class Together:
         return True
 
     def take(self) -> list[Batch]:
-        """All that have come; nobody joins them any more."""
+        """Remove and return all batches. Later calls start new ones."""
         taken, self.batches = self.batches, []
         self._open.clear()
         return taken

@@ -1,7 +1,7 @@
-"""Calls that block, made beside the loop.
+"""Run blocking calls in threads, off the event loop.
 
-`asyncio.to_thread` will not do for what a node opens and closes: the threads of its pool stay for as long as the loop,
-which is the program's, and they end before the functions of `atexit`, where a program may still stop its node.
+`asyncio.to_thread` does not suit opening and closing a node. Its threads live as long as the loop, which belongs to the
+application, and they stop before the `atexit` functions, from which a program may still stop its node.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ T = TypeVar("T")
 
 
 async def in_thread(name: str, function: Callable[[], T]) -> T:
-    """Make a call in a thread of its own, which is gone at return.
+    """Run a function in a new thread, and return its result after the thread has exited.
 
-    Whoever is cancelled meanwhile waits all the same, and is cancelled then: a call can't be taken back, and what it
-    has opened has to be closed. Where no thread can be had, as in a process that ends, the loop is blocked instead.
+    Cancellation takes effect only after the function has returned, because the call cannot be undone and whatever it
+    opens must be closed. If no thread can be started, as during interpreter shutdown, the function blocks the loop
+    instead.
     """
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[T] = loop.create_future()
@@ -38,28 +39,28 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
             cancelled = error
     thread.join()
     if cancelled is not None:
-        ended.exception()  # or it would be reported as never seen
+        ended.exception()  # otherwise asyncio reports it as never retrieved
         raise cancelled
     return ended.result()
 
 
 class WorkerThread:
-    """One thread that makes calls one after the other, until `end`. It works for as long as the process lives."""
+    """A daemon thread that runs calls one at a time until `stop`. It keeps working during interpreter shutdown."""
 
     def __init__(self, name: str) -> None:
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None: it ends
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the thread
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Have it make this call, for the running loop."""
+        """Queue a call, and return a future for its result on the running loop."""
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[T] = loop.create_future()
         self._calls.put(partial(_call, function, ended, loop))
         return ended
 
     def end(self, last: Callable[[], None]) -> None:
-        """Have it make all calls that wait, and this one. Blocks until it is gone."""
+        """Run the queued calls and then `final_call`, and block until the thread has exited."""
         self._calls.put(last)
         self._calls.put(None)
         self._thread.join()
@@ -74,12 +75,12 @@ def _call(function: Callable[[], T], ended: asyncio.Future[T], loop: asyncio.Abs
         tell = partial(_tell, ended, function(), None)
     except BaseException as error:
         tell = partial(_tell, ended, None, error)
-    with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile: nobody waits any more
+    with contextlib.suppress(RuntimeError):  # the loop has been closed, so no caller is waiting
         loop.call_soon_threadsafe(tell)
 
 
 def _tell(ended: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-    if ended.done():  # whoever waited was cancelled
+    if ended.done():  # the caller was cancelled
         return
     if error is None:
         ended.set_result(result)

@@ -1,13 +1,8 @@
-"""The callers of a node's own process: their calls go to the engine, and its replies back to them.
+"""Pass calls from the node's own process to the engine, and route its replies back.
 
-A call is a function call: it goes into the engine at once and, if the answer is there, comes back with it; no thread,
-no hop. Enqueues that come while another one waits become one call (`batching.py`). Callers in other threads leave their
-calls in a `Mailbox`; of those only enqueues that follow one another become one, as a thread that does not wait for each
-answer counts on their order. A caller that never lets the loop turn (a hundred thousand enqueues in a row, one by one
-or in batches) is made to, every so many jobs. Other callers would have to wait for that turn as well, so their enqueues
-become batches, too; and so it goes on, as long as several share a batch.
-
-State: reply references -> futures of those who wait. Bound: one future per caller.
+A call on the node's loop is a plain function call into the engine, and returns at once if the answer is ready. Enqueues
+that arrive while another enqueue is waiting are merged (see `batching.py`). Calls from other threads arrive through a
+`Mailbox`.
 """
 
 from __future__ import annotations
@@ -24,21 +19,22 @@ from .batching import Batch, Together, Waiter, fail, likeness
 from .mailbox import Letter, Mailbox
 
 CALLS_PER_TURN = 100
-"""After so many calls without a turn of the loop, the caller has to wait for one. Each job of a batch is a call."""
+"""Number of calls after which a caller must yield to the event loop. Each job of a batch counts as a call."""
 
 
 class Callers:
-    """Takes calls between `open` and `close`.
+    """The pending calls of this process. Calls are accepted between `open` and `close`.
 
     Args:
-        put: gives the engine a call under a reference, carries out the effects, and asks for the turn that is needed.
-            Replies may come meanwhile. It is also called during `on_turn` and `on_reply`.
-        wake: asks for a turn soon.
-        give_up: tells the engine that nobody waits for that reference any more.
-        not_running: makes the error of who comes too early or too late.
+        submit: Passes a call and its reference number to the engine, applies the effects, and schedules a driver step
+            if one is needed. Replies may arrive before it returns. It is also called from within `on_loop_iteration`
+            and `on_reply`.
+        wake: Schedules a driver step.
+        abandon: Notifies the engine that the caller with this reference number has stopped waiting.
+        not_running_error: Creates the error for a call that arrives before `open` or after `close`.
 
     Attributes:
-        mailbox: for calls from other threads.
+        mailbox: The entry point for calls from other threads.
     """
 
     def __init__(
@@ -53,33 +49,33 @@ class Callers:
         self._give_up = give_up
         self._not_running = not_running
         self._running = False
-        self._futures: dict[int, Waiter | Batch] = {}
-        self._accepting = 0  # enqueues that were made alone, and wait for copies
-        self._is_crowded = False  # many enqueue in each turn, and are answered at once
-        self._apart: set[str] = set()  # tasks whose enqueues join no batch
+        self._futures: dict[int, Waiter | Batch] = {}  # by reference number
+        self._accepting = 0  # unbatched enqueues that are waiting to be committed
+        self._is_crowded = False  # many callers enqueue in each loop iteration, and are answered at once
+        self._apart: set[str] = set()
         self._together = Together(self._put_for)
-        self._answer: Answer | None = None  # the reply that came while its call was still being made
+        self._answer: Answer | None = None  # a reply that arrived before `submit` returned
         self._ref = 0
         self._calling = 0
         self._calls_since_turn = 0
         self.mailbox = Mailbox(self._take_letters, not_running)
 
     def open(self) -> None:
-        """Begin to take calls, on the running loop."""
+        """Start accepting calls on the running loop."""
         self._loop = asyncio.get_running_loop()
         self._running = True
         self.mailbox.open()
 
     def define(self, specs: list[TaskSpec]) -> None:
-        """These are the node's tasks. Unique jobs join no batch: its `NOT_ACCEPTED` does not say which each became."""
+        """Exclude unique tasks from batching: a batch's `NOT_ACCEPTED` answer lacks the id that each job got."""
         self._apart = {spec.name for spec in specs if spec.unique is not None}
 
     def close(self) -> None:
-        """Take no more calls. The driver owes `refuse_all` afterwards."""
+        """Stop accepting calls. The driver must call `fail_pending` afterwards."""
         self._running = False
 
     def refuse_all(self) -> None:
-        """Whoever still waits for an answer hears that there will be none."""
+        """Fail all unanswered calls with `NotRunning`."""
         for future in (*self._futures.values(), *self._together.take()):
             fail(future, self._not_running())
         self._futures.clear()
@@ -87,14 +83,14 @@ class Callers:
 
     @property
     def needs_turn(self) -> bool:
-        """Whether calls wait for `on_turn`."""
+        """Whether batches are waiting for `on_loop_iteration`."""
         return bool(self._together.batches)
 
     async def ask(self, call: Call) -> Answer:
-        """Put a call to the engine; on the driver's loop only.
+        """Submit a call to the engine and return its answer. Use this only on the driver's loop.
 
         Raises:
-            NotRunning: the node has stopped, or stops before there is an answer.
+            NotRunning: The node has stopped, or stops before it answers.
         """
         if not self._running:
             raise self._not_running()
@@ -124,19 +120,21 @@ class Callers:
                     self._forget(ref)
         self._calls_since_turn += jobs_count or 1
         if self._calls_since_turn > CALLS_PER_TURN:
+            # Do not let one caller starve the loop. Other callers would have to yield too, so batch their enqueues from
+            # now on, for as long as the batches have several jobs each.
             self._is_crowded |= jobs_count == 1
             await asyncio.sleep(0)
         return answer
 
     def ask_nowait(self, call: Call) -> asyncio.Future[Answer]:
-        """Put a call that is never given up, after all that came before it."""
+        """Submit a call after all earlier calls, and return its future. The call is never abandoned."""
         self._put_together()
         future: asyncio.Future[Answer] = self._loop.create_future()
         self._put_for(call, future)
         return future
 
     def on_turn(self) -> None:
-        """The loop has turned, so this is never called during `put`: the batches are complete."""
+        """Submit the batches of the finished loop iteration. This is never called from within `submit`."""
         self._calls_since_turn = 0
         self._is_crowded = False
         if batches := self._together.batches:
@@ -145,7 +143,7 @@ class Callers:
             self._is_crowded = is_answered and sum([len(it.call.jobs) for it in batches]) >= 2 * len(batches)
 
     def on_reply(self, reply: Reply) -> None:
-        """The engine answers."""
+        """Deliver the engine's reply to its caller."""
         if reply.ref == self._calling:
             self._answer = reply.answer
             return
@@ -154,7 +152,7 @@ class Callers:
             future.set_result(reply.answer)
 
     def _forget(self, ref: int) -> None:
-        """Its caller has given up."""
+        """Drop a call whose caller has stopped waiting."""
         if self._futures.pop(ref, None) is not None and self._running:
             self._give_up(ref)
 
@@ -166,14 +164,17 @@ class Callers:
                 if self._together.batches:
                     self._put_together()
                 ref = self._put_for(waiter.call, waiter)
-            except Exception as error:  # it is raised where the caller waits
+            except Exception as error:  # raised in the caller's thread instead
                 fail(waiter, error)
             else:
                 if ref in self._futures and isinstance(waiter, Letter):
                     waiter.when_cancelled(self._loop, partial(self._forget, ref))
 
     def _merged(self, letters: list[Letter]) -> list[Letter | Batch]:
-        """The same, with one batch in place of each run of enqueues that are alike."""
+        """Return the calls, with each run of consecutive, compatible enqueues replaced by one batch.
+
+        Only consecutive calls are merged, because a thread that does not wait for each answer relies on their order.
+        """
         merged: list[Letter | Batch] = []
         batch: Batch | None = None
         before: Hashable = None

@@ -1,13 +1,11 @@
-"""One clock for a node: int milliseconds that look like wall time and never jump.
+"""The node's clock: integer milliseconds that look like wall time but never jump.
 
-The wall is read once, at the start; from then on the boot-time clock is added to it. So a step of the wall clock (NTP,
-a person) moves nothing that is due, and the time a machine sleeps counts: a job due during a suspend is due on waking.
-Where the system has no boot-time clock the monotonic one stands in (on macOS it counts sleep as well).
+The wall clock is read once at startup, and the boot-time clock is added to it from then on. Setting the wall clock (by
+NTP or by hand) therefore moves no deadline. Time spent in suspend counts, so a job that became due during a suspend
+runs on waking. Without a boot-time clock the monotonic clock is used; on macOS it also counts suspend.
 
-The wall as it is now is asked for at the door, to turn a `run_at` into a span, and for what people read; and for tasks
-that run at times of day, which follow it where it is set (`ahead_ms`).
-
-Invariant: `now_ms` never falls. It is rounded down, so nothing counts as due before it is.
+The current wall clock is used only to convert `run_at` into a delay, for display, and for cron tasks, which follow it
+when it is set (see `Clock.wall_offset_ms`).
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from functools import partial
 
 NS_PER_MS = 1_000_000
 READING_MAX_NS = 1_000_000
-"""Two clocks that were not read within such a time say nothing of one another."""
+"""Longest gap between the readings of two clocks for which they can still be compared."""
 ROUNDING_NS = 1_000
-"""Added to a span before it becomes a float of seconds: more than what a float of ten years loses."""
+"""Margin added to a duration before conversion to float seconds. It exceeds the rounding error for ten years."""
 
 
 def _steady() -> Callable[[], int]:
@@ -33,16 +31,16 @@ def _steady() -> Callable[[], int]:
 
 
 since_boot_ns = _steady()
-"""Nanoseconds since some moment before this process: sleep counts where the system can tell."""
+"""A function that returns monotonic nanoseconds, including time spent in suspend if the system supports that."""
 
 
 class Clock:
-    """Tells the time of this process.
+    """A clock that starts at the wall time and then advances steadily.
 
     Args:
-        wall_ns: reads the wall clock, in ns since the epoch.
-        steady_ns: reads a clock that only goes forward, in ns.
-        begins_ms: the time of day at which a test begins, in ms since the epoch; None: the real one.
+        wall_ns: Reads the wall clock, in nanoseconds since the epoch.
+        steady_ns: Reads a monotonic clock, in nanoseconds.
+        start_at_ms: The start time for a test, in milliseconds since the epoch, or None for the real time.
     """
 
     __slots__ = ("_last_ms", "_origin_ns", "_skipped_ns", "_steady_ns", "_wall_ns")
@@ -61,7 +59,7 @@ class Clock:
         self._origin_ns = wall + self._skipped_ns - steady_ns()
 
     def now_ms(self) -> int:
-        """The time that the core is given. Never falls; safe from any thread."""
+        """Return the engine time, from any thread. It never decreases and is rounded down, so nothing is due early."""
         now = (self._origin_ns + self._steady_ns()) // NS_PER_MS
         if now < self._last_ms:
             return self._last_ms
@@ -69,14 +67,14 @@ class Clock:
         return now
 
     def skip(self, ms: int) -> None:
-        """So much time has passed at once: what tests ask for."""
+        """Jump forward by `ms` milliseconds. For tests."""
         self._origin_ns += ms * NS_PER_MS
         self._skipped_ns += ms * NS_PER_MS
 
     def ahead_ms(self) -> int | None:
-        """What the time of day has more than `now_ms`; None: it can't be told at the moment.
+        """Return the wall clock minus `now_ms`, or None if the two could not be read close enough together.
 
-        It is 0 until the wall clock is set. Time that was skipped has passed for both.
+        The offset is 0 until the wall clock is set. Skipped time counts for both clocks.
         """
         before_ns = self._steady_ns()
         wall_ns = self._wall_ns()
@@ -85,10 +83,10 @@ class Clock:
         return (wall_ns + self._skipped_ns - self._origin_ns - before_ns) // NS_PER_MS
 
     def wall_ms(self) -> float:
-        """The wall clock as it is now, in ms since the epoch: what `run_at` is measured against."""
+        """Return the current wall clock in milliseconds since the epoch. `run_at` is measured against it."""
         return self._wall_ns() / NS_PER_MS
 
     def seconds_until(self, at_ms: int) -> float:
-        """How long to sleep so that `now_ms() >= at_ms` afterwards: a microsecond late at most, never early; 0: now."""
+        """Return how long to sleep until `now_ms() >= at_ms`. It is never too short, and at most 1 us too long."""
         left_ns = at_ms * NS_PER_MS - (self._origin_ns + self._steady_ns())
         return (left_ns + ROUNDING_NS) / 1e9 if left_ns > 0 else 0.0

@@ -1,12 +1,12 @@
-"""The calendar of cron: expressions, time zones, and which instant comes next.
+"""Validate cron expressions and time zones, and compute the next occurrence.
 
-cronsim does the work, as Debian's cron has it at clock changes: a fixed time that is left out runs when the gap is
-over, one that comes twice runs once, and what has a star in its minutes or hours keeps to real time. Around it stand
-the rules that it leaves to its callers: five fields only, as a sixth switches all that off; `@daily` and its like; only
-what is later than the instant that was asked from; and clocks that change by half an hour.
+cronsim does the calculation and handles clock changes like Debian's cron: a fixed time that is skipped runs after the
+gap, a fixed time that repeats runs once, and an expression with `*` in its minute or hour field follows real time. This
+module adds nicknames such as `@daily` and support for clock changes of half an hour. It allows only five fields,
+because a sixth turns off cronsim's handling of clock changes.
 
-In the core an expression and its zone are one text, as `0 9 * * mon-fri Europe/Berlin`: all members are told that, and
-only the one that owns the schedules works the calendar out.
+The core stores an expression and its zone as one *cron text*, such as `0 9 * * mon-fri Europe/Berlin`. Every member
+receives that text, but only the owner of the delayed shard evaluates it.
 """
 
 from __future__ import annotations
@@ -31,43 +31,43 @@ _NICKNAMES = {
     "@annually": "0 0 1 1 *",
 }
 _LACKS = "cron needs a package that is not installed: pip install cronsim tzdata"
-_LACKS_ZONES = "this system has no data of time zones: pip install tzdata"
+_LACKS_ZONES = "this system has no time zone data: pip install tzdata"
 
 
 def expression(value: object) -> str:
-    """A cron expression: five fields, or a nickname such as `@daily`.
+    """Validate and normalize a cron expression: five fields, or a nickname such as `@daily`.
 
     Raises:
-        ValueError: it is none, or no day of any year is like that.
+        ValueError: The expression is invalid or never matches.
     """
     if not isinstance(value, str) or not value.strip():
         raise ValueError('give five fields (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri"')
     fields = value.lower().split()
     if fields[0].startswith("@"):
         if fields[0] not in _NICKNAMES or len(fields) > 1:
-            hint = "; for a first run at the start give a frequency and run_on_start" if fields[0] == "@reboot" else ""
-            raise ValueError(f"known are {', '.join(_NICKNAMES)}{hint}")
+            hint = "; to run at startup, set frequency and run_on_start" if fields[0] == "@reboot" else ""
+            raise ValueError(f"unknown nickname; use one of {', '.join(_NICKNAMES)}{hint}")
     elif len(fields) > 5 and fields[-1][0].isalpha() and ("/" in fields[-1] or fields[-1] in ("utc", "gmt")):
-        raise ValueError(f"the time zone is an option of its own: tz={value.split()[-1]!r}")
+        raise ValueError(f"pass the time zone as a separate option: tz={value.split()[-1]!r}")
     elif len(fields) != 5:
-        hint = ", without seconds: for less than a minute there is frequency" if len(fields) == 6 else ""
+        hint = ", without seconds; for intervals under a minute, use frequency" if len(fields) == 6 else ""
         raise ValueError(f"give five fields (minute, hour, day of month, month, day of week){hint}")
     text = " ".join(fields)
     try:
         if following(f"{text} UTC", (datetime.now(UTC) - _EPOCH) // _MS) is None:
-            raise ValueError("no day of any year is like that")
+            raise ValueError("this expression never matches any date")
     except TaskInvalid as error:
         raise ValueError(str(error)) from None
     return text
 
 
 def zone_name(value: object) -> str:
-    """The name of a time zone, given as that or as a `ZoneInfo`.
+    """Return the name of a time zone, given as a name or as a `ZoneInfo`.
 
     Raises:
-        ValueError: there is none of that name; with the nearest one.
+        ValueError: The zone is unknown. The message suggests the closest name.
     """
-    from zoneinfo import available_timezones  # here, as most processes never see one
+    from zoneinfo import available_timezones  # imported late: most processes use no time zone
 
     name = "UTC" if value is UTC else getattr(value, "key", value)
     if not isinstance(name, str) or not name:
@@ -79,46 +79,46 @@ def zone_name(value: object) -> str:
         if not known:
             raise ValueError(_LACKS_ZONES) from None
         near = nearest(name.lower(), known)
-        hint = f"; did you mean {known[near]!r}?" if near else ', such as "Europe/Berlin"'
-        raise ValueError(f"there is no time zone of that name{hint}") from None
+        hint = f"; did you mean {known[near]!r}?" if near else '; use a name such as "Europe/Berlin"'
+        raise ValueError(f"unknown time zone{hint}") from None
     return name
 
 
 @lru_cache(maxsize=1024)
 def zone_of(name: str) -> tzinfo:
-    """The time zone of that name.
+    """Return the time zone with this name.
 
     Raises:
-        TaskInvalid: it is not known here.
+        TaskInvalid: This system does not know the zone.
     """
     from zoneinfo import ZoneInfo
 
     try:
-        if name != "localtime":  # that of this host, and each has its own
+        if name != "localtime":  # "localtime" differs from host to host
             return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):  # what is raised for names that are none, and for folders
+    except (KeyError, ValueError, OSError):  # raised for invalid names and for directories
         pass
-    raise TaskInvalid(f"this system knows no time zone {name}; if there is one: pip install tzdata")
+    raise TaskInvalid(f"time zone {name} is not available on this system; if the name is right, pip install tzdata")
 
 
 def parted(text: str) -> tuple[str, str]:
-    """Expression and zone of what all members are told."""
+    """Split a cron text into its expression and its time zone name."""
     expression, _, zone = text.rpartition(" ")
     return expression, zone
 
 
 def in_zone(instant_ms: int, name: str) -> datetime:
-    """An instant, in ms since the epoch, as the clocks there show it."""
+    """Convert milliseconds since the epoch to a datetime in the named time zone."""
     return (_EPOCH + instant_ms * _MS).astimezone(zone_of(name))
 
 
 def shown(instant_ms: int, zone: str = "UTC") -> str:
-    """The same as text, to the minute."""
+    """Format milliseconds since the epoch as ISO 8601 in the given time zone, to the minute."""
     return in_zone(instant_ms, zone).isoformat(timespec="minutes")
 
 
 def in_words(text: str) -> str:
-    """When that is, in English, without the zone; the expression itself where cronsim is not installed."""
+    """Describe a cron text in English, without its zone. Return the bare expression if cronsim is not installed."""
     fields = parted(text)[0]
     try:
         from cronsim.explain import explain
@@ -129,19 +129,19 @@ def in_words(text: str) -> str:
 
 
 def _said(fault: str) -> str:
-    """What cronsim says, with what people most often mean."""
+    """Add a hint about the most common mistake to an error message from cronsim."""
     if fault.endswith("day-of-week"):
-        return f"{fault}: 0-7 or sun-sat, and ranges run upwards: for a weekend write sat,sun"
+        return f"{fault}: use 0-7 or sun-sat; ranges must ascend, so write sat,sun for the weekend"
     if fault.endswith("day-of-month"):
-        return f"{fault}: 1-31, or no month has that day"
+        return f"{fault}: use 1-31, and a day that exists in the given months"
     return fault
 
 
 def following(text: str, after_ms: int) -> int | None:
-    """The first instant after that one, in ms since the epoch; None: there is none within 50 years.
+    """Return the first occurrence after `after_ms`, in ms since the epoch, or None if there is none in 50 years.
 
     Raises:
-        TaskInvalid: the expression is none, or this process lacks what is needed to read it.
+        TaskInvalid: The expression is invalid, or cronsim or the time zone is not installed.
     """
     fields, name = parted(text)
     fields = _NICKNAMES.get(fields, fields)
@@ -154,12 +154,12 @@ def following(text: str, after_ms: int) -> int | None:
 
 
 def _next(fields: str, since: datetime, after: datetime) -> datetime | None:
-    """What cronsim finds from `since` on, and is later than `after`: it may begin with what is over.
+    """Return cronsim's first match from `since` that is later than `after`.
 
-    That is so in an hour that comes twice, where the next 01:30 may be that of the first pass.
+    In an hour that repeats, cronsim's next 01:30 may be the one from the first pass, which is already over.
     """
     try:
-        from cronsim import CronSim, CronSimError  # here, as an application without such tasks need not have it
+        from cronsim import CronSim, CronSimError  # imported late: only cron tasks need it
     except ModuleNotFoundError:
         raise TaskInvalid(_LACKS) from None
     try:
@@ -169,10 +169,10 @@ def _next(fields: str, since: datetime, after: datetime) -> datetime | None:
 
 
 def _next_in_real_time(fields: str, zone: tzinfo, after: datetime) -> datetime | None:
-    """The next instant at which the clocks there show such a time, whatever they do between.
+    """Return the next time at which the zone's clocks match the expression, across any clock changes.
 
-    cronsim takes it that clocks change by whole hours, and on Lord Howe Island they do not. So it is only asked where
-    they stay as they are: up to their next change, and on from there.
+    cronsim assumes that clocks change by whole hours, which is false on Lord Howe Island. So it is given a fixed UTC
+    offset, and the search restarts at each change of the offset.
     """
     since, offset_at = after, after
     while True:
@@ -186,7 +186,7 @@ def _next_in_real_time(fields: str, zone: tzinfo, after: datetime) -> datetime |
 
 
 def _first_change(zone: tzinfo, since: datetime, until: datetime) -> datetime | None:
-    """When the clocks of a zone change next, up to that time; None: they do not."""
+    """Return the first change of the zone's UTC offset between `since` and `until`, or None if there is none."""
     offset, before = since.astimezone(zone).utcoffset(), since
     while before < until:
         after = min(before + _DAY, until)

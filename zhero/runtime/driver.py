@@ -1,16 +1,16 @@
-"""Runs an engine for real: its loop, clock, sockets and executor, and the turns in which they meet.
+"""Run an engine in a real process, with an event loop, a clock, sockets, a journal and an executor.
 
-Calls of the own process go into the engine at once (`callers.py`). What the executor reports goes through the engine
-once per turn, all of it together, and a turn is one callback of the loop, asked for by whoever has something (`wake`).
+Local calls go to the engine immediately (see `callers.py`). Executor reports go to it in batches, once per *step*. A
+step is one event loop callback, which any component can request with `Driver.wake`.
 
-That is right for many jobs, but one alone would spend its time waiting for turns. So where the node is idle, a call
-whose caller has to wait is acted on at once; and a worker without a job takes the turn before and after its run itself
-(`Executor.offer_turn`). When time matters next is seen afterwards (`alarm.py`).
+Batching suits many jobs, but a single job would spend most of its time waiting for steps. So an idle node processes a
+call at once if its caller has to wait, and an idle worker runs the step itself before and after its job (see
+`Executor.offer_step`). The engine's next deadline is computed afterwards (see `alarm.py`).
 
-What others are to know of this node is left with the heart (`_show`), which publishes it also while the loop is
-blocked; each turn leaves a mark there.
+The driver passes snapshots of the node's state to the heartbeat thread, which publishes them even while the loop is
+blocked.
 
-Invariant: after each input a turn is asked for, a worker is about to report, or the alarm will ring soon.
+Invariant: after each input, a step is scheduled, a worker is about to report, or the alarm will fire soon.
 """
 
 from __future__ import annotations
@@ -72,39 +72,39 @@ if TYPE_CHECKING:
     from .journal.journal import Journal
 
 SHOW_EVERY_MS = 20
-"""At most so often the heart is given a new snapshot, however many turns there are."""
+"""Minimum time between the snapshots that are passed to the heartbeat thread."""
 
 LATE_MS = 50
-"""Where time is looked at so late the loop is busy, and beats wait to be read: nobody is silent for that."""
+"""Lateness of a deadline at which waiting heartbeats are read first, so that a busy loop causes no suspicion."""
 REST_MS = 1
-"""Where there is more to do than fits into a turn, the program has so long for itself before the next one."""
+"""Time left to the application between two steps when the engine has more work than fits into one."""
 BEATS_TURN_S = 0.2
-"""How long after a beat a turn follows, if it was without effect; a deadline it brought nearer is late by so much.
+"""Delay of the step after a heartbeat without effects. A deadline that it moved closer can be late by this much.
 
-Each turn wakes the process once more, which costs an idle node of a large cluster more than all that the turn does.
+Each step wakes the process again, and on an idle node in a large cluster that costs more than the step itself.
 """
 
 WALL_EVERY_S = 10.0
-"""How often it is looked whether the wall clock was set, where nothing else is due."""
+"""Time between checks for a change of the wall clock, when no deadline triggers one earlier."""
 WALL_STEP_MS = 3
-"""A smaller step counts for nothing: rounds are due later after their instant than that."""
+"""Smallest wall clock change that is passed to the engine. Cron occurrences are due with a larger margin."""
 
 FromClient = Enqueue | PauseJobs
-"""What has params that somebody else has made."""
+"""The calls that carry arguments, which must be validated when they come from another process."""
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """What a driver is given.
+    """The configuration and callbacks of a `Driver`.
 
     Attributes:
-        boundary: makes of what comes from clients what is taken in, or raises `ParamsInvalid`.
-        on_fact: called on the loop with all that the engine tells.
-        on_failure: called from a thread if the heart ends by itself: this node has to end, too.
-        heard: whether anybody wants to know of single jobs, besides the log.
-        journal: opens it, with the clock's time; None: nothing is kept.
-        is_journal_optional: nobody has asked for it: the node works without one where it can't be had.
-        clock: None: one that begins with the time of day as it is.
+        validate_client_call: Returns the validated form of a client's call, or raises `ParamsInvalid`.
+        on_event: Called on the loop with each engine event.
+        on_failure: Called from another thread if the heartbeat thread stops unexpectedly. The node must then stop too.
+        has_job_listeners: Returns whether anything besides the log consumes events about individual jobs.
+        open_journal: Opens the journal, given the current time. None means no journal.
+        is_journal_optional: Whether the journal is only a default, so that the node may run without it if it fails.
+        clock: The clock to use, or None for one that starts at the current wall time.
     """
 
     site: Site
@@ -123,14 +123,14 @@ class Setup:
 
 
 def journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
-    """Opens the journal in that folder; `durability`: what it is for, "process" or "power"."""
+    """Open the journal in `folder`. `durability` is the failure that it must survive: "process" or "power"."""
     try:
-        from .journal.journal import Journal  # here, as a node without one need not wait for a database
+        from .journal.journal import Journal  # imported late: a node without a journal needs no SQLite
     except ModuleNotFoundError as error:
         if error.name not in ("sqlite3", "_sqlite3"):
             raise
         raise ConfigError(
-            "this Python was built without sqlite3, in which the journal is kept: install one that has it, or do "
+            "this Python was built without sqlite3, which the journal needs: install a Python that has it, or run "
             'without a journal (`zhero run --no-data`, data_dir = "none")'
         ) from error
 
@@ -138,7 +138,7 @@ def journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> 
 
 
 class Driver:
-    """One node at work on one asyncio loop."""
+    """The link between one node's engine and its asyncio event loop."""
 
     def __init__(self, setup: Setup, handlers: Mapping[str, Handler], logger: logging.Logger) -> None:
         self.clock = setup.clock or Clock()
@@ -147,23 +147,23 @@ class Driver:
         self.lookups = HeldLookups()
         self._callers = Callers(self._put, self.wake, self._give_up, self._not_running)
         self.ask = self._callers.ask
-        """Puts a call to the engine; on the driver's loop only."""
+        """A coroutine function that submits a call to the engine. Use it only on the driver's loop."""
         self.ask_soon = self._callers.mailbox.put
-        """The same from any thread; the future has the answer, and cancelling it is giving up."""
+        """The thread-safe form of `ask`. It returns a future, and cancelling that future abandons the call."""
         self._turn_handle: asyncio.Handle | None = None
-        self._is_idle = False  # no call has come since the engine has settled, and no effect is being carried out
+        self._is_idle = False  # the engine has no pending calls, and no effect is being applied
         self._beats_timer: asyncio.TimerHandle | None = None
         self._wall_timer: asyncio.TimerHandle | None = None
-        self._ahead_ms = 0  # what the time of day has more than the clock, as the engine knows it
+        self._ahead_ms = 0  # wall clock minus node clock, as last passed to the engine
         self._running = False
         self._capacity = -1
         self._shown_at_ms = 0
-        self._shown: object = None  # what others are to know at once, as the heart has it
+        self._shown: object = None  # the part of the last snapshot whose changes are published at once
         self._rng = random.Random()
         self._telling = Telling(logger)
         self._journal: Journal | None = None
         self.before_leaving: Callable[[], None] = lambda: None
-        """Called when this node is told to leave."""
+        """A hook that is called when this node is asked to leave."""
         self._executor = Executor(
             setup.workers,
             handlers,
@@ -175,13 +175,16 @@ class Driver:
             result_max_bytes=setup.limits.payload_max_bytes,
         )
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """Listen, show this node to its neighbours, and be ready for `begin`. What ends all that is left on `stack`.
+        """Open the journal and the sockets, announce the node on this host, and push the cleanup onto `stack`.
+
+        Call `start` next.
 
         Raises:
-            BindFailed, RuntimeDirInvalid: and how to mend it.
+            BindFailed: The node cannot listen on its address.
+            RuntimeDirInvalid: The runtime directory cannot be used.
         """
         setup, site = self._setup, self._setup.site
         self._loop = asyncio.get_running_loop()
@@ -196,7 +199,7 @@ class Driver:
             except (DataDirInvalid, ConfigError) as error:
                 if not setup.is_journal_optional:
                     raise
-                self._log.warning("! node %s works without a journal: %s", site.name, error)
+                self._log.warning("! running without a journal node=%s: %s", site.name, error)
             else:
                 life = Life(journal.node, journal.boot, 0)
         self._network = Network(site, life, self, self._log, self._rng)
@@ -236,12 +239,12 @@ class Driver:
         )
 
     def visit(self) -> None:
-        """The same as `begin` for a node without tasks that is about to leave, and says so."""
+        """Start without tasks, and announce to peers that this node is about to leave."""
         self._engine.visit()
         self.begin([])
 
     def begin(self, specs: list[TaskSpec]) -> None:
-        """Work, with these tasks; in the same turn of the loop in which `open` has returned."""
+        """Start working with these tasks. Call this in the same loop iteration in which `open` returned."""
         self._running = True
         self._callers.open()
         self._network.listen()
@@ -249,10 +252,10 @@ class Driver:
             self._read_journal(self._journal)
         self.define(specs)
         self._on_wall_timer()
-        self._turn(looks=True)  # the engine knows the executor's room before the first call comes
+        self._turn(looks=True)  # so that the engine knows the executor's capacity before the first call
 
     def _open_journal(self, open_it: Callable[[int], Journal], now_ms: int) -> Journal:
-        """In a thread: whoever waits for it may have given up, and has it closed all the same."""
+        """Open the journal in a thread, and store it here so that it is closed even if the caller is cancelled."""
         self._journal = journal = open_it(now_ms)
         return journal
 
@@ -263,20 +266,23 @@ class Driver:
     def _read_journal(self, journal: Journal) -> None:
         def on_loop(act: Callable[..., None]) -> Callable[..., None]:
             def soon(*given: object) -> None:
-                with contextlib.suppress(RuntimeError):  # the loop is closed: nobody wants to know
+                with contextlib.suppress(RuntimeError):  # the loop is closed
                     self._loop.call_soon_threadsafe(act, *given)
 
             return soon
 
         for text in journal.damage:
-            self._log.error("! the journal in %s is damaged: %s", journal.folder, text)
+            self._log.error("! journal is damaged path=%s: %s", journal.folder, text)
         told = on_loop(self._on_written), on_loop(self._on_disk_fault), on_loop(self._on_room)
         journal.begin(*told, is_optional=self._setup.is_journal_optional)
         found, journal.found = journal.found, Found()
         self._carry_out(self._engine.recovered(found, self.clock.now_ms()))
 
     def _on_written(self, ticket: int) -> None:
-        """Most writes are of jobs that run already, or of what nobody waits for, and need no turn of their own."""
+        """Report a finished journal write to the engine.
+
+        This schedules no step, because most writes are for jobs that already run or have no waiting caller.
+        """
         if self._running:
             now_ms, more = self.clock.now_ms(), self._turn_handle is not None
             if not self._carry_out(self._engine.persisted(ticket, now_ms, more=more)):
@@ -292,7 +298,7 @@ class Driver:
             self._take_in(self._engine.disk_has_room(self.clock.now_ms()))
 
     def define(self, specs: list[TaskSpec]) -> None:
-        """These are the tasks from now on; running jobs keep the code they have."""
+        """Replace the node's tasks. Running jobs keep their old code."""
         self.listen()
         self._executor.renew_children()
         self._callers.define(specs)
@@ -303,7 +309,8 @@ class Driver:
         """Drain for at most `drain_s` seconds. Calling it again sets a new deadline.
 
         Returns:
-            Has a `Left` once this node has no part in the cluster any more. What is open here is the caller's to close.
+            A future that resolves to a `LeaveResult` once the node has left the cluster. The caller must still close
+            the stack that it passed to `open`.
         """
         self.before_leaving()
         if self._journal is not None:
@@ -311,7 +318,6 @@ class Driver:
         return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
 
     def _rest(self) -> None:
-        """No more turns."""
         self._running = False
         self._callers.close()
         self.lookups.pending.clear()
@@ -326,7 +332,7 @@ class Driver:
             self._log.info("· dropped %s", " ".join(f"{why!r}={count}" for why, count in dropped.items()))
 
     def let_go(self) -> None:
-        """In a child that was forked: close what it has inherited of the connections to others."""
+        """Close the peer connections that a forked child has inherited."""
         self._network.gate.let_go()
 
     def _not_running(self) -> NotRunning:
@@ -340,41 +346,45 @@ class Driver:
 
     @property
     def is_here(self) -> bool:
-        """Whether the caller is on the thread of the loop, while that turns."""
+        """Whether the calling code runs in the thread of the loop, and the loop is running."""
         return threading.get_ident() == self._thread and self._loop.is_running()
 
     @property
     def is_in_job(self) -> bool:
-        """Whether the caller is a job that runs here: the node can't end before it."""
+        """Whether the calling code is a job on this node, and so must not wait for the node to stop."""
         return self._executor.is_in_job
 
     @property
     def me(self) -> Life:
-        """This node, in its present life; on the loop."""
+        """This node's current incarnation. Read it only on the loop."""
         return self._engine.me.life
 
     @property
     def endpoint(self) -> str:
-        """Where others reach this node."""
+        """The endpoint at which peers reach this node."""
         return self._engine.me.endpoint
 
     @property
     def is_settled(self) -> bool:
-        """Whether it has found the others, and what its journal had is theirs or its own again; on the loop."""
+        """Whether the node has joined and has resumed or given away each shard of its journal. Read it on the loop."""
         return self._engine.is_settled
 
     def members(self) -> list[MemberStatus]:
-        """Who is here, as this node believes; on the loop.
+        """Return this node's view of the member list. Call this only on the loop.
 
         Raises:
-            NotRunning: the node has stopped.
+            NotRunning: The node has stopped.
         """
         if not self._running:
             raise self._not_running()
         return self._engine.members(self.clock.now_ms())
 
     def _put(self, ref: int, call: Call) -> None:
-        """Who is answered at once may ask for more before anything begins; who has to wait, waits for no turn."""
+        """Pass a local call to the engine.
+
+        A caller that is answered at once may submit more calls before any job starts. If the caller has to wait and the
+        node was idle, pending work is processed now and not in the next step.
+        """
         engine, now_ms = self._engine, self.clock.now_ms()
         if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._put, ref, call))
@@ -394,46 +404,49 @@ class Driver:
         self._engine.give_up(ref)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """While a job awaits another, its slot is another's."""
+        """Return a context manager that frees the current job's worker slot while it awaits another job."""
         return self._executor.waiting()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        """The same, for a job in a thread."""
+        """Return a context manager that frees the worker slot of a job in a thread while it waits for another job."""
         return self._executor.waiting_sync()
 
-    # --- time, as tests have it -------------------------------------------------------------------------------------
+    # --- test support -------------------------------------------------------------------------------------------------
 
     def rests_until_ms(self) -> int | None:
-        """When there is something to do next, on the node's clock; None: there is now."""
+        """Return the node clock time at which there is work again, or None if there is work now."""
         acts = (
             self._turn_handle is not None or self._callers.needs_turn or self._engine.has_more or self._executor.is_busy
         )
         return None if acts else self._engine.deadline_ms() or 1 << 62
 
     def run_threads_in(self, caller: CallerThread) -> None:
-        """See `Executor.run_threads_in`."""
+        """Run thread-mode jobs in the test's own thread. See `Executor.run_threads_in`."""
         self._executor.run_threads_in(caller)
 
     def skip(self, ms: int) -> None:
-        """Let so much time pass at once."""
+        """Move the clock forward by `ms` milliseconds and process what has become due."""
         self.clock.skip(ms)
-        self._alarm.set(None, 0)  # it was set before that
+        self._alarm.set(None, 0)  # the timer was set before the clock jumped
         self._turn(looks=True)
 
-    # --- turns ----------------------------------------------------------------------------------------------------
+    # --- steps --------------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Have a turn soon."""
+        """Schedule a step, unless one is already scheduled."""
         if self._turn_handle is None and self._running:
             self._turn_handle = self._loop.call_soon(self._turn)
             self._is_idle = False
 
     def _turn(self, *, looks: bool = False) -> None:
-        """Hand on what callers and the executor have, and let the engine act; `looks`: time matters now."""
-        if not self._running:  # a worker may have its turn after the end
+        """Pass batched calls and executor reports to the engine, and apply its effects.
+
+        With `check_deadline`, also process due timeouts and set the alarm.
+        """
+        if not self._running:  # a worker may run a step after the driver has stopped
             return
         self._is_idle = False
-        self._callers.on_turn()  # first, so that what they put asks for no further turn
+        self._callers.on_turn()  # first, so that submitting the batches schedules no further step
         self._turn_handle = None
         self._heart.mark()
         engine, executor, now_ms = self._engine, self._executor, self.clock.now_ms()
@@ -454,11 +467,11 @@ class Driver:
         begins = engine.has_more and self._carry_out(effects + engine.settle(now_ms))
         if looks:
             self._look_ahead()
-        elif has_reports or not begins:  # it was left to this turn, and each of the next may begin a job, too
+        elif has_reports or not begins:  # the check was left to this step, and every later step may start a job too
             self._alarm.soon(now_ms)
 
     def _look_ahead(self) -> None:
-        """Let time pass, see when it matters next, and leave the heart what has changed."""
+        """Process due timeouts, set the alarm for the next deadline, and refresh the heartbeat snapshot."""
         engine, now_ms = self._engine, self.clock.now_ms()
         if engine.has_more:
             self._carry_out(engine.settle(now_ms))
@@ -480,14 +493,14 @@ class Driver:
         self._wall_timer = self._loop.call_later(WALL_EVERY_S, self._on_wall_timer)
 
     def _follow_wall(self, now_ms: int) -> None:
-        """The wall clock may have been set: what runs at times of day follows it."""
+        """Notify the engine if the wall clock has been set, so that cron tasks follow it."""
         ahead_ms = self.clock.ahead_ms()
         if ahead_ms is not None and abs(ahead_ms - self._ahead_ms) >= WALL_STEP_MS:
             self._ahead_ms = ahead_ms
             self._take_in(self._engine.time_of_day(ahead_ms, now_ms))
 
     def _show(self) -> None:
-        """Leave the heart what it is to publish."""
+        """Pass a new snapshot of this node's state to the heartbeat thread."""
         self._shown_at_ms = now_ms = self.clock.now_ms()
         self._engine.dropped(self._network.dropped())
         snapshot = self._engine.beat(now_ms)
@@ -495,12 +508,12 @@ class Driver:
         self._heart.show(snapshot, self._engine.beat_ms, news=told != self._shown)
         self._shown = told
 
-    # --- what the network brings ----------------------------------------------------------------------------------
+    # --- network events -----------------------------------------------------------------------------------------------
 
     def receive(self, frame: Frame, more: bool) -> None:
-        """A frame from a member or a client; params of unknown origin are checked before anything is queued.
+        """Handle a frame from a member or a client. Arguments from clients are validated before anything is queued.
 
-        `more`: others follow at once, and are acted on together with it.
+        `more` means that further frames follow immediately and are processed together with this one.
         """
         if not self._running:
             return
@@ -516,7 +529,7 @@ class Driver:
         elif effects or frame.to is not None:
             if not begins:
                 self._alarm.soon(now_ms)
-        elif self._beats_timer is None:  # a beat that changes nothing; its turn is that of those that come soon after
+        elif self._beats_timer is None:  # a heartbeat without effects shares one delayed step with later ones
             self._beats_timer = self._loop.call_later(BEATS_TURN_S, self._after_beats)
 
     def _after_beats(self) -> None:
@@ -524,26 +537,26 @@ class Driver:
         self._turn(looks=True)
 
     def peer_lost(self, life: Life) -> None:
-        """A connection to that life was up, and is lost."""
+        """Handle the loss of an established connection to a peer."""
         if self._running:
             self._take_in(self._engine.peer_lost(life, self.clock.now_ms()))
 
     def probed(self, life: Life, found: Listener) -> None:
-        """A connect to the inbox of that life was tried."""
+        """Handle the result of a connection probe of a peer's endpoint."""
         if self._running:
             self._take_in(self._engine.probed(life, found, self.clock.now_ms()))
 
     def seeds(self, endpoints: list[str]) -> None:
-        """Where others may be found, as it is known now."""
+        """Pass the current seed endpoints to the engine."""
         if self._running:
             self._take_in(self._engine.seeds(endpoints, self.clock.now_ms()))
 
     def rejected(self, endpoint: str, why: str) -> None:
-        """Who listens there wants nothing to do with this node."""
-        self._telling.warn(f"! {endpoint} is no neighbour of cluster {self._network.cluster.name}: it says {why}")
+        """Log that the node at `endpoint` has rejected this node."""
+        self._telling.warn(f"! rejected by peer endpoint={endpoint} cluster={self._network.cluster.name}: {why}")
 
     def known(self) -> set[tuple[NodeId, int]]:
-        """Node and boot of each member that is alive."""
+        """Return the node id and boot time of each member that is alive or suspected."""
         lives = [it.member.life for it in self.members() if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
         return {(life.node, life.boot) for life in lives}
 
@@ -569,7 +582,7 @@ class Driver:
         return send if len(kept) == len(frame.messages) else replace(send, frame=replace(frame, messages=kept))
 
     def _checked(self, frame: Frame) -> Frame:
-        """A frame without the requests that make no sense; whoever sent those is told."""
+        """Return the frame without requests that have invalid arguments, and send a refusal for each of those."""
         kept: list[Message] = []
         for message in frame.messages:
             if not isinstance(message, Request) or not isinstance(message.call, FromClient):
@@ -586,9 +599,9 @@ class Driver:
         return replace(frame, messages=kept)
 
     def _carry_out(self, effects: list[Effect]) -> bool:
-        """Do what the engine wants, in its order. Returns: whether a worker begins now, whose report brings a turn."""
+        """Apply the engine's effects in order. Return whether a job starts now, in which case a step will follow."""
         begins = False
-        was_idle, self._is_idle = self._is_idle, False  # effects of a call that is made meanwhile would overtake these
+        was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
         for effect in effects:
             match effect:
                 case Send():
@@ -598,7 +611,7 @@ class Driver:
                         continue
                     self._callers.on_reply(effect)
                     if type(effect.answer) is Left:
-                        self._executor.begin_no_more()  # at once: whoever waits for the answer has its turn later
+                        self._executor.begin_no_more()  # now, because the caller of `leave` resumes only later
                 case Start():
                     begins |= self._executor.submit(effect.runs)
                 case Persist():
@@ -620,5 +633,5 @@ class Driver:
         self._setup.on_fact(fact)
 
     def listen(self) -> None:
-        """Facts about jobs that go well are made only where somebody would read them."""
+        """Let the engine emit routine job events only if the log or a listener would use them."""
         self._engine.listening = self._log.isEnabledFor(logging.INFO) or self._setup.heard()

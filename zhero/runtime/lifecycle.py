@@ -1,26 +1,24 @@
-"""The life of a node: when it starts, works and ends, whoever asks for it, from whatever thread and loop.
+"""Start and stop a node, from any thread and any event loop.
 
     NEW --start--> STARTING --> RUNNING --stop--> DRAINING --> CLOSING --> CLOSED
      ^                 |           |                              ^
-     +-- it failed ----+           +-- its loop was closed -------+
+     +---- failure ----+           +-- its loop was closed -------+
 
-A life is one task on one event loop: that of the program (`enter`), or one that `start` makes in a thread of its own.
-It ends when it is asked to, or with its loop. Whoever is cancelled meanwhile waits no longer; a stop goes on.
+A node runs as one task on one event loop: the application's loop (`enter`), or a new loop in a separate thread
+(`start`). It stops on request or when its loop ends. Cancelling a caller that waits for the stop does not cancel the
+stop.
 
-Whatever it opens is closed where it was opened: each part leaves what ends it on one `AsyncExitStack`, so a start that
-fails closes what it has opened, and a node is closed in the reverse order in which it was opened. That is the order of
-leaving:
+Each component pushes its cleanup onto one `AsyncExitStack`, so a failed start closes everything that it opened, and a
+node closes in reverse order of opening. A shutdown has these phases:
 
-    1. it takes nothing new, hands on what it has, lets what runs end, and says farewell (`Driver.leave`)
-    2. its entry in the runtime directory goes, so that no new neighbour looks for it
-    3. what still runs is ended, and whoever waits for an answer is told
-    4. sockets, journal and data directory are closed
+1. The node stops accepting jobs, hands off its shards, lets running jobs finish, and sends its leave message.
+2. Its entry in the runtime directory is removed, so that new local nodes do not try to join it.
+3. Jobs that still run are cancelled, and unanswered calls fail.
+4. The sockets, the journal and the data directory are closed.
 
-What no task can do is done by threads. The heart notices that its loop was closed under the node, as notebooks do, and
-closes the node then (`on_failure`). Where a program ends and nobody has stopped its nodes, that is done for it, after
-the last of its threads (`program_exit`). In a child that was forked the node is FORKED: it works in the parent.
-
-State: a life's own, guarded by one lock.
+Threads cover the cases in which the task cannot run. If the loop is closed under the node, as notebooks do, the
+heartbeat thread notices and the node is closed. If the program ends without stopping the node, `program_exit` drains
+it. In a forked child the state is FORKED, and the node keeps running in the parent only.
 """
 
 from __future__ import annotations
@@ -49,15 +47,15 @@ from .driver import Driver
 T = TypeVar("T")
 
 LOOK_S = 1.0
-"""How often a thread that waits for a node looks whether its loop is still there."""
+"""How often a thread that waits for the node checks whether the node's loop has been closed."""
 JOIN_MAX_S = 5.0
-"""How long `stop` waits for the thread of a node that has ended; threads that jobs have left behind may keep it."""
+"""How long `stop` waits for the thread of a closed node. Threads left behind by jobs can keep it alive."""
 SAY_AFTER_S = 2.0
-"""Whoever waits so long for a program to end is told why it does not."""
+"""Time after which a drain at program exit logs why the process is still running."""
 
 
 class State(Enum):
-    """Where a node is in its life."""
+    """The phase of a node's lifecycle. The values are public as `Node.state`."""
 
     NEW = "new"
     STARTING = "starting"
@@ -77,22 +75,22 @@ STEPS: dict[State, tuple[State, ...]] = {
     State.CLOSED: (),
     State.FORKED: (),
 }
-"""State -> what may follow. Whoever wants another step has found a bug."""
+"""The allowed successors of each state. Any other transition is a bug."""
 _OVER = (State.DRAINING, State.CLOSING, State.CLOSED, State.FORKED)
 
 
 class GivenUp(NotRunning):
-    """Whoever began the start has not waited for its end. Another caller may begin anew."""
+    """The caller that began the start was cancelled. Another caller may start the node again."""
 
 
 class Lifecycle:
-    """The life of one node. All methods but those with a word about it may be called from any thread.
+    """The state machine of one node. Its public methods are thread-safe; one lock guards the state.
 
     Args:
-        name: of the node, for people.
-        drain_s: how long work gets to end where nobody says it, as the program ends.
-        open_: opens the node on the running loop, and leaves on the stack what ends it.
-        on_fork: called in a child that was forked while this node lived.
+        name: The node's name, for messages.
+        drain_s: The drain timeout if the program ends without stopping the node.
+        open_: Opens the node on the running loop and pushes its cleanup onto the given stack.
+        on_fork: Called in a child process that was forked while the node was running.
     """
 
     def __init__(
@@ -105,67 +103,68 @@ class Lifecycle:
         self.name = name
         self.state = State.NEW
         self.failure: str | None = None
-        """Why it has to end though nobody asks for it."""
+        """The reason why the node stopped by itself, or None."""
         self._drain_s = drain_s
         self._open = open_
         self._on_fork = on_fork
         self._log = LOG
-        self._lock = threading.RLock()  # a signal handler may ask while its thread is in here
+        self._lock = threading.RLock()  # reentrant: a signal handler may call in while its thread holds it
         self._new()
 
     def _new(self) -> None:
         self._opened: Future[None] = Future()
         self._ended: Future[int] = Future()
-        self._opened.set_running_or_notify_cancel()  # who gives up waiting can't cancel these
+        self._opened.set_running_or_notify_cancel()  # so that a cancelled waiter cannot cancel these futures
         self._ended.set_running_or_notify_cancel()
         self._stack = AsyncExitStack()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._pid = self._ident = 0  # of the loop's process and thread
-        self._thread: threading.Thread | None = None  # in which the loop runs, if that is for this node alone
-        self._task: asyncio.Task[None] | None = None  # else; a loop keeps no task alive
+        self._pid = self._ident = 0  # the process and thread that run the loop
+        self._thread: threading.Thread | None = None  # set if the node has its own thread
+        # set otherwise, because a loop holds only weak references to tasks
+        self._task: asyncio.Task[None] | None = None
         self._driver: Driver | None = None
         self._asked = asyncio.Event()
-        self._until = math.inf  # when its drain is over at the latest, once it was asked to stop
+        self._until = math.inf  # finite once a stop has been requested
 
     def _step(self, to: State) -> None:
         if to not in STEPS[self.state]:
-            raise Bug(f"node {self.name}: no step from {self.state.value} to {to.value}")
+            raise Bug(f"node {self.name}: invalid state transition from {self.state.value} to {to.value}")
         self.state = to
 
     def refusal(self) -> NotRunning:
-        """Why nothing can be asked of the node now, and what to do."""
+        """Return the error that explains why the node cannot be used or started in its current state."""
         match State.FORKED if self.is_forked else self.state:
             case State.NEW | State.STARTING:
                 why = "has not been started: use `async with node:` or node.start()"
             case State.FORKED:
                 why = (
-                    "was started before this process was forked (gunicorn --preload?), and works there alone: make and "
-                    "start a node in each worker, after the fork"
+                    "was started before this process was forked (gunicorn --preload?) and runs only in the parent: "
+                    "create and start a node in each worker, after the fork"
                 )
             case State.RUNNING:
-                why = "has been started before: it runs"
+                why = "is already running"
             case _:
-                why = "has been started before, and has ended: make a new one"
+                why = "has stopped and cannot be restarted: create a new node"
         return NotRunning(f"node {self.name} {why}")
 
     @property
     def is_forked(self) -> bool:
-        """Whether it began in the process that this one was forked from. A server may fork without Python's hooks."""
+        """Whether the node was started in a parent process. This also detects forks that bypass Python's hooks."""
         return self._pid not in (0, os.getpid())
 
     # --- start ----------------------------------------------------------------------------------------------------
 
     async def enter(self) -> None:
-        """Begin this life on the running loop. Cancelled meanwhile, it has closed what was opened.
+        """Start the node on the running loop. If the call is cancelled, close whatever it has opened.
 
         Raises:
-            NotRunning: it has begun before.
+            NotRunning: The node has already been started.
         """
         if not self._begin():
             raise self.refusal()
         opened = self._opened
         task = self._task = asyncio.get_running_loop().create_task(self._live(opened), name="zhero-node")
-        task.add_done_callback(lambda _: self._fail(opened))  # a task that is cancelled at once does nothing
+        task.add_done_callback(lambda _: self._fail(opened))  # a task that is cancelled at once never runs `_run`
         try:
             await _result_of(opened)
         except asyncio.CancelledError:
@@ -174,10 +173,10 @@ class Lifecycle:
             raise
 
     def start(self) -> None:
-        """Have it run: begin this life on a loop and in a thread of its own, or wait for whoever has begun it.
+        """Start the node on a new loop in its own thread, or wait for a start that is already in progress.
 
         Raises:
-            NotRunning: it has ended, or is about to; or this is the loop on which it starts.
+            NotRunning: The node is stopping or has stopped, or waiting would block the loop on which it is starting.
         """
         while True:
             is_mine = self._begin()
@@ -185,7 +184,7 @@ class Lifecycle:
             if is_mine:
                 try:
                     self._begin_thread("zhero-node", partial(self._live_in_thread, opened))
-                except RuntimeError as error:  # there can be no more threads
+                except RuntimeError as error:  # no more threads can be started
                     self._fail(opened, error)
             elif self.state in _OVER or (self.is_here and not opened.done()):
                 raise self.refusal()
@@ -202,8 +201,8 @@ class Lifecycle:
                 raise
 
     def _begin(self) -> bool:
-        """Whether the caller is the one who has to begin."""
-        program_exit.register(self)  # first, so that a fork finds whoever has the lock
+        """Move from NEW to STARTING. Return whether this caller did so, and must therefore start the node."""
+        program_exit.register(self)  # first, so that a forked child replaces the lock even if it is held
         with self._lock:
             if self.state is State.NEW:
                 self._step(State.STARTING)
@@ -219,26 +218,26 @@ class Lifecycle:
         except Exception as error:
             if opened.done():
                 raise
-            self._fail(opened, error)  # there is no loop to be had
+            self._fail(opened, error)  # the event loop could not be created
 
     def _fail(self, opened: Future[None], error: Exception | None = None) -> None:
-        """That start has failed, if it was still under way; all that it has opened is closed. It may be tried again."""
+        """Return to NEW if this start is still in progress. Everything that it opened must already be closed."""
         with self._lock:
             if self.state is not State.STARTING or self._opened is not opened:
                 return
             ended = self._ended
             self._step(State.NEW)
             program_exit.unregister(self)
-        opened.set_exception(error or GivenUp(f"the start of node {self.name} was given up"))
+        opened.set_exception(error or GivenUp(f"the start of node {self.name} was aborted"))
         ended.set_result(0)
 
-    # --- the task -------------------------------------------------------------------------------------------------
+    # --- the node's task ----------------------------------------------------------------------------------------------
 
     async def _live(self, opened: Future[None]) -> None:
         self._loop, self._pid, self._ident = asyncio.get_running_loop(), os.getpid(), threading.get_ident()
         try:
             self._driver = driver = await self._open(self._stack)
-        except GeneratorExit:  # its loop is gone, and with it whoever could wait for anything
+        except GeneratorExit:  # the loop is gone, so nothing can be awaited
             raise
         except BaseException as error:
             await self._close()
@@ -254,7 +253,7 @@ class Lifecycle:
         opened.set_result(None)
         try:
             await self._asked.wait()
-        except asyncio.CancelledError:  # the loop ends, and all of its tasks with it
+        except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks
             self._until = 0.0
         lost, failure = 0, None
         try:
@@ -277,11 +276,11 @@ class Lifecycle:
                 driver.leave(0)
         answer = left.result()
         if not isinstance(answer, Left):
-            raise Bug(f"a node that left answered {answer}")
+            raise Bug(f"unexpected answer to a leave request: {answer}")
         return answer.lost
 
     async def _close(self) -> BaseException | None:
-        """Close what is open, the latest first. Returns what has gone wrong."""
+        """Close everything in reverse order of opening. Return the error, if there was one."""
         try:
             await self._stack.aclose()
         except GeneratorExit:
@@ -292,7 +291,7 @@ class Lifecycle:
 
     def _finish(self, lost: int, failure: BaseException | None) -> None:
         if lost:
-            self._log.warning("! node %s stopped with %d jobs that will not run", self.name, lost)
+            self._log.warning("! node stopped with jobs that will not run node=%s jobs=%d", self.name, lost)
         with self._lock:
             self._step(State.CLOSED)
             program_exit.unregister(self)
@@ -305,15 +304,17 @@ class Lifecycle:
 
     @property
     def is_here(self) -> bool:
-        """Whether the caller is on the thread of the node's loop, while that turns."""
+        """Whether the calling code runs in the thread of the node's loop, and the loop is running."""
         return threading.get_ident() == self._ident and self._loop is not None and self._loop.is_running()
 
     def stop_within(self, limit_s: float) -> Future[int] | None:
-        """Have it stop, and do not wait. A node that starts stops as soon as it is up. Of several limits the
-        one that ends first counts.
+        """Request a stop without waiting for it.
+
+        A node that is starting stops as soon as it is up. If there are several requests, the earliest deadline applies.
 
         Returns:
-            Has the number of accepted jobs that will not run, once all is closed; None: it does not live here.
+            A future that resolves, once the node is closed, to the number of accepted jobs that will not run. None if
+            the node has not been started in this process.
         """
         with self._lock:
             if self.state in (State.NEW, State.FORKED) or self.is_forked:
@@ -323,7 +324,7 @@ class Lifecycle:
             if self.state in (State.RUNNING, State.DRAINING) and loop is not None:
                 try:
                     loop.call_soon_threadsafe(self._obey)
-                except RuntimeError:  # it is closed
+                except RuntimeError:  # the loop is closed
                     self._bury()
                 else:
                     if not loop.is_running() and threading.get_ident() == self._ident:
@@ -339,7 +340,10 @@ class Lifecycle:
         return max(0.0, self._until - time.monotonic())
 
     def stop(self, limit_s: float) -> int:
-        """The same, and wait for the end, unless this is the loop that has to turn meanwhile: 0 then."""
+        """Stop the node, wait until it is closed, and return the number of accepted jobs that will not run.
+
+        On the node's own loop, where waiting would block the shutdown, request the stop and return 0.
+        """
         ended = self.stop_within(limit_s)
         if ended is None or (self.is_here and not ended.done()):
             return 0
@@ -347,7 +351,7 @@ class Lifecycle:
             lost = self._wait(ended)
         except Exception:
             raise
-        except BaseException:  # Ctrl-C: whoever waits has no more time
+        except BaseException:  # Ctrl-C: cut the drain short
             self.stop_within(0)
             raise
         self._join()
@@ -358,7 +362,10 @@ class Lifecycle:
             self._thread.join(JOIN_MAX_S)
 
     async def wait_ended(self) -> int:
-        """Until it has ended, on any loop; who is cancelled changes nothing. Returns the same as `stop`."""
+        """Wait on any loop until the node is closed, and return the number of accepted jobs that will not run.
+
+        Cancelling the wait does not affect the node.
+        """
         lost = await _result_of(self._ended)
         if self._thread not in (None, threading.current_thread()) and self._thread.is_alive():
             await in_thread("zhero-end", self._join)
@@ -372,22 +379,22 @@ class Lifecycle:
                 self._bury()
         return future.result()
 
-    # --- what no task can do --------------------------------------------------------------------------------------
+    # --- shutdown from outside the task -------------------------------------------------------------------------------
 
     def on_failure(self) -> None:
-        """Its heart has ended by itself. Others take the node for dead, so it has to be."""
+        """Stop the node because its heartbeat thread has stopped, so peers will declare it dead."""
         if self._loop is not None and self._loop.is_closed():
             self._bury()
         else:
-            self.fail("its heart has ended")
+            self.fail("its heartbeat thread stopped")
 
     def fail(self, why: str) -> None:
-        """It can't go on: end it at once."""
+        """Record why the node cannot continue, and stop it without draining."""
         self.failure = why
         self.stop_within(0)
 
     def _bury(self) -> None:
-        """Its loop was closed: end what is open, on another one."""
+        """Close the node's resources on a new loop in a new thread, because its own loop has been closed."""
         with self._lock:
             if self.state is State.STARTING:
                 self._begin_thread("zhero-end", self._close_start)
@@ -402,26 +409,26 @@ class Lifecycle:
         self._fail(opened)
 
     def _close_rest(self) -> None:
-        self._log.warning("! the event loop of node %s was closed with the node open on it: it has ended", self.name)
+        self._log.warning("! node stopped because its event loop was closed node=%s", self.name)
         self._finish(0, asyncio.run(self._close()))
 
     def _turn_idle_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """The loop is there and nobody runs it, so nobody would hear: run it until the node has ended."""
+        """Run the node's idle loop in a new thread until the node is closed, so that the stop request is handled."""
 
         def turn() -> None:
             waiting = self.wait_ended()
             try:
                 loop.run_until_complete(waiting)
-            except RuntimeError:  # now somebody runs it
+            except RuntimeError:  # another thread has started the loop meanwhile
                 waiting.close()
 
-        self._ident = 0  # the loop is not that thread's any more
+        self._ident = 0  # the loop moves to the new thread
         self._begin_thread("zhero-end", turn)
 
     def _begin_thread(self, name: str, function: Callable[[], None]) -> None:
         thread = threading.Thread(target=function, name=name, daemon=True)
         thread.start()
-        self._thread = thread  # now that it can be waited for
+        self._thread = thread  # only now can it be joined
 
     def begin_exit(self) -> None:
         """Start draining, because the program has ended without stopping this node."""
@@ -437,20 +444,20 @@ class Lifecycle:
             ended.exception(SAY_AFTER_S)
         if not ended.done():
             self._log.say(
-                logging.INFO, f"· the program has ended: jobs of node {self.name} get up to {self._drain_s:g} s to end"
+                logging.INFO, f"· program is exiting; waiting up to {self._drain_s:g} s for jobs node={self.name}"
             )
             self._wait(ended)
 
     def forked(self) -> None:
-        """This is a child that was forked."""
-        self._lock = threading.RLock()  # whoever has the other one stayed behind
+        """Mark the node as unusable in a forked child."""
+        self._lock = threading.RLock()  # the old lock may be held by a thread that exists only in the parent
         if self.state not in (State.NEW, State.CLOSED):
             self._step(State.FORKED)
             self._on_fork()
 
 
 async def _result_of(future: Future[T]) -> T:
-    """Wait for it on any loop. Who is cancelled changes nothing."""
+    """Await a concurrent future on any loop. Cancelling the wait does not cancel the future."""
     here = asyncio.wrap_future(future)
-    here.add_done_callback(lambda it: it.cancelled() or it.exception())  # else it is reported where nobody looks
+    here.add_done_callback(lambda it: it.cancelled() or it.exception())  # or asyncio reports it as never retrieved
     return await asyncio.shield(here)

@@ -1,10 +1,8 @@
-"""What the engine tells, as lines of the log: no more of them than a disk can bear.
+"""Write engine events to the log, with a rate limit that keeps peers from filling the disk.
 
-Lines about jobs are as many as the jobs that there are, which is the application's to say (`announce`). Those about
-members are as many as a member wants them to be that makes up others, and lets them come and go. So in `TELL_S` there
-are `LINES_MAX_COUNT` of them at most, and one that says how many were left out; and about one peer that misbehaves one.
-
-State: who misbehaved -> when the log had a line about it; bound: `TOLD_MAX_COUNT`.
+Lines about jobs are not limited, because the application controls their number (`announce`). Lines about the cluster
+are, because a faulty peer can invent any number of members that join and leave. Each window of `WINDOW_S` has at most
+`LINES_MAX_COUNT` such lines, a count of the suppressed ones, and one line per misbehaving peer.
 """
 
 from __future__ import annotations
@@ -46,9 +44,9 @@ from ..views.log import line, printable
 
 TELL_S = 60.0
 LINES_MAX_COUNT = 1_000
-"""About members, in `TELL_S`: a cluster of hundreds may come and go in a minute."""
+"""Limit on cluster log lines per window. It allows hundreds of nodes to join and leave within a minute."""
 TOLD_MAX_COUNT = 1_000
-"""Peers that are remembered for what they did; where there are more, all are forgotten."""
+"""Limit on the misbehaving peers that are remembered. When it is reached, all of them are forgotten."""
 RATIONED = (
     *(Confirmed, Joined, MajorityFound, MajorityLost, OwnerChanged, Paused, PeerDied, PeerJoined, PeerLagging),
     *(
@@ -71,10 +69,10 @@ RATIONED = (
 
 
 class Telling:
-    """Writes the lines of one node.
+    """The rate-limited event log of one node.
 
     Args:
-        now_s: a clock that never goes back.
+        now_s: A monotonic clock, in seconds.
     """
 
     def __init__(self, logger: logging.Logger, now_s: Callable[[], float] = time.monotonic) -> None:
@@ -95,14 +93,14 @@ class Telling:
             self._log.log(*said, extra=extra)
 
     def warn(self, text: str) -> None:
-        """Say something else that others can cause."""
+        """Log a warning that peers can trigger, subject to the rate limit."""
         if not self._is_beyond(self._now_s()):
             self._log.warning("%s", printable(text))
 
     def close(self) -> None:
-        """Say what was left out so far."""
+        """Log the number of lines suppressed so far, if any, and reset it."""
         if self._left_out:
-            self._log.warning("! left out: %d lines about members", self._left_out)
+            self._log.warning("! cluster log lines were suppressed count=%d", self._left_out)
             self._left_out = 0
 
     def _is_too_much(self, fact: Fact) -> bool:
@@ -114,7 +112,7 @@ class Telling:
         return self._is_beyond(now)
 
     def _is_beyond(self, now: float) -> bool:
-        """Whether there have been too many lines; counts one."""
+        """Count one line, and return whether it exceeds the limit of the current window."""
         if now - self._began_at >= TELL_S:
             self.close()
             self._began_at, self._count = now, 0
@@ -122,11 +120,14 @@ class Telling:
         if self._count <= LINES_MAX_COUNT:
             return False
         if not self._left_out:
-            self._log.warning("! more than %d lines about members in %d s: no more now", LINES_MAX_COUNT, TELL_S)
+            self._log.warning(
+                "! too many cluster log lines; suppressing the rest limit=%d window_s=%d", LINES_MAX_COUNT, TELL_S
+            )
         self._left_out += 1
         return True
 
     def _has_told_of(self, peer: Life, now: float) -> bool:
+        """Return whether the peer's misbehavior was logged within the last window. If not, record it as logged now."""
         if now - self._misbehaved.get(peer, -TELL_S) < TELL_S:
             return True
         if len(self._misbehaved) >= TOLD_MAX_COUNT:

@@ -32,7 +32,11 @@ REPEAT_S = 0.2
 
 @dataclass(slots=True)
 class _Lookup:
-    """A lookup that began during a recovery. `is_last_try`: the recovery was over when it was last repeated."""
+    """A lookup that began during a recovery.
+
+    Attributes:
+        is_last_try: Whether the recovery was over when the lookup was last repeated.
+    """
 
     call: Call
     repeat: Callable[[], None]
@@ -44,8 +48,8 @@ class HeldLookups:
     """The lookups of this process and its clients that began during a recovery. Use it on the node's loop only.
 
     Attributes:
-        is_recovering: returns whether journals are still to be recovered; None on a node that recovers none.
-        pending: the unanswered lookups, by caller.
+        is_recovering: Returns whether journals are still to be recovered. None on a node that recovers none.
+        pending: The unanswered lookups, by caller.
     """
 
     def __init__(self) -> None:
@@ -69,7 +73,7 @@ class HeldLookups:
         return True
 
     def forget(self, caller: Hashable) -> None:
-        """Stop repeating a lookup whose caller has given up."""
+        """Stop repeating a lookup whose caller has stopped waiting."""
         self.pending.pop(caller, None)
 
     def _may_be_incomplete(self) -> bool:

@@ -1,11 +1,6 @@
-"""Calls from other threads: left in a deque, taken on the loop; the bell is rung once for all that have come.
+"""Carry calls from other threads to the node's event loop.
 
-A call is a `Letter`, which is also the future of its answer. Who gives up cancels that.
-
-Letters are handed over one turn of the loop after they were collected: whatever else a thread had asked of the loop
-before it left a letter (other tasks, a listener for events) has happened by then, though the bell was rung earlier.
-
-Bound: one call per caller.
+Threads append their calls to a deque, and one wakeup of the loop serves all calls that have arrived by then.
 """
 
 from __future__ import annotations
@@ -21,7 +16,10 @@ from ..errors import NotRunning
 
 
 class Letter(Future[Answer]):
-    """A call and its answer. Its thread may cancel it at any moment, so an answer that comes too late is dropped."""
+    """A call from another thread, and the future for its answer.
+
+    The thread can cancel it at any time, so an answer that arrives too late is dropped.
+    """
 
     call: Call
 
@@ -36,22 +34,22 @@ class Letter(Future[Answer]):
             super().set_exception(exception)
 
     def when_cancelled(self, loop: asyncio.AbstractEventLoop, act: Callable[[], object]) -> None:
-        """Have that done on the loop if the caller gives up, or has."""
+        """Run the callback on the loop if the caller cancels this call, or has already cancelled it."""
 
         def on_done(letter: Future[Answer]) -> None:
             if letter.cancelled():
-                with contextlib.suppress(RuntimeError):  # the loop is closed, and nobody waits any more
+                with contextlib.suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(act)
 
         self.add_done_callback(on_done)
 
 
 class Mailbox:
-    """Takes calls from any thread, between `open` and `close`.
+    """A queue that accepts calls from any thread between `open` and `close`.
 
     Args:
-        take: is given letters on the loop, in their order, and owes each an answer or an exception.
-        not_running: makes the error of who comes too early or too late.
+        handler: Receives the calls on the loop, in order. It must give each one an answer or an exception.
+        not_running_error: Creates the error for a call that arrives before `open` or after `close`.
     """
 
     def __init__(self, take: Callable[[list[Letter]], None], not_running: Callable[[], NotRunning]) -> None:
@@ -59,22 +57,22 @@ class Mailbox:
         self._not_running = not_running
         self._loop: asyncio.AbstractEventLoop | None = None
         self._letters: deque[Letter] = deque()
-        self._collected: deque[list[Letter]] = deque()  # until the next turn
+        self._collected: deque[list[Letter]] = deque()  # held until the next loop iteration
         self._rung = False
 
     def open(self) -> None:
-        """Begin to take calls, on the running loop."""
+        """Start accepting calls on the running loop."""
         self._loop = asyncio.get_running_loop()
 
     def close(self) -> None:
-        """What has not been handed over is refused; on the loop, or when that is closed."""
+        """Fail all undelivered calls. Call this on the loop, or after the loop has been closed."""
         self._loop = None
         while self._collected:
             self._refuse(self._collected.popleft())
         self._collect()
 
     def put(self, call: Call) -> Future[Answer]:
-        """From any thread; the future has the answer, and cancelling it is giving up."""
+        """Submit a call from any thread, and return the future for its answer. Cancel it to abandon the call."""
         letter = Letter()
         letter.call = call
         loop = self._loop
@@ -86,9 +84,9 @@ class Mailbox:
             self._rung = True
             try:
                 loop.call_soon_threadsafe(self._collect)
-            except RuntimeError:  # the loop was closed between our look and now
+            except RuntimeError:  # the loop has been closed since the check above
                 self._loop = None
-        if self._loop is None:  # `close` may have looked before this call was there, and its loop may not turn again
+        if self._loop is None:  # `close` may have missed this call, and the loop may never run again
             self._collect()
         return letter
 
@@ -104,10 +102,12 @@ class Mailbox:
             self._refuse(letters)
         elif letters:
             self._collected.append(letters)
+            # Deliver one iteration later. The wakeup may be older than some of these calls, and whatever their threads
+            # scheduled on the loop before them (tasks, event listeners) must run first.
             self._loop.call_soon(self._hand_over)
 
     def _hand_over(self) -> None:
-        if self._collected:  # else it was closed meanwhile
+        if self._collected:  # empty if the mailbox was closed meanwhile
             self._take(self._collected.popleft())
 
     def _refuse(self, letters: list[Letter]) -> None:

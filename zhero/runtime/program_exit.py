@@ -32,7 +32,7 @@ _python_shutdown: Callable[[], None] = _threading._shutdown
 
 
 class RunningNode(Protocol):
-    """What this module needs of a node's lifecycle."""
+    """The methods of `Lifecycle` that this module calls."""
 
     def begin_exit(self) -> None: ...
 

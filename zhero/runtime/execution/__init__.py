@@ -1,1 +1,1 @@
-"""Runs jobs: on the loop, in threads, in child processes."""
+"""Run jobs on the event loop, in threads and in child processes."""

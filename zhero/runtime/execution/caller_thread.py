@@ -1,10 +1,9 @@
-"""Jobs in the thread of a test, while that waits for them.
+"""Run thread-mode jobs in a test's own thread while the test waits for them.
 
-Frameworks keep one database connection per thread, and a test has its rows in a transaction of its own. So a plain
-function that runs in another thread finds the tables empty or locked. Here it runs in the thread that started the node,
-as soon as that waits for a job or lets time pass. If it does neither within `PATIENCE_S`, the pool runs the job.
-
-State: jobs that wait for the thread. Bound: the slots of the executor.
+Frameworks keep one database connection per thread, and a test's rows exist only in its own transaction. A job in
+another thread would find the tables empty or locked. So the job runs in the thread that started the node, as soon as
+that thread waits for a job or advances time. If it does neither within `FALLBACK_AFTER_S`, the thread pool runs the
+job.
 """
 
 from __future__ import annotations
@@ -27,23 +26,23 @@ PATIENCE_S = 0.1
 
 
 class CallerThread:
-    """Runs calls in the thread that made it, or in the pool of threads. See `Threads` for `run` and `close`."""
+    """A substitute for `JobThreadPool` that prefers to run calls in the thread that created it."""
 
     def __init__(self) -> None:
         self._ident = threading.get_ident()
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None: look whether the wait is over
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None makes `wait` check its future
         self._pool: Threads | None = None
 
     def take_over(self, pool: Threads) -> None:
-        """What that pool was to run comes here first."""
+        """Set the pool that runs a call if the creating thread does not pick it up in time."""
         self._pool = pool
 
     async def run(self, work: Callable[[], Attempt], context: Context) -> Attempt:
-        """Have that thread do the work in that context, or the pool if the thread does not wait for anything."""
+        """Run `work` in `context`: in the creating thread if it calls `wait` in time, otherwise in the pool."""
         assert self._pool is not None
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[Attempt] = loop.create_future()
-        unclaimed = [None]  # whoever takes it out does the work: `pop` is atomic
+        unclaimed = [None]  # the side that pops this item runs the work; `pop` is atomic
 
         def tell(attempt: Attempt) -> None:
             if not ended.done():
@@ -67,7 +66,7 @@ class CallerThread:
             if not ended.done():
                 try:
                     unclaimed.pop()
-                except IndexError:  # the thread is at it
+                except IndexError:  # the thread has already started the work
                     return await ended
                 return await self._pool.run(work, context)
             return ended.result()
@@ -75,11 +74,11 @@ class CallerThread:
             unclaimed.clear()
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        """The result of that future. In the thread that made this, jobs run meanwhile.
+        """Wait for the future and return its result. In the creating thread, run queued jobs meanwhile.
 
         Raises:
-            TimeoutError: it takes longer. A job that runs here is not cut off.
-            Exception: whatever the future raises.
+            TimeoutError: The timeout has passed. A job that is running in this thread is not interrupted.
+            Exception: The future's own exception.
         """
         if threading.get_ident() != self._ident:
             return future.result(timeout)
@@ -95,6 +94,6 @@ class CallerThread:
         return future.result(0)
 
     def close(self) -> None:
-        """No more jobs come."""
+        """Close the fallback pool."""
         assert self._pool is not None
         self._pool.close()

@@ -1,25 +1,21 @@
-"""A child process: runs one job after the other for the node that started it, and never outlives it.
+"""The child process that runs process-mode jobs, and the protocol between it and its node.
 
-The main thread runs the jobs, so that what they call finds itself where it expects to be. A second thread reads the
-connection: when that ends, the node is gone or has given this child up, and the process ends at once, in the middle
-of a job if need be. On Linux the kernel kills it too, should a job hold the interpreter's lock for ever.
+The child runs one job at a time in its main thread, where libraries expect to be. A second thread reads the connection
+to the node. When the connection closes, the node has exited or discarded this child, and the child exits at once, even
+during a job. The child keeps the modules that it has imported, so a node starts new children after a code reload.
 
-SIGINT and SIGTERM are heard and not obeyed: Ctrl-C and a service manager mean the node, which lets jobs end first and
-then kills its children. (Handlers, not SIG_IGN: that would be inherited by what a job starts.)
-
-Said on the connection, each with four bytes of length before it, all in msgpack:
+Each message is a msgpack array with a four-byte length prefix:
 
     node -> child, once    sys.path, PYTHONPATH or nil, sys.argv, name of the main module or nil
     node -> child          job, task, key, headers, attempt, tries, epoch, number, enqueued_at_ms, params,
-                           result_max_bytes, saved, zone, sensitive, module or nil, path or nil, attribute
-    node -> child          "kept", number, why not or empty: to what it wanted to be saved
-    child -> node          "returned", result, nil or why there is none: kind, message
-                           "raised", kind, message, traceback, then, status, delay_ms or nil, reported
-                           "progress", done, total, text; before one of these, a few times a second at most
-                           "save", number, state; the same
+                           result_max_bytes, checkpoint, zone, sensitive, module or nil, path or nil, attribute
+                           "kept", number, error or "" (the reply to "save")
+    child -> node          "returned", result, nil or [kind, message] if the result could not be sent
+                           "raised", kind, message, traceback, action, status, delay_ms or nil, reported
+                           "progress", done, total, text (during a job, at most a few times a second)
+                           "save", number, state (during a job)
 
-stdin, stdout and stderr are not used: what a job prints appears where the node prints. A child imports what its jobs
-need and keeps it; a node whose code was reloaded takes new children.
+The protocol does not use the standard streams, so a job's output appears wherever the node's output does.
 """
 
 from __future__ import annotations
@@ -65,17 +61,17 @@ from .handlers import (
 )
 
 HEAD_BYTES = 4
-"""Length of a frame, big-endian, before it."""
+"""Size of the big-endian length that precedes each message."""
 
 CODE_DELETED = "CodeDeleted"
-"""The kind of failure of a job that could not start because a deploy has deleted this node's code."""
+"""The failure kind of a job that could not start because a deploy has deleted this node's code."""
 
 _CODE_DELETED_DELAY_MS = 1_000
 _PR_SET_PDEATHSIG = 1
 Function = Callable[[dict[str, Any]], Any]
 
 
-# --- what is said -------------------------------------------------------------------------------------------------
+# --- messages ---------------------------------------------------------------------------------------------------------
 
 
 def framed(value: object) -> bytes:
@@ -84,7 +80,7 @@ def framed(value: object) -> bytes:
 
 
 def pack_welcome() -> bytes:
-    """What a node tells a child first: where it is to look for modules."""
+    """Encode the node's first message to a child, which says where to import modules from."""
     return framed([sys.path, os.environ.get("PYTHONPATH"), sys.argv, main_module.started_as()])
 
 
@@ -125,26 +121,26 @@ def _pack_ending(ending: Ending) -> bytes:
 
 
 class ToKeep(NamedTuple):
-    """What a job wants to be saved; `number`: of the question."""
+    """A job's request to store a checkpoint. The reply repeats `number`."""
 
     number: int
     state: bytes
 
 
 _KEPT = b"\x93"
-"""How an answer to that begins, and no request does: an array of three."""
+"""The msgpack header of a three-element array. Save replies start with it, and job requests never do."""
 
 
 def pack_kept(number: int, why_not: str) -> bytes:
-    """The answer to a `ToKeep`."""
+    """Encode the reply to a `SaveRequest`. An empty `error` means that the checkpoint was stored."""
     return framed(["kept", number, why_not])
 
 
 def unpack_told(data: bytes) -> Ending | Progress | ToKeep:
-    """What a child answered, or says meanwhile.
+    """Decode a message from a child: a job's result, a progress update or a save request.
 
     Raises:
-        ValueError, TypeError: it makes no sense.
+        ValueError, TypeError: The message is malformed.
     """
     how, *rest = unpackb(data)
     if how == "progress":
@@ -160,23 +156,25 @@ def unpack_told(data: bytes) -> Ending | Progress | ToKeep:
     return Raised(Failure(kind, message, traceback), then, Status(status), delay_ms, reported)
 
 
-# --- the process --------------------------------------------------------------------------------------------------
+# --- the child process ------------------------------------------------------------------------------------------------
 
 
 def main() -> None:
-    """Serve the node. Arguments: descriptor of the connection, process id of the node."""
+    """Run jobs for the node. The command line has the connection's descriptor and the node's process id."""
     descriptor, parent = int(sys.argv[1]), int(sys.argv[2])
     _die_with(parent)
+    # Ctrl-C and service managers address the node, which drains and then kills its children. Use a handler and not
+    # SIG_IGN, because processes that a job starts would inherit SIG_IGN.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _ignore)
     watch_forks()
-    os.set_inheritable(descriptor, False)  # what a job starts must not keep the connection open
+    os.set_inheritable(descriptor, False)  # a job's subprocesses must not keep the connection open
     connection = socket.socket(fileno=descriptor)
     requests: SimpleQueue[bytes] = SimpleQueue()
     main_name = _welcome(_receive(connection))
     voice = _Voice(connection)
     threading.Thread(target=_read, args=(connection, requests, voice), name="zhero-reader", daemon=True).start()
-    # A pool of processes that a job makes must not keep the connection open when this process has ended.
+    # Nor may processes that a job forks, such as those of a pool, keep it open after this process has exited.
     os.register_at_fork(after_in_child=connection.close)
     found: dict[Source, Function] = {}
     REPORT.set(voice.report)
@@ -194,28 +192,28 @@ def main() -> None:
 
 
 class _Voice:
-    """Says to the node how far the job is and what it saves, and then how it has ended.
+    """The sender of a job's progress, checkpoints and result to the node.
 
-    The latest progress is said by a thread, so that none is left unsaid however long the job says nothing more.
+    A background thread sends the progress, so the latest update goes out even if the job reports nothing further.
     """
 
     def __init__(self, connection: socket.socket) -> None:
-        self.running: Running | None = None  # whose progress counts
+        self.running: Running | None = None  # the current job; reports for any other are dropped
         self._connection = connection
         self._lock = threading.Lock()
         self._latest: Progress | None = None
         self._news = threading.Event()
         self._has_thread = False
         self._number = 0
-        # What has no answer yet: number -> whose it is, what is to be saved, and who waits.
+        # Unanswered save requests: number -> job, checkpoint, future for the reply.
         self._kept: dict[int, tuple[Running, bytes, concurrent.futures.Future[str]]] = {}
 
     def keep(self, running: Running, state: bytes) -> concurrent.futures.Future[str]:
-        """A `Keep`."""
+        """Ask the node to store a checkpoint. Implements `SaveCallback`."""
         kept = pending_save()
         with self._lock:
             if running is not self.running:
-                kept.set_result("this run is over")
+                kept.set_result("this run has already finished")
                 return kept
             self._number += 1
             self._kept[self._number] = running, state, kept
@@ -223,17 +221,17 @@ class _Voice:
         return kept
 
     def on_kept(self, number: int, why_not: str) -> None:
-        """The node answers."""
+        """Resolve a save request with the node's reply."""
         running, state, kept = self._kept.pop(number)
         if not why_not:
             running.run.saved = state
         kept.set_result(why_not)
 
     def report(self, running: Running, progress: Progress) -> None:
-        """A `Report`."""
+        """Queue a progress update for the node. Implements `ProgressCallback`."""
         with self._lock:
             if running is not self.running:
-                return  # a thread that the job has left behind
+                return  # called from a thread that an earlier job left running
             self._latest = progress
             if not self._has_thread:
                 self._has_thread = True
@@ -250,18 +248,19 @@ class _Voice:
             time.sleep(PROGRESS_S)
 
     def answer(self, frame: bytes) -> None:
-        """The job has ended."""
+        """Send the job's result, and drop any progress update that has not been sent."""
         with self._lock:
             self.running = self._latest = None
             self._connection.sendall(frame)
 
 
 def _die_with(parent: int) -> None:
+    """On Linux, have the kernel kill this process with its parent, in case a job never releases the GIL."""
     if sys.platform == "linux":
-        import ctypes  # here, as only a child needs it, when it starts
+        import ctypes  # imported late: only a child process needs it
 
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # it was gone before we asked
+    if os.getppid() != parent:  # the parent exited before the `prctl` call
         os._exit(1)
 
 
@@ -273,7 +272,7 @@ def _welcome(data: bytes) -> str | None:
     path, python_path, arguments, main_name = unpackb(data)
     sys.path[:] = path
     sys.argv[:] = arguments
-    # The node put its own sys.path there, for this interpreter to find zhero by: no business of what a job starts.
+    # The node overrode PYTHONPATH so that this interpreter finds zhero. A job's subprocesses must see the original.
     os.environ.pop("PYTHONPATH", None)
     if python_path is not None:
         os.environ["PYTHONPATH"] = python_path
@@ -306,7 +305,7 @@ def _receive_exactly(connection: socket.socket, count: int) -> bytes:
     return bytes(received)
 
 
-# --- a job --------------------------------------------------------------------------------------------------------
+# --- running a job ----------------------------------------------------------------------------------------------------
 
 
 def _run(
@@ -316,7 +315,7 @@ def _run(
     try:
         if source not in found:
             found[source] = find(source, main_name)
-    except BaseException as error:  # importing runs code of the application
+    except BaseException as error:  # importing runs application code
         if snooze := snooze_if_deleted(source.path):
             return snooze
         return Raised(failure(error), "dead") if isinstance(error, TaskNotFound) else raised(error)
@@ -328,7 +327,7 @@ def _run(
 
 
 def snooze_if_deleted(path: str | None) -> Raised | None:
-    """Return a snooze if the file or zhero itself has been deleted. Only for a job that has not started."""
+    """Return a snooze if the task's file or zhero itself has been deleted. Use it only before a job has started."""
     for file in (path, __file__):
         if file and _is_deleted(Path(file)):
             return Raised(Failure(CODE_DELETED, f"{file} has been deleted"), "snooze", delay_ms=_CODE_DELETED_DELAY_MS)
@@ -350,14 +349,14 @@ async def _result_of(made: Awaitable[Any]) -> Any:
 
 
 def find(source: Source, main_name: str | None = None) -> Function:
-    """The function of a task, taking its params.
+    """Import a task and return a function that calls it with a dict of arguments.
 
     Args:
-        main_name: of the main module, where the program was started by it.
+        main_name: The name of the main module, if the program was started with `python -m`.
 
     Raises:
-        TaskNotFound: the module has none of that name.
-        Exception: whatever importing the module raises.
+        TaskNotFound: The module does not have the task.
+        Exception: Any error from importing the module.
     """
     module = _module(source, main_name)
     found: Any = module
@@ -373,7 +372,7 @@ def find(source: Source, main_name: str | None = None) -> Function:
         found = next(named, None)
     if found is None:
         raise TaskNotFound(
-            f"task {source.name}: a child process finds no {source.attribute} in {module.__name__}; "
+            f"task {source.name}: a child process cannot find {source.attribute} in {module.__name__}; "
             "define it at the top level of its module"
         )
     if isinstance(found, type):
@@ -397,8 +396,7 @@ def _module(source: Source, main_name: str | None) -> ModuleType:
                 return module
     if path is None:
         raise TaskNotFound(
-            f"task {source.name} was defined in a program without a file, where a child process can't find it: "
-            "put it into a module"
+            f"task {source.name} is not defined in a file, so a child process cannot import it: move it to a module"
         )
     name = main_module.NAME if name == "__main__" else name or f"zhero_task_{source.name}"
     loaded = sys.modules.get(name)
@@ -415,10 +413,10 @@ def _is_file(module: ModuleType, path: str) -> bool:
 
 
 def _load(name: str, path: str) -> ModuleType:
-    """A module from its file, under that name."""
+    """Import the file at `path` as the module `name`."""
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
-        raise TaskNotFound(f"{path} is no Python file that a child process can import")
+        raise TaskNotFound(f"{path} is not a Python file that a child process can import")
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
     try:

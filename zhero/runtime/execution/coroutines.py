@@ -1,10 +1,11 @@
-"""Jobs that are coroutines, run on the loop: each in a context of its own, within the Task of whoever awaits it.
+"""Run coroutine jobs on the event loop, each in its own context but inside the worker's asyncio task.
 
-A Task per job would cost more than all the rest. So a coroutine is driven by hand, each of its steps through
-`Context.run`, and what it waits for is handed on to the Task around it: everything that asyncio offers works in a
-handler, what it sets in its context ends with it, and it is known at each moment which job is on the loop.
+An asyncio task per job would cost more than all the other work for that job. So this module drives each coroutine by
+hand: every step goes through `Context.run`, and whatever the coroutine yields is passed to the enclosing task. All of
+asyncio works in task code, context variables that a job sets end with the job, and the runner always knows which job
+occupies the loop.
 
-Most never wait for anything: `begin` is then all there is to them, a plain call. What does wait goes on with `go_on`.
+Most coroutines never suspend, so `start` completes them in a plain call. The others continue in `resume`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from .handlers import RUNNING, Ending, Raised, Running, decoded, returned
 
 
 class Suspended:
-    """A coroutine that waits for something. `asked`: what it has yielded."""
+    """A coroutine that has suspended, with its context and the value that it yielded."""
 
     __slots__ = ("asked", "context", "coroutine")
 
@@ -30,21 +31,21 @@ class Suspended:
 
 
 class Coroutines:
-    """Runs calls on the loop, for the workers of an executor.
+    """The runner of coroutine jobs for an executor's workers.
 
     Args:
-        context: each call gets a fresh copy of it.
-        result_max_bytes: a call that returns more has failed.
+        context: The context of which each job gets a fresh copy.
+        result_max_bytes: The size limit of an encoded result.
     """
 
     def __init__(self, context: Context, result_max_bytes: int) -> None:
-        self.on_loop: Run | None = None  # the job whose code the loop runs right now; read by other threads
-        self.by_force = False  # from now on what is cancelled is closed, and not asked
+        self.on_loop: Run | None = None  # the job that occupies the loop right now; read by other threads
+        self.by_force = False  # if set, cancellation closes a coroutine and does not raise inside it
         self._context = context
         self._result_max_bytes = result_max_bytes
 
     def begin(self, running: Running, call: Callable[[dict[str, Any]], Any]) -> Ending | Suspended:
-        """Run a coroutine up to where it first waits for something; most never do."""
+        """Call a coroutine task, and run it until it finishes or first suspends."""
         values = decoded(running.run.params)
         if isinstance(values, Raised):
             return values
@@ -59,20 +60,20 @@ class Coroutines:
         return SUCCEEDED if value is None else returned(value, self._result_max_bytes)
 
     async def finish(self, awaitable: Awaitable[Any], context: Context, run: Run) -> Ending:
-        """Await what a plain function has returned in a thread, in the context in which it was called there."""
+        """Await an awaitable that a plain function returned in a thread, using the context of that call."""
         coroutine, value = context.run(_begun, awaitable)
         if coroutine is not None:
             value = await self._drive(Suspended(coroutine, context, value), run)
         return returned(value, self._result_max_bytes)
 
     async def go_on(self, suspended: Suspended, run: Run) -> Ending:
-        """Run the rest of it; cancelling this cancels the job."""
+        """Run a suspended coroutine to completion. Cancelling this call cancels the job."""
         value = await self._drive(suspended, run)
         return SUCCEEDED if value is None else returned(value, self._result_max_bytes)
 
     @types.coroutine
     def _drive(self, suspended: Suspended, run: Run) -> Generator[Any, Any, Any]:
-        """`await` the rest of a coroutine, each step in its context, and known to be on the loop meanwhile."""
+        """Await a suspended coroutine, running each step in its context with `current_run` set."""
         coroutine, context, asked = suspended.coroutine, suspended.context, suspended.asked
         while True:
             step: Callable[[Any], Any] = coroutine.send
@@ -98,17 +99,17 @@ class Coroutines:
 def _first_step(
     running: Running, call: Callable[[dict[str, Any]], Any], values: dict[str, Any]
 ) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
-    """In the context of a job: call its task, and go up to where it first waits.
+    """Call the task and run it until it first suspends. Call this inside the job's context.
 
     Returns:
-        The coroutine and what it has yielded; or None and what it has returned.
+        The coroutine and the value that it yielded, or None and the task's return value.
     """
     RUNNING.set(running)
     return _begun(call(values))
 
 
 def _begun(made: Any) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
-    """The same for what a task has returned when it was called."""
+    """Run a task's awaitable until it first suspends. The return value is as for `_first_step`."""
     if type(made) is not types.CoroutineType:
         if not hasattr(made, "__await__"):  # a decorator has awaited it already
             return None, made

@@ -1,29 +1,20 @@
-"""Runs jobs: on the loop, in threads, in child processes; never more at once than it has slots.
+"""Run jobs on the event loop, in threads or in child processes, with a fixed limit on concurrency.
 
-A **worker** is a coroutine that holds a slot and runs one job after the other from a deque: a Task, Queue or timeout
-per job would cost more than all the rest. Workers are made when there is work and none is parked (`slots`).
+Here a *worker* is a coroutine that holds a slot (see `slots.py`) and runs jobs from a queue one at a time. An asyncio
+task, queue or timeout per job would cost more than all the other work for that job. Each job runs in a fresh copy of
+the context in which the executor was opened.
 
-**Ending a run** before its time is always `Task.cancel` of its worker; what that means follows from where it waits: the
-handler is cancelled, the child killed, the thread left behind. `Running.stop` says why. A worker whose Task has been
-cancelled by anybody (a handler may cancel its own) ends with that job, and a new one takes its slot: in Python 3.11 a
-request to cancel that was not delivered can't be taken back, and would hit the next job. What was told to stop and goes
-on is cancelled again every second. **Timeouts** are one timer for the earliest deadline and a look over all that runs,
-which is little: a heap would keep entries of jobs long ended.
+To stop a run early, the executor cancels its worker's task and records the reason in `RunningJob.stop`. Depending on
+the mode, that cancels the coroutine, kills the child process or abandons the thread.
 
-**Context.** Every job, on the loop (`coroutines`) or in a thread, runs in a fresh copy of the context in which the
-executor was opened: what it sets ends with it.
+Reports collect in `started` and `finished`, and the first new one calls `wake`. Every submitted run is reported as
+finished exactly once, unless `close` ends it.
 
-**Reports** pile up in `started` and `finished`; the first one since they were taken calls `wake`. Every run submitted
-is reported finished once, except those that `close` ends.
+When nothing else is running, a worker runs the driver's step itself, before a job (`offer_step`) and after it. That
+halves the loop iterations for a single job. Invariant: while `owes_step` is set, a worker is about to run the step, or
+calls `wake` if it exits first.
 
-**Turns.** Where nothing else runs, a worker takes the driver's turn itself: before a job (`offer_turn`), and after it
-in place of `wake`. That halves the turns of the loop for a job alone. Invariant: while `owes_turn`, a worker is about
-to take it; one that ends without having done so calls `wake`.
-
-While jobs are short (`SHORT_S`), more of them than can run are asked for (`capacity`), so that a burst does not need a
-turn of the driver per job; a worker then lets the loop turn every `BURST_S`.
-
-Cost: 2.0 us for a job that does nothing, 2.5 us with two params (in a quiet phase of the reference machine).
+The overhead is 2.0 us for a job that does nothing, and 2.5 us with two arguments, on the idle reference machine.
 """
 
 from __future__ import annotations
@@ -86,42 +77,44 @@ from .threads import Threads
 from .worker_task import WorkerTask
 
 SHORT_S = 0.001
-"""Mean run time below which jobs are short."""
+"""Mean run time below which jobs count as short. Short jobs are prefetched, so a burst needs fewer driver steps."""
 WINDOW_PER_WORKER = 32
-"""How many more jobs per slot are asked for while jobs are short."""
+"""Extra jobs to request per slot while jobs are short."""
 WINDOW_MAX = 128
 AHEAD_S = 0.004
-"""The same, of jobs so short that a slot has run them all in this time: each way to a home and back has its price."""
+"""The prefetch per slot grows until it holds about this much work, to save round trips to the primary."""
 BURST_S = 0.001
-"""How long a worker runs jobs that never suspend before it lets the loop turn."""
+"""How long a worker may run jobs that never suspend before it yields to the loop."""
 RUN_TIME_MARGIN = 1.5
 """A draining node starts a job only if this many times the task's mean run time remains."""
 CANCEL_AGAIN_S = 1.0
-"""After that a run that was told to stop and goes on is told again."""
+"""Time after which a run that ignores its cancellation is cancelled again."""
 CLOSE_CANCELS_MAX = 3
-"""How often `close` cancels a handler, `CANCEL_AGAIN_S` apart, before it ends it by force."""
+"""Number of times `close` cancels a coroutine, `CANCEL_RETRY_S` apart, before closing it by force."""
 
-COUNTS_NO_MORE = "this run counts no more: its job was given to another node, or has ended"
+COUNTS_NO_MORE = "this run is stale: its job has finished or was reassigned to another node"
 
 _MEAN_WEIGHT = 1 / 8
 _UNKNOWN_S = 10 * SHORT_S
-"""What a job is thought to take before one has run."""
+"""The mean run time that is assumed before the first job has run."""
 
 _CANCELLED = Outcome(Status.CANCELLED)
 _SPANS_S = [span_ms / 1000 for span_ms in SPANS_MS]
 
 
 class _Active(Holder):
-    """A run, from its start to its report.
+    """A run, from its start until it is reported as finished.
 
-    shown: that it has begun is told; deadline: when it is to be told to stop, or told again; on the clock of
-    `time.monotonic`; code: the coroutine, or the thread in which it runs; None: neither.
+    Attributes:
+        is_start_reported: Whether the run has been added to `Executor.started`.
+        deadline: The `time.monotonic` time of its timeout or of its next cancellation, or None.
+        code: Its coroutine or the id of its thread, for stack traces. None if it has neither.
     """
 
     __slots__ = ("code", "deadline", "handler", "shown", "started", "worker")
 
     def __init__(self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], started: float) -> None:
-        # Not super().__init__: the call would be a tenth of what a job that does nothing costs.
+        # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
         self.run = run
         self.node = node
         self.zone = handler.zone
@@ -140,16 +133,16 @@ class _Active(Holder):
 
 
 class Executor:
-    """Runs jobs on one loop. All methods but `waiting_sync` are for that loop alone.
+    """The component that runs task code. Call its methods on its loop, unless their docstrings say otherwise.
 
     Args:
-        workers: how many jobs run at once.
-        handlers: task name -> how to run it; looked up at each start.
-        wake: called once when there is something to take, until it is taken.
-        take_turn: takes it at once, and may submit runs; None: `wake` is all there is.
-        node: what jobs see as `zhero.current().node`.
-        rng: for the jitter of retries.
-        result_max_bytes: a run that returns more has failed.
+        workers: The maximum number of jobs that run at once.
+        handlers: The handler for each task name. It is looked up whenever a job starts.
+        wake: Called when there are new reports, and not again until they have been taken.
+        step_driver: Takes the reports immediately, and may submit runs. Defaults to `wake`.
+        node: The value of `zhero.current().node` in jobs.
+        rng: The source of retry jitter.
+        result_max_bytes: The size limit of an encoded result.
     """
 
     def __init__(
@@ -165,13 +158,13 @@ class Executor:
         take_turn: Callable[[], None] | None = None,
     ) -> None:
         self.owes_turn = False
-        self._deadline = math.inf  # of a drain whose jobs can wait for the next start
+        self._deadline = math.inf  # end of a drain, if unstarted jobs can wait for the next start
         self._drain_s = 0.0
         self._take_turn = take_turn or wake
-        self._is_turning = False  # a worker is in `take_turn`, and has a slot for the first run that this brings
+        self._is_turning = False  # a worker is inside `step_driver`, and will take the first run that it submits
         self.started: list[JobId] = []
         self.finished: list[Finished] = []
-        self.spans: dict[str, list[float]] = {}  # task -> how long its runs took, as `MemberStats` has it, but in s
+        self.spans: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
         self._workers = workers
         self._handlers = handlers
         self._wake = wake
@@ -181,23 +174,23 @@ class Executor:
         self._result_max_bytes = result_max_bytes
         self._queue: deque[Run] = deque()
         self._active: dict[JobId, _Active] = {}
-        self._off_loop_count = 0  # of those, in threads and processes
+        self._off_loop_count = 0  # active runs in threads and child processes
         self._tasks: set[asyncio.Task[None]] = set()
         self._told = False
-        self._progress: dict[JobId, tuple[Running, Progress]] = {}  # since it was last taken, from any thread
+        self._progress: dict[JobId, tuple[Running, Progress]] = {}  # updates not yet taken; written by any thread
         self._progress_lock = threading.Lock()
         self.has_progress = False
         self._mean_s = _UNKNOWN_S
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._coming: set[concurrent.futures.Future[None]] = set()  # threads whose jobs have waited, and come back
-        self._returns: set[asyncio.Task[None]] = set()  # and for those, on the loop
+        self._coming: set[concurrent.futures.Future[None]] = set()  # threads whose jobs are waiting to get a slot back
+        self._returns: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
         self._force_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._closed = False
 
     def open(self) -> None:
-        """Begin to work, on the running loop and with the caller's context variables."""
+        """Start working on the running loop. Jobs inherit the caller's context variables."""
         self._loop = asyncio.get_running_loop()
         self._node_task = asyncio.current_task()
         self._thread_id = threading.get_ident()
@@ -210,18 +203,18 @@ class Executor:
         self._processes = Processes(self._loop, self._result_max_bytes)
 
     def run_threads_in(self, caller: CallerThread) -> None:
-        """Plain functions run in that thread while it waits for them: for tests."""
+        """Run thread-mode jobs in the caller's thread while it waits for them. For tests."""
         assert isinstance(self._threads, Threads)
         caller.take_over(self._threads)
         self._threads = caller
 
     async def close(self) -> None:
-        """End everything: handlers are cancelled, children killed, busy threads left behind. Nobody is told of it."""
+        """Cancel coroutines, kill child processes and abandon busy threads, without reporting their runs."""
         self._closing = True
         for timer in (self._timer, self._force_timer):
             if timer is not None:
                 timer.cancel()
-        if not self._loop.is_closed():  # else what ran there will never go on
+        if not self._loop.is_closed():  # coroutines on a closed loop never resume
             await self._end_handlers()
         self._threads.close()
         await self._processes.close()
@@ -248,11 +241,11 @@ class Executor:
 
     def _use_force(self) -> None:
         """Make the next cancellation close the coroutines that have ignored the earlier ones."""
-        self._log.warning("%s will not stop and is ended by force", self._names())
+        self._log.warning("force-closing jobs that ignore cancellation: %s", self._names())
         self._coroutines.by_force = True
 
     def submit(self, runs: list[Run]) -> bool:
-        """Run these, in order, as slots become free. Returns: whether one begins now."""
+        """Queue the runs, to start in order as slots become free. Return whether one of them starts now."""
         if self._deadline < math.inf:
             runs = self._postpone_long_runs(runs)
             if not runs:
@@ -286,7 +279,10 @@ class Executor:
         return fitting
 
     def offer_turn(self) -> bool:
-        """Have a worker take the next turn, which is likely to bring it a job. False: none is idle."""
+        """Wake an idle worker to run the next driver step, which will likely give it a job.
+
+        Return False if the executor is busy or has no idle worker.
+        """
         if self._active or self._queue or not (self._slots.parked and self._slots.free):
             return False
         self.owes_turn = True
@@ -294,14 +290,14 @@ class Executor:
         return True
 
     def begin_no_more(self) -> None:
-        """What waits here for a slot runs elsewhere: the node has left."""
+        """Drop the runs that are waiting for a slot. The node has left, so their jobs will run elsewhere."""
         self._queue.clear()
 
     def cancel(self, job: JobId) -> bool:
-        """End a run, or do not begin it; its end is reported as always.
+        """Cancel a running or queued run. It is reported as finished in the usual way.
 
         Returns:
-            False: it runs in a thread, which can only be asked to stop; what it then does is its verdict.
+            False if the job runs in a thread, which can only be asked to stop. Its own result then decides its outcome.
         """
         active = self._active.get(job)
         if active is None:
@@ -332,7 +328,7 @@ class Executor:
                 self.finished.append(interrupted(run, has_started=False))
                 self._tell()
             return True
-        if active.handler.polls_stop:  # if it does not stop, its thread is left behind when coroutines are closed
+        if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
             active.deadline = time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_AGAIN_S
             self._arm(active.deadline)
         elif active.handler.mode == "thread":
@@ -350,11 +346,11 @@ class Executor:
         return True
 
     def renew_children(self) -> None:
-        """Code was reloaded: processes that hold the old one end, busy ones after their job."""
+        """Replace the child processes after a code reload. Busy ones finish their current job first."""
         self._processes.renew()
 
     def take_started(self) -> list[JobId]:
-        """What has begun since the last time, but for what was done as soon as it had begun: that its end shows."""
+        """Return and clear the newly started jobs. Jobs that succeeded without suspending are not listed."""
         taken, self.started = self.started, []
         self._told = False
         return taken
@@ -365,7 +361,7 @@ class Executor:
         return taken
 
     def take_progress(self) -> dict[JobId, Progress]:
-        """How far those are that go on, of those that have said something since the last time: a few times a second."""
+        """Return and clear the latest progress of each running job that has reported some since the last call."""
         if not self.has_progress:
             return {}
         with self._progress_lock:
@@ -380,7 +376,7 @@ class Executor:
         }
 
     def _keep(self, running: Running, state: bytes) -> concurrent.futures.Future[str]:
-        """A `Keep`."""
+        """Ask the job's primary to store a checkpoint. Implements `SaveCallback`."""
         kept = pending_save()
         if self._active.get(running.run.job) is not running:
             kept.set_result(COUNTS_NO_MORE)
@@ -414,7 +410,7 @@ class Executor:
         self._tell()
 
     def capacity(self) -> int:
-        """How many unfinished jobs it wants to hold."""
+        """Return how many unfinished jobs this executor wants to be assigned."""
         return self._workers + self._slots.waiting_count + self.ahead()
 
     @property
@@ -423,7 +419,7 @@ class Executor:
         return self._slots.waiting_count
 
     def ahead(self) -> int:
-        """How many of them it wants only because jobs are short."""
+        """Return how many jobs to request beyond the number of slots. This is 0 unless jobs are short."""
         if self._mean_s < SHORT_S and not self._off_loop_count:
             oldest = next(iter(self._active.values())) if self._active else None
             if oldest is None or time.monotonic() - oldest.started < SHORT_S:
@@ -435,33 +431,33 @@ class Executor:
 
     @property
     def is_busy(self) -> bool:
-        """Whether anything runs or is about to; jobs that wait for others do not."""
+        """Whether any run is queued, running or unreported. Jobs that wait for other jobs do not count."""
         return bool(self._queue or self.started or self.finished) or len(self._active) > self._slots.waiting_count
 
     @property
     def is_in_job(self) -> bool:
-        """Whether the caller is a job that runs here, on the loop or in a thread."""
+        """Whether the calling code is a job of this executor, on the loop or in a thread."""
         return self._mine() is not None
 
     def stack(self, job: JobId) -> str:
-        """Where the code of a run is, as a traceback; empty: it does not run here."""
+        """Return the current stack trace of a job, or "" if it is not running here."""
         active = self._active.get(job)
         if active is None:
             return ""
         if active.handler.mode == "process":
-            return "It runs in a child process, into which nobody looks."
+            return "No stack is available: the job runs in a child process."
         told = stacks.of_thread(active.code) if isinstance(active.code, int) else stacks.of_coroutine(active.code)
-        return told or "It has just begun, or ended."
+        return told or "No stack is available: the job has just started or finished."
 
     def who(self) -> str | None:
-        """The job whose code the loop runs right now, for people. Safe from any thread."""
+        """Return a description of the job that occupies the loop right now, or None. Safe from any thread."""
         run = self._coroutines.on_loop
         return None if run is None else _name(run)
 
-    # --- a worker -------------------------------------------------------------------------------------------------
+    # --- workers ------------------------------------------------------------------------------------------------------
 
     def _hire(self) -> None:
-        # Not `create_task`: a loop's factory may run it at once, in the middle of whatever made the slot free.
+        # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
         task = WorkerTask(self._work(), loop=self._loop, name="zhero-worker", context=self._context)
         self._tasks.add(task)
         task.add_done_callback(self._worker_ended)
@@ -472,14 +468,14 @@ class Executor:
             self.owes_turn = False
             self._wake()
         error = None if task.cancelled() else task.exception()
-        if isinstance(error, Exception):  # a bug of ours; others have gone through the loop already
+        if isinstance(error, Exception):  # a bug in zhero; the loop has already seen any other BaseException
             self._loop.call_exception_handler({"message": "a worker failed", "exception": error, "task": task})
 
     async def _work(self) -> None:
         worker = asyncio.current_task()
         assert isinstance(worker, WorkerTask)
         queue, slots, monotonic = self._queue, self._slots, time.monotonic
-        counted: Handler | None = None  # whose runs are counted in `spans`
+        counted: Handler | None = None  # the handler whose histogram is cached below
         spans: list[float] = []
         shortest_s, done = _SPANS_S[0], Verdict.DONE
         begin, go_on = self._coroutines.begin, self._coroutines.go_on
@@ -497,7 +493,7 @@ class Executor:
                         self._is_turning = False
                     if queue:
                         if has_reports:
-                            await _one_turn()  # who has waited for the last job goes on before the next one begins
+                            await _one_turn()  # let callers that awaited the last job resume before the next one starts
                         now = turned = monotonic()
                     continue
                 if slots.returning or not queue:
@@ -532,7 +528,7 @@ class Executor:
                         ending = await self._run_elsewhere(active)
                 except GeneratorExit:  # this coroutine is being torn down with its loop
                     raise
-                except KeyboardInterrupt as error:  # the loop's, as ever; but the job has ended
+                except KeyboardInterrupt as error:  # let it reach the loop as usual, but report the job first
                     self._report(active, raised(error))
                     raise
                 except BaseException as error:
@@ -562,6 +558,8 @@ class Executor:
                         self._tell()
                 else:
                     self._report(active, ending)
+                # After any cancellation, even by the job itself, a new worker takes over. Python 3.11 cannot withdraw
+                # an undelivered cancellation, which would hit the next job.
                 if not slot or worker.cancelling() or not worker.is_untouched():
                     return
                 if now - turned > BURST_S and not self.owes_turn:
@@ -572,7 +570,7 @@ class Executor:
                 slots.release()
 
     async def _run_elsewhere(self, active: _Active) -> Ending:
-        """Run a function in a thread or in a child process."""
+        """Run a job in a thread or in a child process."""
         run, handler = active.run, active.handler
         self._off_loop_count += 1
         try:
@@ -583,13 +581,15 @@ class Executor:
                 attempt = await self._threads.run(work, context)
                 if isinstance(attempt, Outcome | Raised):
                     return attempt
-                active.handler = replace(handler, mode="async")  # from here on it can be stopped
+                active.handler = replace(handler, mode="async")  # from here on it can be cancelled
                 active.code = attempt
                 if active.stop is not None:
                     self._arm(self._interrupt(active))
                 return await self._coroutines.finish(attempt, context, run)
             if handler.source is None:
-                return Raised(Failure("TaskInvalid", f"task {handler.name} has no module to find it by"), "dead")
+                return Raised(
+                    Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import"), "dead"
+                )
             return await self._processes.run(handler.source, active, self._on_progress, self._keep)
         finally:
             self._off_loop_count -= 1
@@ -602,14 +602,13 @@ class Executor:
             self._wake()
 
     def _show(self, active: _Active) -> None:
-        """It has begun, and goes on for a while."""
         active.shown = True
         self.started.append(active.run.job)
         self._tell()
 
     def _refuse(self, run: Run) -> None:
-        """The task was removed while its job waited here."""
-        why = Failure("TaskNotFound", f"this node has no task {run.header.task} any more")
+        """Dead-letter a job whose task was removed while the job was queued here."""
+        why = Failure("TaskNotFound", f"this node no longer has the task {run.header.task}")
         finished = Finished(run.job, run.attempt, Verdict.DEAD, Outcome(Status.FAILED, failure=why))
         report_run(run, finished)
         self.finished.append(finished)
@@ -618,7 +617,7 @@ class Executor:
     def _report(self, active: _Active, ending: Ending) -> None:
         run, stop = active.run, active.stop
         if stop is Status.TIMED_OUT and active.handler.mode == "thread" and isinstance(ending, Raised):
-            self._log.warning("%s timed out: its thread runs on", _name(run))
+            self._log.warning("%s timed out, but its thread keeps running", _name(run))
         if active.interrupted or (stop is None and self._is_cancelled_with_loop(ending)):
             # Whatever it returned or raised, it was not allowed to finish.
             self._log.info("· %s was interrupted because the node is stopping", _name(run))
@@ -627,7 +626,9 @@ class Executor:
             finished = active.handler.verdict(run, ending, stop, self._rng)
         if finished.verdict is Verdict.DONE and finished.outcome.failure is not None:
             self._log.warning(
-                "! %s has done its work, and has no result: %s", _name(run), printable(finished.outcome.failure.message)
+                "! %s succeeded, but its result was dropped: %s",
+                _name(run),
+                printable(finished.outcome.failure.message),
             )
         if not (active.reported or (isinstance(ending, Raised) and ending.reported)):
             report_run(run, finished)
@@ -637,14 +638,14 @@ class Executor:
         self._tell()
 
     def _is_cancelled_with_loop(self, ending: Ending) -> bool:
-        """Whether `asyncio.run` has cancelled all tasks. A worker can notice that before the node's own task does."""
+        """Return whether `asyncio.run` has cancelled all tasks. A worker can notice before the node's task does."""
         is_cancelled = isinstance(ending, Raised) and ending.failure.kind == "CancelledError"
         return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
 
     # --- deadlines ------------------------------------------------------------------------------------------------
 
     def _arm(self, at: float) -> None:
-        """Look at what runs at that time, or earlier."""
+        """Make sure that deadlines are checked no later than `at`."""
         if self._timer is not None:
             if self._timer_at <= at:
                 return
@@ -653,10 +654,11 @@ class Executor:
         self._timer = self._loop.call_later(max(0.0, at - time.monotonic()), self._look)
 
     def _look(self) -> None:
-        """Stop what has run too long."""
+        """Cancel the runs whose deadline has passed, and set the timer for the next deadline."""
         self._timer = None
         now = time.monotonic()
         earliest = math.inf
+        # Few runs are active, so a scan is cheap. A heap would keep entries for jobs that finished long ago.
         for active in self._active.values():
             deadline = active.deadline
             if deadline is not None and deadline <= now:
@@ -668,7 +670,7 @@ class Executor:
             self._arm(earliest)
 
     def _interrupt(self, active: _Active) -> float:
-        """Cancel the worker of a run; its `stop` says why. Returns when to do so again if it goes on."""
+        """Cancel the worker of a run. Return the time at which to cancel it again if it is still running."""
         active.worker.cancel()
         active.deadline = time.monotonic() + CANCEL_AGAIN_S
         return active.deadline
@@ -679,9 +681,9 @@ class Executor:
     # --- waiting for other jobs -----------------------------------------------------------------------------------
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
-        """While the body runs, the slot of the job that this code is in is another's; outside of a job: nothing.
+        """Return a context manager that frees the current job's slot. Outside a job it does nothing.
 
-        Where several parts of a job wait at once, its slot is gone until the last of them is through.
+        If several tasks of one job wait at once, the job takes a slot again when the last of them is done.
         """
         active = self._mine()
         return nullcontext() if active is None else self._without_slot(active)
@@ -696,10 +698,10 @@ class Executor:
 
     @contextmanager
     def waiting_sync(self) -> Generator[None]:
-        """The same for a job in a thread, called there.
+        """Free the slot of a job in a thread while the `with` block runs. Call this from that thread.
 
         Raises:
-            RuntimeError: on the loop's own thread, where waiting would stop what is waited for.
+            RuntimeError: It was called in the loop's thread, where blocking would deadlock.
         """
         if threading.get_ident() == self._thread_id and self._loop.is_running():
             raise RuntimeError("waiting here would block the event loop: await instead")
@@ -714,9 +716,9 @@ class Executor:
             self._come_back(active)
 
     def _come_back(self, active: Holder) -> None:
-        """In a thread: wait for a slot again. A job that was left behind goes on without."""
+        """Block the calling thread until its job has a slot again. An abandoned job continues without one."""
         coming: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._coming.add(coming)  # before the look, so that `close` sees it or is seen
+        self._coming.add(coming)  # before checking `_closed`, so that a concurrent `close` cannot miss it
         try:
             if not self._closed:
                 self._loop.call_soon_threadsafe(self._take_back, active, coming)
@@ -736,7 +738,7 @@ class Executor:
         task.add_done_callback(lambda _: _let_go(coming))
 
     def _mine(self) -> Holder | None:
-        """The run that this code is in, if it is one of this executor's and is not over."""
+        """Return the run that the calling code belongs to, if it is active in this executor."""
         running = RUNNING.get(None)
         return running if isinstance(running, Holder) and self._active.get(running.run.job) is running else None
 

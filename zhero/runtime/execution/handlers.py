@@ -1,16 +1,7 @@
-"""What an executor knows of a task, what a running job may ask, and how a call can end.
+"""The executor's view of a task: what to call, where to run it, and what to do when it fails.
 
-A `Handler` is all that is left of a task definition down here: what to call, how, and what to do when it fails.
-
-A call ends as an `Outcome` (it returned, the result is encoded) or as `Raised` (anything else). Both are plain data
-made where the call ran, be it on the loop, in a thread or in a child process: no exception object and no traceback
-with its frames travels. What is to become of the job is decided in one place, by `Handler.verdict`.
-
-`Running` is what the context variable of a job holds. `current()` makes a `Context` of it when asked, since most jobs
-never ask and a `Context` costs more than a whole no-op job may.
-
-Text of foreign exceptions is cut (`MESSAGE_MAX_LENGTH`, `TRACEBACK_MAX_BYTES`) and freed of lone surrogates, so that it
-can always be encoded; an exception whose `__str__` raises is described by its type.
+`Handler.decide_disposition` is the one place that decides whether a job is done, retried, snoozed or dead-lettered
+after its task has run.
 """
 
 from __future__ import annotations
@@ -48,22 +39,31 @@ from ...views.redaction import Veil
 from ..cron import in_zone
 
 TRACEBACK_MAX_BYTES = 16 * 1024
-"""Of a traceback; its end is kept, where the error is."""
+"""Size limit of a traceback. The end is kept, because it shows the error."""
 MESSAGE_MAX_LENGTH = 4 * 1024
-"""Characters of an exception's message; its beginning is kept."""
+"""Length limit of an exception message, in characters. The beginning is kept."""
 
 _OUR_MODULES = f"{__name__.partition('.')[0]}."
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """How long to wait before a job that failed runs again: exponential, shortened by chance.
+    """The delays between retries of a failed job: exponential backoff with jitter.
+
+    Pass an instance as the `backoff` option of a task. The delay after the n-th failed try is `first_ms * factor ** (n
+    - 1)`, capped at `max_ms` and then shortened by a random fraction of up to `jitter`. The values are validated when
+    the task is defined.
+
+    Example:
+        @zhero.task(retries=5, backoff=zhero.Backoff(first_ms=500, factor=3, max_ms=60_000))
+        def send_email(to: str) -> None: ...
 
     Attributes:
-        first_ms: after the first try.
-        factor: by how much each further wait is longer.
-        max_ms: no wait is longer.
-        jitter: the part of a wait, 0 to 1, that is up to chance, so that jobs that failed together do not return so.
+        first_ms: The delay before the first retry, in milliseconds.
+        factor: The multiplier for each further delay. It must be at least 1.
+        max_ms: The longest delay, in milliseconds.
+        jitter: The largest fraction of a delay that is randomly removed, from 0 to 1. Jitter keeps jobs that failed
+            together from being retried together.
     """
 
     first_ms: int = 1_000
@@ -72,7 +72,12 @@ class Backoff:
     jitter: float = 0.5
 
     def wait_ms(self, tries: int, rng: random.Random) -> int:
-        """The wait after that many tries."""
+        """Return the delay before the next retry, in milliseconds.
+
+        Args:
+            tries: The number of tries that have failed so far, starting at 1.
+            rng: The source of randomness for the jitter.
+        """
         try:
             base_ms = min(float(self.max_ms), self.first_ms * self.factor ** (tries - 1))
         except OverflowError:
@@ -82,13 +87,13 @@ class Backoff:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """How a child process finds the function of a task.
+    """The location from which a child process imports a task.
 
     Attributes:
-        module: its module; `__main__` is imported from its path as `__mp_main__`, as multiprocessing does.
-        path: the file of the module, for one that can't be imported by name.
-        attribute: dotted name, within the module, of a task object, a task class or a function.
-        name: of the task: what is looked for where the attribute is missing.
+        module: The module name. `__main__` is imported from its path as `__mp_main__`, as in multiprocessing.
+        path: The module's file, used if the module cannot be imported by name.
+        attribute: The dotted name of the task object, task class or function within the module.
+        name: The task name, which is searched for in the module if the attribute is missing.
     """
 
     module: str | None
@@ -99,15 +104,15 @@ class Source:
 
 @dataclass(slots=True)
 class Raised:
-    """A call that ended without a result.
+    """The result of a task call that did not return a value.
 
     Attributes:
-        failure: what was raised, as text.
-        then: "retry" while tries are left, "snooze" costs no try, "rest" is that for all jobs with its limits, "dead":
-            never again.
-        status: how the run ended.
-        delay_ms: the wait before the next run; None: by the backoff.
-        reported: whether middleware in a child process has sent the error to an error tracker.
+        failure: The exception, as text.
+        action: What to do with the job. "retry" retries it if tries are left. "snooze" runs it again without using a
+            try. "rest" snoozes it and also pauses all jobs that share its limits. "dead" never runs it again.
+        status: The status of the run.
+        delay_ms: The delay before the next run, or None to use the task's backoff.
+        reported: Whether middleware in a child process has sent the error to an error tracker.
     """
 
     failure: Failure
@@ -118,11 +123,11 @@ class Raised:
 
 
 class Final(BaseException):
-    """The options of a task say that after this error its job is not to run again.
+    """A wrapper for an exception that the task's options exclude from retries.
 
     Attributes:
-        error: what was raised.
-        status: how the run has ended.
+        error: The exception that the task raised.
+        status: The status of the run.
     """
 
     def __init__(self, error: Exception, status: Status) -> None:
@@ -132,23 +137,26 @@ class Final(BaseException):
 
 
 Ending = Outcome | Raised
-"""How a call ended; an `Outcome` is always that of a success."""
+"""The result of a task call. An `Outcome` here always means success."""
 Attempt = Ending | Awaitable[Any]
-"""What came of calling a plain function: a decorator around a coroutine function returns what is to be awaited."""
+"""The result of calling a plain function, which returns an awaitable if it wraps a coroutine function."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handler:
-    """A task, as far as running it goes.
+    """The parts of a task definition that the executor needs.
 
     Attributes:
-        mode: "async" on the loop, "thread", or "process" (`source` says how the child finds it).
-        call: takes the params and runs the task; for "async" it returns an awaitable. The node is bound already.
-        timeout_ms: how long a run may take; None: for ever.
-        retries: how many runs may follow a failed first one.
-        sensitive: names of params whose values are kept out of what others are told.
-        zone: in which its calendar is; empty: it runs by none.
-        polls_stop: whether the call watches `Running.stop` and ends itself, so that it can be stopped in a thread.
+        mode: Where the task runs: on the loop ("async"), in a "thread" or in a child "process".
+        call: Runs the task with a dict of arguments; the node is already bound. In "async" mode it returns an
+            awaitable.
+        timeout_ms: The time limit of one run, or None for no limit.
+        retries: The number of runs that may follow a failed first run.
+        source: The location from which a child process imports the task.
+        sensitive: The names of the parameters whose values are redacted from failures and progress.
+        zone: The time zone of the task's cron expression, or "" if it has none.
+        polls_stop: Whether the call watches `RunningJob.stop` and exits by itself, so that it can be stopped in a
+            thread.
     """
 
     name: str
@@ -163,11 +171,11 @@ class Handler:
     polls_stop: bool = False
 
     def verdict(self, run: Run, ending: Ending, stop: Status | None, rng: random.Random) -> Finished:
-        """What is to become of a job whose run ended so.
+        """Decide what happens to a job after a run, and return the report for its primary.
 
         Args:
-            stop: what it was told to stop for: CANCELLED (a result counts all the same, anything else is its end) or
-                TIMED_OUT (whatever it did then came too late); or None.
+            stop: Why the run was asked to stop, or None. After CANCELLED, a returned value still counts as success, and
+                an exception cancels the job. After TIMED_OUT, the result is ignored.
         """
         if self.sensitive and ending.failure is not None:
             ending = replace(ending, failure=_veiled(ending.failure, run.params, self.sensitive))
@@ -192,17 +200,18 @@ class Handler:
         return Finished(run.job, run.attempt, Verdict.RETRY, outcome, delay_ms)
 
 
-# --- the job that runs --------------------------------------------------------------------------------------------
+# --- the current job --------------------------------------------------------------------------------------------------
 
 
 class Running:
-    """A run in progress.
+    """The state of a run in progress.
 
     Attributes:
-        stop: why it must end early, or None.
-        interrupted: whether it must end because the node is stopping. Its outcome is then ignored.
-        zone, sensitive: as in its `Handler`.
-        reported: whether middleware has sent its error to an error tracker.
+        stop: The reason why the run must stop early, or None.
+        interrupted: Whether it must stop because the node is stopping. Its outcome is then ignored.
+        zone: The time zone of the task's cron expression, or "".
+        sensitive: The names of the parameters whose values are redacted.
+        reported: Whether middleware has sent the run's error to an error tracker.
     """
 
     __slots__ = ("interrupted", "node", "reported", "run", "sensitive", "stop", "zone")
@@ -216,7 +225,7 @@ class Running:
         self.stop: Status | None = None
 
     def veil(self) -> Veil | None:
-        """Return the redactor for the sensitive params of this run, or None if it has none."""
+        """Return the redactor for the sensitive arguments of this run, or None if it has none."""
         if not self.sensitive:
             return None
         values = decoded(self.run.params)
@@ -224,26 +233,38 @@ class Running:
 
 
 Report = Callable[[Running, Progress], None]
-"""Takes what a run says of how far it is. Called from any thread, as often as the run likes."""
+"""A function that receives a run's progress. It may be called from any thread, at any rate."""
 
 
 Keep = Callable[[Running, bytes], "concurrent.futures.Future[str]"]
-"""Keeps what a run saves; the result says why it was not kept, and is empty if it was."""
+"""A function that stores a run's checkpoint. Its future resolves to an error message, or to "" on success."""
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The job that runs, as `zhero.current()` shows it.
+    """Information about the current job, returned by `zhero.current()`.
+
+    Task code also uses it to report progress, to save checkpoints and to check for cancellation. Do not create
+    instances yourself.
+
+    Example:
+        @zhero.task(retries=3)
+        async def export(pages: int) -> None:
+            job = zhero.current()
+            for page in range(job.saved or 0, pages):
+                await export_page(page)
+                await job.save(page + 1)
+                job.progress(page + 1, pages)
 
     Attributes:
-        job_id: the id that the application gave it (`options(id=...)`), else 32 hexadecimal digits.
-        task: name of the task.
-        attempt: number of this start, from 1.
-        tries: how many starts count against `retries`, this one included.
-        epoch: how often the home of the job has changed; the first part of `token`.
-        number: the round, for a periodic task, growing with each; else 0.
-        enqueued_at_ms: when it was enqueued, ms since the epoch.
-        node: the `Node` that runs it; None in a child process.
+        job_id: The id that the application chose with `options(id=...)`, or else 32 hexadecimal digits.
+        task: The name of the task.
+        attempt: The number of this run, starting at 1. Every start of the job increases it.
+        tries: The number of runs that count against `retries`, including this one.
+        epoch: A counter that increases when another node takes over the job. It is the first part of `token`.
+        number: For a periodic task, the number of this occurrence, which increases with each one. Otherwise 0.
+        enqueued_at_ms: The time at which the job was enqueued, in milliseconds since the Unix epoch.
+        node: The `Node` that runs the job, or None in a child process.
     """
 
     job_id: str
@@ -260,59 +281,76 @@ class Context:
 
     @property
     def token(self) -> tuple[int, int]:
-        """The fencing token, an ordered pair: a later run of this job has a greater one, wherever it runs.
+        """The fencing token `(epoch, attempt)`. A later run of this job has a greater token, on any node.
 
-        A run that was given up (its node was paused or cut off) may still write. A store that keeps the greatest token
-        it has seen of a job can refuse that, in one statement:
+        A run that the cluster has given up on, because its node was paused or disconnected, may still write data. A
+        database that stores the greatest token of each job can reject such writes in one statement:
 
             UPDATE invoices SET state = 'paid', epoch = :epoch, attempt = :attempt
             WHERE job = :job AND (epoch, attempt) <= (:epoch, :attempt)
 
-        If no row was changed, a later run was here. Tokens of different jobs say nothing about one another.
+        If no row is updated, a later run has already written. Tokens of different jobs are not comparable.
         """
         return self.epoch, self.attempt
 
     @property
     def headers(self) -> dict[str, str]:
-        """What travels with the job beside its params, name -> text: see `zhero.Middleware`. The same in each run."""
+        """A copy of the text headers that were attached to the job at enqueue time. See `zhero.Middleware`.
+
+        Every run of the job sees the same headers.
+        """
         return dict(self._running.run.header.carried)
 
     @property
     def planned_at(self) -> datetime | None:
-        """The time of day that this run stands for, in the zone of its task; None: the task has no `cron`.
+        """The scheduled time of this run in the task's time zone, or None if the task has no `cron` option.
 
-        It is the same however late the run begins, and in each of its tries: what a report of "yesterday" counts from.
+        The value does not change if the run starts late or is retried. Use it in place of the current time, for example
+        to work out "yesterday" for a daily report.
         """
         at_ms = planned_at_ms(self.number)
         return in_zone(at_ms, self._running.zone or "UTC") if at_ms else None
 
     @property
     def cancelled(self) -> bool:
-        """Whether the job is to stop. Only a job in a thread needs to ask; nothing else can end it."""
+        """Whether the job has been asked to stop.
+
+        A job that runs in a thread cannot be interrupted, so it should check this regularly and exit. Coroutines are
+        cancelled and child processes are killed, so they need not check.
+        """
         return self._running.stop is not None
 
     @property
     def saved(self) -> Any:
-        """What this run or an earlier one of this job has saved last; None: nothing."""
+        """The latest checkpoint that this run or an earlier run of the job saved, or None if there is none."""
         saved = self._running.run.saved
         return decode(saved) if saved else None
 
     async def save(self, state: object) -> None:
-        """Keep this for the next run of the job: where it is to go on if this one fails, or its node dies.
+        """Save a checkpoint, from which the next run can continue if this run fails or its node dies.
 
-        When it returns, there are as many copies of it as of the job. It takes the place of what was saved before.
+        The checkpoint replaces the previous one and is available as `saved`. When this call returns, it has as many
+        replicas as the job itself. In a plain function, use `save_sync`.
 
         Args:
-            state: plain data, as params are, of at most 16 KiB.
+            state: Any value that is valid as a task argument, of at most 16 KiB when encoded.
 
         Raises:
-            ParamsInvalid: it can't be sent, or is too large.
-            NotRunning: this run counts no more: the job was given to another node, or has ended.
+            ParamsInvalid: The state cannot be encoded or is too large.
+            NotRunning: This run is stale: the job has finished or was reassigned to another node.
         """
         _check_kept(await asyncio.wrap_future(self._to_keep(state)))
 
     def save_sync(self, state: object) -> None:
-        """`save` for a plain function."""
+        """Save a checkpoint from a plain function, and block until it is replicated. See `save`.
+
+        Args:
+            state: Any value that is valid as a task argument, of at most 16 KiB when encoded.
+
+        Raises:
+            ParamsInvalid: The state cannot be encoded or is too large.
+            NotRunning: This run is stale: the job has finished or was reassigned to another node.
+        """
         future, node = self._to_keep(state), self._running.node
         _check_kept(future.result() if node is None else node.wait(future, None))
 
@@ -320,25 +358,25 @@ class Context:
         data = encode(state, "state")
         if len(data) > SAVED_MAX_BYTES:
             raise ParamsInvalid(
-                f"state has {len(data)} bytes, more than {SAVED_MAX_BYTES}: store it, and save its place"
+                f"state has {len(data)} bytes, more than {SAVED_MAX_BYTES}: store it elsewhere and save its key"
             )
         if self._keep is None:
-            raise NotRunning("this job runs in no node, so nothing can keep what it saves")
+            raise NotRunning("cannot save a checkpoint: this job is not running on a node")
         return self._keep(self._running, data)
 
     def progress(self, done: int, total: int = 0, text: str = "") -> None:
-        """Say how far the job is: `node.job(id)`, lists and `zhero job` show it while it runs.
+        """Report the job's progress. `node.job(id)`, job lists and `zhero job` show it while the job runs.
 
-        It may be called as often as is convenient, from any thread: the others hear the latest a few times a second.
-        Nothing is kept of it when the run has ended.
+        Call this as often as you like, from any thread. Only the latest value is sent, a few times a second. Progress
+        is discarded when the run finishes.
 
         Args:
-            done: so much of it, as a whole number.
-            total: of so much; 0: it is not known.
-            text: what it is at; the first 200 characters count.
+            done: The number of completed units of work.
+            total: The total number of units, or 0 if it is unknown.
+            text: A description of the current activity. It is cut to 200 characters.
 
         Raises:
-            ParamsInvalid: these are no such numbers, or that is no text.
+            ParamsInvalid: `done` or `total` is not a non-negative integer in range, or `text` is not a string.
         """
         for name, value in (("done", done), ("total", total)):
             if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= NUMBER_MAX:  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
@@ -346,22 +384,22 @@ class Context:
                     f"progress: {name}={value!r}: give a whole number, as in progress(40, 200, 'page 40')"
                 )
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ParamsInvalid(f"progress: text={text!r}: give a text")
+            raise ParamsInvalid(f"progress: text={text!r}: give a string")
         if self._report is not None:
             said = _sound(text[:PROGRESS_TEXT_MAX_LENGTH])[:PROGRESS_TEXT_MAX_LENGTH]
             self._report(self._running, Progress(int(done), int(total), said))
 
 
 RUNNING: ContextVar[Running] = ContextVar("zhero_running")
-"""Set in the context of each job, and so in that of all it starts."""
+"""The current job. It is set in each job's context, so asyncio tasks that the job starts inherit it."""
 REPORT: ContextVar[Report] = ContextVar("zhero_report")
-"""The same: whom the job tells how far it is."""
+"""The callback that receives the current job's progress."""
 KEEP: ContextVar[Keep] = ContextVar("zhero_keep")
-"""The same: who keeps what it saves."""
+"""The callback that stores the current job's checkpoints."""
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
-"""Set during `task.run()`. It is separate from `RUNNING` because an inline call occupies no worker slot."""
+"""The context during `task.run()`. It is separate from `RUNNING` because an inline call occupies no worker slot."""
 PROGRESS_S = 0.25
-"""So often others hear how far a run is."""
+"""Minimum time between the progress updates that are sent for a run."""
 
 
 def pending_save() -> concurrent.futures.Future[str]:
@@ -389,7 +427,7 @@ def redacted(text: str) -> str:
 
 
 def current_or_none() -> Context | None:
-    """The job that this code runs in, or None outside of one."""
+    """Return the context of the current job, or None outside a job."""
     running = RUNNING.get(None)
     if running is None:
         return None
@@ -410,10 +448,19 @@ def current_or_none() -> Context | None:
 
 
 def current() -> Context:
-    """The job that this code runs in.
+    """Return the `Context` of the job that the calling code runs in.
+
+    This works in the task function, in everything that it calls, and in asyncio tasks that it starts. A thread that the
+    job starts has a current job only if it runs in a copy of the job's `contextvars` context, as with
+    `asyncio.to_thread`.
+
+    Example:
+        @zhero.task(retries=3)
+        def charge(order: int) -> None:
+            payments.charge(order, idempotency_key=zhero.current().job_id)
 
     Raises:
-        NotRunning: it runs in none.
+        NotRunning: The calling code is not running in a job or in `task.run()`.
     """
     context = current_or_none() or INLINE.get(None)
     if context is None:
@@ -424,11 +471,14 @@ def current() -> Context:
     return context
 
 
-# --- how calls end ------------------------------------------------------------------------------------------------
+# --- results of task calls --------------------------------------------------------------------------------------------
 
 
 def attempted(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> Attempt:
-    """Decode, call, encode: a whole run of a plain function, unless it returns an awaitable. Never raises."""
+    """Decode the arguments, call a plain function and encode its result. Never raise.
+
+    If the function returns an awaitable, return that unchanged.
+    """
     values = decoded(params)
     if isinstance(values, Raised):
         return values
@@ -440,18 +490,22 @@ def attempted(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_b
 
 
 def decoded(params: bytes) -> dict[str, Any] | Raised:
-    """The params of a run; what can't be read now will not be readable later either."""
+    """Decode a run's arguments. If they are invalid, dead-letter the job, because a retry would not help."""
     try:
         values = decode(params)
     except ParamsInvalid as error:
         return Raised(failure(error), "dead")
     if not isinstance(values, dict):
         return Raised(Failure("ParamsInvalid", f"params are a {type(values).__name__}, not a dict"), "dead")
-    return values  # pyright: ignore[reportUnknownVariableType]  # keys: what encode was given
+    return values  # pyright: ignore[reportUnknownVariableType]  # the keys are parameter names
 
 
 def returned(value: object, result_max_bytes: int) -> Ending:
-    """The ending of a call that returned. What it did is done, also if its result can't be sent: then that is told."""
+    """Encode a task's return value.
+
+    If it cannot be encoded or is too large, the job still succeeds, because its work is done. The outcome then has a
+    failure in place of the value.
+    """
     if value is None:
         return SUCCEEDED
     try:
@@ -460,14 +514,15 @@ def returned(value: object, result_max_bytes: int) -> Ending:
         return replace(SUCCEEDED, failure=Failure(type(error).__name__, str(error)))
     if len(result) > result_max_bytes:
         text = (
-            f"the result has {len(result)} bytes, more than the {result_max_bytes} allowed: store it, return its place"
+            f"the result has {len(result)} bytes, more than the {result_max_bytes} allowed: "
+            "store it elsewhere and return its key"
         )
         return replace(SUCCEEDED, failure=Failure("ResultTooLarge", text))
     return Outcome(Status.SUCCEEDED, result)
 
 
 def raised(error: BaseException) -> Raised:
-    """The ending of a call that raised, be it an error or a signal of `zhero.errors`."""
+    """Convert an exception from a task into a result, honoring `Retry`, `Snooze` and `Discard`."""
     if isinstance(error, Final):
         return Raised(failure(error.error), "dead", error.status)
     try:
@@ -486,17 +541,17 @@ def raised(error: BaseException) -> Raised:
 
 
 def span_ms(span: float | timedelta) -> int:
-    """A wait that a task asks for, in ms, rounded up.
+    """Convert the `run_in` of a `Retry` or `Snooze` to milliseconds, rounding up.
 
     Raises:
-        ValueError: it is none, is negative or is longer than ten years.
+        ValueError: The value is not a duration, is negative, or exceeds ten years.
     """
     if isinstance(span, timedelta):
         span_ms = -(-span // timedelta(milliseconds=1))
     elif isinstance(span, bool) or not isinstance(span, int | float) or not math.isfinite(span):  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
-        raise ValueError(f"run_in={span!r} is no span: give seconds as a number, or a timedelta")
+        raise ValueError(f"run_in={span!r} is not a duration: give seconds as a number, or a timedelta")
     else:
-        # What a product of floats is above the whole number that was meant is no reason to round up.
+        # Round to six digits first, so that floating-point error does not add a millisecond.
         span_ms = math.ceil(round(min(max(span, -1), SPAN_MAX_MS) * 1000, 6))
     if not 0 <= span_ms <= SPAN_MAX_MS:
         raise ValueError(f"run_in={span!r} must be between 0 and ten years")
@@ -504,19 +559,19 @@ def span_ms(span: float | timedelta) -> int:
 
 
 def failure(error: BaseException) -> Failure:
-    """An exception as text."""
+    """Convert an exception into its type name, message and traceback, even if its `__str__` raises."""
     try:
         message = str(error)
     except Exception:
-        message = f"a {type(error).__name__} whose text can't be had"
-    # Where a task says by itself what is to become of its job, there is no fault to look for; but its cause is told.
+        message = f"unprintable {type(error).__name__}: its __str__ raised an exception"
+    # A signal such as `Retry` is intentional and needs no traceback, unless another exception caused it.
     is_said = isinstance(error, Signal) and error.__cause__ is None and error.__context__ is None
     trace = "" if is_said else _traceback_text(error)
     return Failure(type(error).__name__, _sound(message[:MESSAGE_MAX_LENGTH]), trace)
 
 
 def _veiled(failure: Failure, params: bytes, sensitive: Collection[str]) -> Failure:
-    """The failure of a run without the values of these params."""
+    """Return the failure with the values of the sensitive arguments redacted."""
     values = decoded(params)
     if isinstance(values, Raised):
         return failure
@@ -529,7 +584,7 @@ def _veiled(failure: Failure, params: bytes, sensitive: Collection[str]) -> Fail
 
 
 def veiled_progress(progress: Progress, params: bytes, sensitive: Collection[str]) -> Progress:
-    """The same without the values of these params."""
+    """Return the progress update with the values of the sensitive arguments redacted."""
     values = decoded(params)
     if not progress.text or isinstance(values, Raised):
         return progress
@@ -541,14 +596,14 @@ def veiled_progress(progress: Progress, params: bytes, sensitive: Collection[str
 def _traceback_text(error: BaseException) -> str:
     try:
         shown = traceback.format_exception(type(error), error, _from_foreign_code(error.__traceback__))
-    except Exception as fault:  # formatting calls code of the exception
+    except Exception as fault:  # formatting runs the exception's own code
         return f"(no traceback: formatting it raised {type(fault).__name__})"
     data = "".join(shown).encode(errors="backslashreplace")
     return data[-TRACEBACK_MAX_BYTES:].decode(errors="ignore")
 
 
 def _from_foreign_code(trace: TracebackType | None) -> TracebackType | None:
-    """The traceback without our own frames above the task's; all of it if there are none but ours."""
+    """Return the traceback without zhero's outer frames, or unchanged if all of its frames are zhero's."""
     foreign = trace
     while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_OUR_MODULES):
         foreign = foreign.tb_next

@@ -1,9 +1,9 @@
-"""The main module of a program, imported once more in a child process to find a task there.
+"""Import the program's main module in a child process, to find a task that is defined there.
 
-It is run under the name `__mp_main__`, as multiprocessing does it, so that nothing below `if __name__ == "__main__"`
-happens again. A program without that line would start its node once more, which would start children of its own, and so
-on. So a node or client that is started meanwhile ends the import instead: what stands above is there by then, and the
-task with it. Where multiprocessing imports the program, for a pool of the application, the import fails and says why.
+As in multiprocessing, the module runs under the name `__mp_main__`, so code under `if __name__ == "__main__"` is
+skipped. A program without that guard would start another node, which would start more children, and so on. To prevent
+that, starting a node or client during the import stops the import; the task has been defined by then. If
+multiprocessing itself imports the program for one of the application's pools, the import fails with an explanation.
 """
 
 from __future__ import annotations
@@ -18,52 +18,53 @@ from ...logger import LOG
 
 NAME = "__mp_main__"
 
-GUARD = 'put what starts it below `if __name__ == "__main__":`'
+GUARD = 'move the startup code under `if __name__ == "__main__":`'
 
 _log = LOG
-_importing: list[str] = []  # the path of the program, while it is imported here
+_importing: list[str] = []  # the program's path while `import_main` runs
 
 
 class ProgramReached(BaseException):
-    """The import of a main module has come to where the program begins."""
+    """Raised to stop the import of a main module at the point where it starts a node or client."""
 
 
 def refuse_while_imported() -> None:
-    """Called by whatever a program starts once, and not again in its child processes.
+    """Check that the program is not merely being imported. Call this before starting a node or client.
 
     Raises:
-        ProgramReached, NotRunning: the program is only being imported.
+        StopMainImport: A zhero child process is importing the program.
+        NotRunning: A multiprocessing child is importing the program.
     """
     if _importing:
         raise ProgramReached(_importing[0])
-    multiprocessing = sys.modules.get("multiprocessing.process")  # where it is not there, it has not started us
+    multiprocessing = sys.modules.get("multiprocessing.process")  # if it is not imported, it did not start this process
     if multiprocessing is not None and getattr(multiprocessing.current_process(), "_inheriting", False):
         raise NotRunning(
-            "this process was started by multiprocessing, which imports the program first, and that starts a node or "
-            f"client each time: {GUARD}"
+            "this process was started by multiprocessing, which imports the main module, and that import starts a "
+            f"node or client: {GUARD}"
         )
 
 
 def started_as() -> str | None:
-    """The name by which `python -m` started this program; None: it was started by its path."""
+    """Return the module name that was given to `python -m`, or None if the program was started by path."""
     return getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", None)
 
 
 def import_main(path: str, name: str | None) -> ModuleType:
-    """The program, as the main module of this process.
+    """Import the program at `path` and install it as the main module of this process.
 
     Args:
-        name: what `started_as` says in the process that was started.
+        name: The result of `main_module_name` in the parent process.
 
     Raises:
-        TaskNotFound: it is no Python file.
-        Exception: whatever it raises.
+        TaskNotFound: The path is not a Python file.
+        Exception: Any error that the module raises.
     """
     spec = importlib.util.spec_from_file_location(NAME, path)
     if spec is None or spec.loader is None:
-        raise TaskNotFound(f"{path} is no Python file that a child process can import")
+        raise TaskNotFound(f"{path} is not a Python file that a child process can import")
     module = importlib.util.module_from_spec(spec)
-    # By these its relative imports work, and multiprocessing finds it for the children of a child.
+    # Relative imports need these, and multiprocessing uses them to find the module for its own children.
     module.__spec__ = None if name is None else importlib.util.find_spec(name)
     module.__package__ = None if module.__spec__ is None else module.__spec__.parent
     before = sys.modules.get("__main__")
@@ -73,11 +74,11 @@ def import_main(path: str, name: str | None) -> ModuleType:
         spec.loader.exec_module(module)
     except ProgramReached:
         _log.warning(
-            "! %s starts its node whenever it is imported, and so in each child process, where that is left out: %s",
+            "! %s starts a node on import, so child processes stop importing it at that line: %s",
             os.path.basename(path),
             GUARD,
         )
-    except SystemExit:  # at the end of a program, which may have caught the other
+    except SystemExit:  # the program may have caught StopMainImport and then exited
         pass
     except BaseException:
         del sys.modules[NAME]

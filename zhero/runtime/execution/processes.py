@@ -1,20 +1,18 @@
-"""Child processes for jobs that need a core of their own, or that must be killable.
+"""A pool of child processes for jobs that need their own CPU core or must be killable.
 
-A pool of our own, because a job that ran out of time has to be killed, and alone: `concurrent.futures` breaks the
-whole pool when one child dies, and takes no child back. A child is started when none is idle, kept, and taken again,
-the one used last first; as whoever calls `run` holds a slot of the executor, there are at most as many as slots.
+`concurrent.futures` does not fit: a job that times out must be killed on its own, but that pool breaks as a whole when
+one child dies. Here a child is started when none is idle, and the most recently used child is reused first. Each caller
+of `run` holds an executor slot, so there are at most as many children as slots.
 
-All children are started by one thread that lives as long as they do, because the kernel's "kill it when its parent
-dies" means the *thread* that started it. The same thread waits for children that have ended, so the loop never does.
+One long-lived *spawner* thread starts all children, because Linux sends the parent-death signal when the *thread* that
+started a process exits. The spawner also reaps children, so the loop never blocks on them.
 
-A child lives in a process group of its own: Ctrl-C in the terminal does not reach it, and what its job has started
-is killed with it. How the two talk is told in `child`; here the loop's end of the connection is one `asyncio.Protocol`.
+Each child has its own process group, so Ctrl-C does not reach it, and killing it also kills its job's subprocesses.
+`child.py` describes the protocol.
 
-    idle --ask--> busy --answer--> idle
-      \\             \\--- end of connection: crashed, the exit code says how
-       \\-------------\\-- kill: the connection is aborted, the thread waits for the end
-
-Invariant: a process is in `_processes` from its start until it has been waited for.
+    idle --request--> busy --result--> idle
+    busy: connection closed  ->  the job has crashed, and the exit code says how
+    idle or busy: kill       ->  the connection is aborted, and the spawner reaps the process
 """
 
 from __future__ import annotations
@@ -47,9 +45,9 @@ from .child import (
 from .handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Ending, Keep, Raised, Report, Running, Source
 
 END_MAX_S = 1.0
-"""How long a child that hung up may take to end by itself, so that its exit code is its own."""
+"""Time for a child that has closed its connection to exit with its own exit code before it is killed."""
 ANSWER_EXTRA_BYTES = TRACEBACK_MAX_BYTES + 4 * MESSAGE_MAX_LENGTH + 4 * 1024
-"""What an answer may have beyond the result."""
+"""Space in a child's message beyond the result, for an error message and a traceback."""
 
 _START = "from zhero.runtime.execution.child import main; main()"
 
@@ -57,7 +55,7 @@ Process = subprocess.Popen[bytes]
 
 
 class Processes:
-    """Runs calls in child processes, for coroutines of one loop."""
+    """The child processes of one executor. Use it only on that executor's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, result_max_bytes: int) -> None:
         self._loop = loop
@@ -66,7 +64,7 @@ class Processes:
         self._interpreter = _find_interpreter()
         self._has_warned_of_deletion = False
         self._keeper: WorkerThread | None = None
-        self._processes: set[Process] = set()  # the keeper's
+        self._processes: set[Process] = set()  # started and not yet reaped; used only by the spawner thread
         self._children: set[_Child] = set()
         self._idle: list[_Child] = []
         self._outdated: set[_Child] = set()
@@ -78,10 +76,11 @@ class Processes:
         If a deploy has deleted the task's code or the interpreter, the job is snoozed so that another node can run it.
 
         Args:
-            report, keep: take what the job says of itself meanwhile.
+            on_progress: Receives the job's progress updates.
+            on_save: Stores the job's checkpoints.
 
         Raises:
-            OSError: no process can be started.
+            OSError: No process can be started.
         """
         snooze = None if self._idle else snooze_if_deleted(self._interpreter)
         ending = snooze or await self._run_in_child(source, running, report, keep)
@@ -109,14 +108,14 @@ class Processes:
         return ending
 
     def renew(self) -> None:
-        """Code has changed: let children that hold the old one end, busy ones after their job."""
+        """Kill the existing children, which hold outdated code. Busy ones finish their current job first."""
         self._outdated.update(self._children)
         for child in self._idle:
             child.kill()
         self._idle.clear()
 
     async def close(self) -> None:
-        """Kill all children; at return they are gone, and so is the thread."""
+        """Kill all children, and wait until they and the spawner thread have exited."""
         self._closed = True
         if self._keeper is None:
             return
@@ -148,7 +147,7 @@ class Processes:
         return child
 
     def _unwanted(self, starting: asyncio.Future[tuple[Process, socket.socket]]) -> None:
-        """A child came after whoever started it had been cancelled."""
+        """Kill a child whose start completed after its caller was cancelled."""
         if starting.cancelled() or starting.exception() is not None:
             return
         process, connection = starting.result()
@@ -158,7 +157,7 @@ class Processes:
             self._keeper.run(partial(self._bury, process))
 
     def _lost(self, child: _Child) -> None:
-        """The connection to a child has ended, and so has the child, or it soon will."""
+        """Remove and reap a child whose connection has closed."""
         if child not in self._children:
             return
         self._children.discard(child)
@@ -169,7 +168,7 @@ class Processes:
             ended = self._keeper.run(partial(self._bury, child.process))
             ended.add_done_callback(lambda ended: child.crashed(ended.result()))
 
-    # --- in the keeper --------------------------------------------------------------------------------------------
+    # --- in the spawner thread ----------------------------------------------------------------------------------------
 
     def _spawn(self) -> tuple[Process, socket.socket]:
         # A deploy tool may have deleted the working directory, or replaced it with a new one at the same path.
@@ -194,7 +193,7 @@ class Processes:
         return process, ours
 
     def _bury(self, process: Process) -> int:
-        """Wait for the end of a process. Returns its exit code, or less than 0: minus the signal that killed it."""
+        """Wait for a process, killing it if it lingers. Return its exit code, or minus the number of its signal."""
         try:
             process.wait(END_MAX_S)
         except subprocess.TimeoutExpired:
@@ -212,7 +211,7 @@ class Processes:
 
 
 class _Child(asyncio.Protocol):
-    """A child, as the loop sees it: at most one question at a time, and its answer."""
+    """The node's end of the connection to one child, which runs at most one job at a time."""
 
     def __init__(
         self,
@@ -228,10 +227,10 @@ class _Child(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
         self._answer: asyncio.Future[Ending] | None = None
-        self._asked: tuple[Running, Report, Keep] | None = None  # of the question that is open
+        self._asked: tuple[Running, Report, Keep] | None = None  # the current job and its callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # that of uvloop is no subclass
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
 
     def tell(self, frame: bytes) -> None:
         if self._transport is not None:
@@ -255,11 +254,11 @@ class _Child(asyncio.Protocol):
                 return
             try:
                 if len(self._received) < end or self._answer is None or self._asked is None:
-                    raise ValueError("more than an answer")
+                    raise ValueError("oversized or unexpected message from the child")
                 told = unpack_told(bytes(self._received[HEAD_BYTES:end]))
                 if len(self._received) != end and isinstance(told, Outcome | Raised):
-                    raise ValueError("the same")
-            except (ValueError, TypeError):  # a job wrote to a descriptor that is not its own
+                    raise ValueError("extra data after the job's result")
+            except (ValueError, TypeError):  # a job has written to the connection's descriptor
                 self.kill()
                 return
             del self._received[:end]
@@ -275,7 +274,7 @@ class _Child(asyncio.Protocol):
                 answer.set_result(told)
 
     def _on_kept(self, number: int, kept: concurrent.futures.Future[str]) -> None:
-        """What the job saves is kept, or why not; in whatever thread that is known."""
+        """Send the outcome of a save request to the child. This may be called from any thread."""
         error = kept.exception()
         answer = pack_kept(number, kept.result() if error is None else str(error) or type(error).__name__)
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -285,7 +284,7 @@ class _Child(asyncio.Protocol):
         self._tell_lost(self)
 
     def crashed(self, code: int) -> None:
-        """It has ended; if it still owed an answer, this is the one."""
+        """Report the current job, if there is one, as crashed because the process has exited."""
         if self._answer is not None and not self._answer.done():
             text = f"the child process that ran the job {_told(code)}"
             self._answer.set_result(Raised(Failure("JobCrashed", text), status=Status.CRASHED))
@@ -308,11 +307,11 @@ def _working_directory(last_known: str) -> str:
 
 
 def _kill(process: Process) -> None:
-    """Kill a process with its group; one that has ended already, and been waited for, is let alone."""
+    """Kill a process and its process group, unless the process has already exited."""
     if process.poll() is None:
         try:
             os.killpg(process.pid, signal.SIGKILL)
-        except (ProcessLookupError, PermissionError):  # it is not a leader yet, or has just ended
+        except (ProcessLookupError, PermissionError):  # it has no process group yet, or has just exited
             process.kill()
 
 

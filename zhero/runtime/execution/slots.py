@@ -1,16 +1,15 @@
-"""Room for so many jobs at once, and who gets it next.
+"""Limit how many jobs run at once, and decide which job gets the next free slot.
 
-A worker holds a slot while it runs jobs, and is parked without one while there is nothing to do. A job that waits for
-another one's result gives its slot back meanwhile and takes one again at the end, before any new job does: or with one
-slot the two would wait for each other for ever.
+A worker holds a slot while it runs jobs, and is parked without one when there is no work. A job that waits for another
+job's result frees its slot; otherwise, with one slot, the two would deadlock. Afterwards it gets a slot again, ahead of
+any new job.
 
-    slots = free + held by workers + promised to whom they were granted
+A slot is granted by resolving a future. From that moment the waiter owns the slot, and must release it if it can no
+longer use it:
 
-A slot that is granted is a future that is done; whoever waits for it owns the slot from that moment, and has to release
-it if he can't use it any more. A run that was told to stop goes on without a slot: it is to unwind, and must not have
-to wait for that until others end.
+    slots = free + held by workers + granted to waiters
 
-Invariant: at most `count` jobs run that neither wait nor were told to stop.
+Invariant: at most `count` jobs run, not counting those that wait for other jobs or have been asked to stop.
 """
 
 from __future__ import annotations
@@ -24,9 +23,12 @@ from .handlers import Running
 
 
 class Holder(Running):
-    """A run, as far as slots go.
+    """A run with its slot state.
 
-    slot: whether it has one, as it does at first; waits: how many parts of it wait for other jobs; ended: it is over.
+    Attributes:
+        has_slot: Whether the run holds a slot, as it does at the start.
+        wait_count: The number of its tasks or threads that are waiting for other jobs.
+        is_finished: Whether the run has finished.
     """
 
     __slots__ = ("ended", "slot", "waits")
@@ -40,10 +42,10 @@ class Slots:
     """The slots of an executor.
 
     Args:
-        count: how many.
-        queue: what is to be run.
-        hire: makes a worker, which holds a slot from the start.
-        changed: told when `waiting_count` changes.
+        count: The number of slots.
+        queue: The runs that are waiting to start.
+        start_worker: Starts a worker, which holds a slot from the beginning.
+        on_waiting_changed: Called when `waiting_count` changes.
     """
 
     def __init__(
@@ -65,12 +67,12 @@ class Slots:
         self._closed = False
 
     def close(self) -> None:
-        """Nothing more is run. Who waits for a slot is let go on as workers end and release theirs."""
+        """Drop the queued runs. Jobs that wait for a slot resume as exiting workers release theirs."""
         self._closed = True
         self._queue.clear()
 
     def employ(self) -> None:
-        """Give a free slot to a worker: the one parked last, else a new one."""
+        """Give a free slot to the most recently parked worker, or to a new worker if none is parked."""
         self.free -= 1
         while self.parked:
             if _grant(self.parked.pop()):
@@ -78,7 +80,7 @@ class Slots:
         self._hire()
 
     def release(self) -> None:
-        """A slot is not needed any more: it goes to a job that comes back, else to a new one."""
+        """Release a slot. A resuming job gets it first, then a queued job."""
         while self.returning:
             if _grant(self.returning.popleft()):
                 return
@@ -87,7 +89,7 @@ class Slots:
             self.employ()
 
     async def park(self) -> None:
-        """Wait, without a slot, until one is granted."""
+        """Wait until the calling worker, which holds no slot, is granted one."""
         place = self._loop.create_future()
         self.parked.append(place)
         try:
@@ -100,14 +102,14 @@ class Slots:
             raise
 
     def end(self, holder: Holder) -> bool:
-        """A run is over. Returns whether its worker holds a slot."""
+        """Mark a run as finished. Return whether its worker holds a slot."""
         holder.ended = True
         if not holder.slot:
             self.waiting_count -= 1
         return holder.slot
 
     def give_back(self, holder: Holder) -> None:
-        """A part of a run begins to wait; with the first one its slot is another's."""
+        """Record that a run has started to wait for another job. The first such wait frees its slot."""
         holder.waits += 1
         if holder.slot and not holder.ended:
             holder.slot = False
@@ -116,7 +118,7 @@ class Slots:
             self._changed()
 
     async def take_back(self, holder: Holder) -> None:
-        """A part of a run has waited; with the last one it gets a slot again, unless it is to stop."""
+        """Record the end of a wait. After the last one, acquire a slot again unless the run must stop."""
         holder.waits -= 1
         if not self._needs_slot(holder):
             return
@@ -134,7 +136,7 @@ class Slots:
                         if not place.cancel():
                             self.release()
                         raise
-                    interrupted = error  # by a timeout inside the job, say: it goes on, so not without a slot
+                    interrupted = error  # for example a timeout inside the job, which continues and so needs a slot
         if self._needs_slot(holder):
             holder.slot = True
             self.waiting_count -= 1
@@ -145,12 +147,13 @@ class Slots:
             raise interrupted
 
     def _needs_slot(self, holder: Holder) -> bool:
+        # A run that was asked to stop unwinds without a slot, so that it need not wait for other jobs to finish.
         content = holder.slot or holder.waits or holder.ended or holder.stop is not None
         return not content and not self._closed
 
 
 def _grant(place: asyncio.Future[None]) -> bool:
-    """Let who waits there go on, with a slot. False: nobody does any more."""
+    """Grant a slot to a waiter. Return False if the waiter has been cancelled."""
     if place.done():
         return False
     place.set_result(None)

@@ -1,7 +1,6 @@
-"""Where the code of a run is at this moment, for whoever wonders why it does not end.
+"""Format the current stack of a running job, to help diagnose jobs that hang.
 
-It is told as a traceback: places in the code and no values, so nothing of what a job was given is in it. The frames of
-zhero itself, below those of the task, are left out.
+The output has code locations but no values, so it cannot leak a job's arguments. zhero's own outer frames are omitted.
 """
 
 from __future__ import annotations
@@ -13,18 +12,18 @@ from types import FrameType
 from typing import Any
 
 FRAMES_MAX = 100
-"""So many are told, the innermost ones."""
+"""Limit on the frames in a stack. The innermost ones are kept."""
 
 _OURS = f"{__name__.partition('.')[0]}."
 
 
 def of_coroutine(coroutine: Any) -> str:
-    """Where a coroutine waits: it, what it awaits, and so on."""
+    """Format the stack of a suspended coroutine by following its chain of awaits."""
     return _told([*_awaited(coroutine)])
 
 
 def of_thread(thread_id: int) -> str:
-    """What a thread does; empty: it has ended."""
+    """Format the stack of a thread. Return "" if the thread has exited."""
     frame = sys._current_frames().get(thread_id)  # pyright: ignore[reportPrivateUsage]  # documented, for debuggers
     return "" if frame is None else _told([it for it, _ in traceback.walk_stack(frame)][::-1])
 
@@ -43,12 +42,12 @@ _INNER = ("cr_await", "gi_yieldfrom", "ag_await")
 
 
 def _told(frames: list[FrameType]) -> str:
-    """Outermost first, as in a traceback."""
+    """Format frames, given outermost first, as a traceback without the leading internal frames."""
     first = next((at for at, it in enumerate(frames) if not _is_ours(it)), len(frames) - 1)
     shown = [(frame, frame.f_lineno) for frame in frames[first:][-FRAMES_MAX:]]
     return "".join(traceback.StackSummary.extract(iter(shown)).format())
 
 
 def _is_ours(frame: FrameType) -> bool:
-    """Whether it is of zhero, or of what its threads begin with."""
+    """Return whether the frame belongs to zhero or to the `threading` module."""
     return str(frame.f_globals.get("__name__", "")).startswith((_OURS, "threading"))

@@ -1,15 +1,14 @@
 """A small pool of daemon threads for jobs that are plain functions.
 
-A pool of our own, because a job that ran out of time has to be left behind: its thread is counted no more, a new one
-takes its place, and when the job ends after all one thread is let go. `concurrent.futures` can't do that, and waits at
-exit for whatever hangs.
+A job that times out must be abandoned: its thread no longer counts, a new thread replaces it, and one thread exits if
+the job finishes later. `concurrent.futures` cannot do that, and waits at exit for threads that hang.
 
-The pool grows to what is needed at once (whoever calls `run` holds a slot of the executor) and ends with `close`.
-Results come home in batches: the first thread that has one rings the loop, the others only lay theirs beside it. A hop
-costs 20-30 us alone and 1 us in a batch of a hundred.
+The pool grows on demand. Each caller of `run` holds an executor slot, which bounds its size. Results return to the loop
+in batches: only the first finished thread wakes the loop. That costs 20-30 us for a single result, and 1 us each in a
+batch of a hundred.
 
-All counting is done on the loop, so it needs no lock. Invariant: living threads = `_count` + calls that were abandoned
-and have not ended + those told to end.
+All counters are updated on the loop, so they need no lock. Invariant: live threads = `_thread_count` + unfinished
+abandoned calls + threads that have been asked to exit.
 """
 
 from __future__ import annotations
@@ -25,13 +24,15 @@ from queue import Empty, SimpleQueue
 from .handlers import Attempt, raised
 
 JOIN_MAX_S = 1.0
-"""How long `close` waits for idle threads, which need some microseconds to end."""
+"""How long `close` waits for idle threads, which normally exit within microseconds."""
 
 
 class _Call:
-    """One call on its way.
+    """A call that has been submitted to the pool.
 
-    abandoned: nobody waits for it any more; collected: its thread is free again, and the loop knows.
+    Attributes:
+        abandoned: Whether its caller has stopped waiting.
+        collected: Whether the loop has seen that the call is over and its thread is free.
     """
 
     __slots__ = ("abandoned", "collected", "context", "ending", "future", "work")
@@ -46,21 +47,21 @@ class _Call:
 
 
 class Threads:
-    """Runs calls in threads, for coroutines of one loop."""
+    """The job threads of one executor. Use it only on that executor's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._calls: SimpleQueue[_Call | None] = SimpleQueue()  # None: whoever takes it ends
+        self._calls: SimpleQueue[_Call | None] = SimpleQueue()  # None stops the thread that receives it
         self._ended: deque[_Call] = deque()
         self._rung = False
         self._threads: set[threading.Thread] = set()
-        self._serving: set[threading.Thread] = set()  # those with a call in hand
+        self._serving: set[threading.Thread] = set()  # threads that are running a call
         self._count = 0
         self._busy = 0
         self._made = 0
 
     async def run(self, work: Callable[[], Attempt], context: Context) -> Attempt:
-        """Have a thread do the work in that context. Cancelled, it leaves the thread with the work behind."""
+        """Run `work` in `context` in a pool thread. Cancellation abandons the call, which keeps running."""
         call = _Call(work, context, self._loop.create_future())
         self._busy += 1
         try:
@@ -77,7 +78,7 @@ class Threads:
             self._busy -= 1
 
     def close(self) -> None:
-        """Let idle threads end. Those with a call in hand are left behind: they end with it, or with the process."""
+        """Stop the idle threads. Busy threads are abandoned, and exit with their call or with the process."""
         try:
             while True:
                 self._calls.get_nowait()
@@ -97,7 +98,7 @@ class Threads:
         self._count += 1
 
     def _collect(self) -> None:
-        self._rung = False  # before the look: what is laid down after it rings again
+        self._rung = False  # reset first, so that a result that is added later wakes the loop again
         while self._ended:
             call = self._ended.popleft()
             call.collected = True
@@ -106,22 +107,22 @@ class Threads:
             elif call.ending is not None and not call.future.done():
                 call.future.set_result(call.ending)
 
-    # --- in the threads -------------------------------------------------------------------------------------------
+    # --- in the pool threads ------------------------------------------------------------------------------------------
 
     def _serve(self) -> None:
         thread = threading.current_thread()
         try:
             while (call := self._calls.get()) is not None:
-                self._serving.add(thread)  # before the look, so that `close` waits for no call that goes on
+                self._serving.add(thread)  # before the check below, so that `close` never waits for a running call
                 if not call.abandoned:
                     call.ending = self._do(call)
                 self._serving.discard(thread)
                 self._ended.append(call)
-                del call  # an idle thread keeps nothing alive
+                del call  # an idle thread must not keep the job's objects alive
                 if not self._rung:
                     self._rung = True
                     self._loop.call_soon_threadsafe(self._collect)
-        except RuntimeError:  # the loop is closed, and with it whoever waited
+        except RuntimeError:  # the loop is closed, so no caller is waiting
             pass
         finally:
             self._threads.discard(thread)

@@ -1,15 +1,13 @@
-"""The asyncio Task in which a worker runs jobs, and how it looks to each job as if it had one of its own.
+"""A reusable asyncio task that looks to each job like a new one.
 
-Libraries hang state on `asyncio.current_task()`: scoped sessions, transactions, timeouts. With a new Task for each job
-that would end with the job, and cost more than all the rest of a short one. But a Task that nothing hangs on is as good
-as a new one. So a worker goes on in its Task only if the job has left no trace on it: a reference or a weak one, a
-callback, an attribute, a name. Else the Task ends with the job, and with it all that hangs on it; a new one takes its
-slot.
+Libraries attach state to `asyncio.current_task()`, such as scoped sessions, transactions and timeouts. That state must
+end with the job, but a new task per job would cost more than all the other work for a short job. So a worker keeps its
+task only if the job has left nothing on it: no strong or weak reference, callback, attribute or name. Otherwise the
+task ends with the job, and a new task takes over the slot.
 
-What can't be seen is an address: who keeps `id(asyncio.current_task())` may meet it again, as that of any object that
-is gone.
+Code that stores `id(asyncio.current_task())` cannot be detected and may see the id again, as with any freed object.
 
-Cost: 0.1 us per job to look for traces, where a new Task costs 13 us.
+The check costs 0.1 us per job; a new task costs 13 us.
 """
 
 from __future__ import annotations
@@ -26,18 +24,18 @@ from .handlers import RUNNING
 
 
 class WorkerTask(asyncio.Task[None]):
-    """Tells whether a job has left anything on it."""
+    """An asyncio task that detects whether a job has attached anything to it."""
 
     __slots__ = ("_has_name", "_is_marked", "_references", "_weak_references")
 
     def begin(self) -> None:
-        """What refers to it now is the worker's own; the first run will, too."""
+        """Record the worker's own references to this task, plus the one that each run adds."""
         self._has_name = self._is_marked = False
         self._weak_references = getweakrefcount(self)
         self._references = getrefcount(self) + 1
 
     def is_untouched(self) -> bool:
-        """Whether the next job can have it as if it were new."""
+        """Return whether the task is as good as new, so that the next job can reuse it."""
         return (
             getrefcount(self) == self._references
             and getweakrefcount(self) == self._weak_references
@@ -45,17 +43,17 @@ class WorkerTask(asyncio.Task[None]):
         )
 
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Context | None = None) -> None:
-        """As that of any Task: so it has to end with the job."""
+        """Add a callback, and mark the task so that it ends with the current job."""
         self._is_marked = True
         super().add_done_callback(function, context=context)
 
     def set_name(self, value: object, /) -> None:
-        """As that of any Task: the name is that of this job."""
+        """Set the name, and mark the task so that the next job does not inherit it."""
         self._is_marked = self._has_name = True
         super().set_name(value)
 
     def get_name(self) -> str:
-        """In a job which one it is, so that log records say so (`taskName`)."""
+        """Return the name. Inside a job it defaults to the job's task name and id, for `taskName` in log records."""
         running: Any = RUNNING.get(None)
         if running is None or running.worker is not self or self._has_name:
             return super().get_name()

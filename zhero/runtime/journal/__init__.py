@@ -1,1 +1,1 @@
-"""The journal on disk."""
+"""The on-disk journal, from which a node recovers its jobs after a restart."""

@@ -1,16 +1,14 @@
-"""Where a node keeps its journal: a directory of its own, locked as long as the node lives.
+"""Create, check and lock the directory that holds a node's journal.
 
-A directory is one node's: it holds its identity. `slot` takes the lowest of 0, 1, 2, ... below a common one that nobody
-holds, so that nodes which are started again, in whatever order, find what they left.
+A data directory holds a node's identity, so only one process may use it at a time. By default, nodes use *slots*:
+directories named 0, 1, 2, ... under a common root. Each node locks the lowest free slot, so restarted nodes find the
+existing journals in any start order.
 
-A directory says where it lies (`place`: host, inode and device). One that was copied or restored from elsewhere is not
-taken up by itself, as its node may be alive: whoever knows better removes the file `place`. A host with another name
-that has the same directory is a container that was made anew around its volume: that is taken up, with a warning.
+The file `place` records the directory's host, inode and device. A copied or restored directory is refused, because its
+original node may still be alive. Removing that file overrides the check.
 
-What is in it is jobs, so code that will run, and params: whatever the umask, its files are their user's alone (0600;
-those of SQLite take their mode from the database), and a directory in which everybody may write is refused.
-
-Bound: `SLOTS_MAX_COUNT` slots.
+A journal contains arguments and decides which code runs. Its files therefore have mode 0600 regardless of the umask,
+and a world-writable directory is refused.
 """
 
 from __future__ import annotations
@@ -30,15 +28,15 @@ from ...logger import LOG
 SLOTS_MAX_COUNT = 1_000
 LOCK, PLACE, DATABASE = "lock", "place", "journal.sqlite"
 AWAY = f"{DATABASE}.away"
-"""What the database is called while it is closed without a change (`leftovers.py`)."""
+"""The temporary name of the database while `orphans.close_unchanged` closes it."""
 
 
 class DataDir:
-    """A directory that is this process's until `close`.
+    """A data directory that this process has locked until `close`.
 
     Raises:
-        DataDirLocked: another process has it.
-        DataDirInvalid: it can't be used.
+        DataDirLocked: Another process has locked the directory.
+        DataDirInvalid: The directory cannot be used.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -48,8 +46,8 @@ class DataDir:
             self._lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise DataDirInvalid(
-                f"can't use {folder} for the journal: {error.strerror or error}; name another directory (data_dir), or "
-                'do without a journal (`zhero run --no-data`, data_dir = "none")'
+                f"can't use {folder} for the journal: {error.strerror or error}; choose another directory (data_dir), "
+                'or run without a journal (`zhero run --no-data`, data_dir = "none")'
             ) from error
         try:
             _lock(self._lock, folder)
@@ -69,48 +67,49 @@ class DataDir:
         mode = self.folder.stat().st_mode
         if os.name == "posix" and mode & stat.S_IWOTH:
             raise DataDirInvalid(
-                f"{self.folder} can be written by everybody (mode {stat.S_IMODE(mode):o}), and whoever puts a journal "
-                f"there makes this node run its jobs: chmod 700 {self.folder}"
+                f"{self.folder} is writable by all users (mode {stat.S_IMODE(mode):o}), so any of them could plant "
+                f"jobs for this node to run: chmod 700 {self.folder}"
             )
 
     def _check_place(self) -> None:
-        """It is the one that it was if its inode is, and either the host's name or the disk."""
+        """Refuse a directory that was copied. The original has the recorded inode, and the recorded host or device."""
         it, file = self.folder.stat(), self.folder / PLACE
         host, inode, device = here = [socket.gethostname(), str(it.st_ino), str(it.st_dev)]
         there = file.read_text(encoding="utf-8").split() if file.exists() else []
         if there == here:
             return
-        if not there:  # an empty one is what a power cut leaves of a new one
+        if not there:  # a power failure can leave a newly created file empty
             replace(file, " ".join(here))
             return
         if there[1:2] != [inode] or (there[0] != host and there[2:] != [device]):
             raise DataDirInvalid(
-                f"{self.folder} was copied or restored: its node may live elsewhere, and two of one identity would "
-                f"harm one another. If that one is gone for good, remove {file} and start again"
+                f"{self.folder} was copied or restored. Its original node may still be running, and two nodes must "
+                f"not share an identity. If the original is gone for good, remove {file} and start again"
             )
+        # An unchanged directory under a new host name is usually a container that was recreated with its volume.
         if there[0] != host:
             LOG.warning(
-                "! %s was used by host %s and is by %s now: taken for the same one, as it is the same directory. If it "
-                "is a copy of a whole disk, stop this node and remove the journal",
+                "! %s was last used by host %s and is now used by host %s. It appears to be the same directory, so it "
+                "is reused. If it is on a cloned disk, stop this node and remove the journal",
                 self.folder,
                 there[0],
                 host,
             )
-        with contextlib.suppress(OSError):  # it may be full
+        with contextlib.suppress(OSError):  # the disk may be full
             replace(file, " ".join(here))
 
     def close(self) -> None:
-        """Others may have it now."""
+        """Release the lock."""
         os.close(self._lock)
 
 
 def private(path: str, flags: int) -> int:
-    """Opens files that are their user's alone."""
+    """Open a file, creating it with mode 0600 if needed. Pass this function as the `opener` of `open`."""
     return os.open(path, flags | getattr(os, "O_CLOEXEC", 0), 0o600)
 
 
 def _make(folder: Path) -> None:
-    """Make the folder and those above it, so that a power cut leaves none out in which something was written."""
+    """Create the directory and its parents, and sync each new entry so that it survives a power failure."""
     missing = [folder] if not folder.exists() else []
     missing += [above for above in folder.parents if missing and not above.exists()]
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -119,14 +118,14 @@ def _make(folder: Path) -> None:
 
 
 def sync_directory(folder: Path) -> None:
-    """Have the names in it on the disk, as far as the system knows such a thing.
+    """Sync a directory's entries to disk, if the system supports that.
 
     Raises:
-        OSError: the disk fails.
+        OSError: The disk reported an error.
     """
     try:
         descriptor = os.open(folder, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0))
-    except OSError:  # Windows opens no directories
+    except OSError:  # Windows cannot open directories
         return
     try:
         os.fsync(descriptor)
@@ -138,10 +137,10 @@ def sync_directory(folder: Path) -> None:
 
 
 def make_private(file: Path) -> None:
-    """See to it that a file, made if there is none, is its user's alone.
+    """Create the file if it is missing, and make it accessible only to its owner.
 
     Raises:
-        DataDirInvalid: it can't be made, or is another user's.
+        DataDirInvalid: The file cannot be created, or belongs to another user.
     """
     try:
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -151,17 +150,18 @@ def make_private(file: Path) -> None:
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise DataDirInvalid(f"can't make {file} this user's alone: {error.strerror or error}") from error
+        raise DataDirInvalid(f"can't make {file} private to this user: {error.strerror or error}") from error
 
 
 def slot(root: Path, warn: list[str], former: Sequence[Path] = ()) -> DataDir:
-    """The lowest slot below `root` that can be had; what is wrong with others goes to `warn`.
+    """Lock and return the lowest usable slot under `root`.
 
     Args:
-        former: where slots were before: those that nobody holds are moved to `root` first.
+        warnings: Receives a message for each slot that is skipped because of a problem.
+        former_roots: Roots that were used earlier. Their unlocked slots are moved to `root` first.
 
     Raises:
-        DataDirInvalid: there is none.
+        DataDirInvalid: No slot can be used.
     """
     for before in former:
         for folder in list(unheld(before)):
@@ -174,7 +174,7 @@ def slot(root: Path, warn: list[str], former: Sequence[Path] = ()) -> DataDir:
             continue
         except DataDirInvalid as error:
             if os.path.exists(folder) and not os.access(folder, os.R_OK | os.W_OK | os.X_OK):
-                continue  # another user's
+                continue  # it belongs to another user
             if not os.path.exists(folder / PLACE):
                 raise
             warn.append(str(error))
@@ -182,11 +182,11 @@ def slot(root: Path, warn: list[str], former: Sequence[Path] = ()) -> DataDir:
         with contextlib.suppress(OSError), (root.parent / ".gitignore").open("x", encoding="utf-8") as file:
             file.write("*\n")
         return found
-    raise DataDirInvalid(f"all of {SLOTS_MAX_COUNT} slots below {root} are taken")
+    raise DataDirInvalid(f"all {SLOTS_MAX_COUNT} journal slots under {root} are in use")
 
 
 def _move(folder: Path, root: Path, warn: list[str]) -> None:
-    """Make it the first slot of `root` that there is not yet; it stays where it is if that can't be."""
+    """Move a slot to the first unused number under `root`. On failure, leave it in place and add a warning."""
     try:
         held = DataDir(folder)
     except (DataDirLocked, DataDirInvalid) as error:
@@ -204,7 +204,7 @@ def _move(folder: Path, root: Path, warn: list[str]) -> None:
                 sync_directory(root)
                 return
     except OSError as error:
-        warn.append(f"the journal in {folder} waits for a node that is started there: can't move it to {root}: {error}")
+        warn.append(f"can't move the journal in {folder} to {root}: {error}; its jobs wait until a node starts with it")
     finally:
         held.close()
 
@@ -228,7 +228,7 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
 
 
 def unheld(root: Path) -> Iterator[Path]:
-    """Slots that have a journal and that nobody holds: their jobs wait for a node."""
+    """Yield the slots that have a journal but are not locked by any process."""
     for folder in _slots(root):
         try:
             lock = os.open(folder / LOCK, os.O_RDWR | os.O_CLOEXEC)
@@ -249,6 +249,6 @@ def _lock(descriptor: int, folder: Path) -> None:
         return
     holder = os.pread(descriptor, 20, 0).decode("ascii", "replace") or "?"
     raise DataDirLocked(
-        f"{folder} is in use by process {holder}: each node needs a data directory of its own. Stop that one, or "
-        'give this one another; data_dir="auto" takes the first that is free'
+        f"{folder} is in use by process {holder}: each node needs its own data directory. Stop that process or "
+        'choose another directory; data_dir="auto" picks the first free one'
     )

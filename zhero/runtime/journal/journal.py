@@ -1,38 +1,23 @@
-"""The journal: what a node has to know again after its process has ended, in one SQLite file.
+"""The journal: one SQLite database with everything that a node must know after a restart.
 
-One connection, used by one thread; SQLite in WAL mode. The engine hands over steps (`core/kept.py`) as `Persist`, and
-is told how far they are written. All that waits when the thread looks goes into one transaction: an idle node's step is
-written at once, a busy node's share a commit. What `level` says:
+The engine emits journal operations in `Persist` effects. One thread writes them, using one connection in WAL mode, and
+reports how far it has got. Everything that is queued goes into one transaction, so an idle node writes at once and a
+busy node shares commits. `tables.py` describes the format. There are two durability levels:
 
-- "process": written to the system before it counts, so it survives the death of every process; a power cut may cost the
-  last moments (never more than that: WAL with `synchronous=NORMAL`);
-- "power": synced before it counts (`synchronous=FULL`).
+- "process": a write counts once the operating system has it (`synchronous=NORMAL`). It survives any process crash, but
+  a power failure can lose the most recent writes.
+- "power": a write counts once it is synced to disk (`synchronous=FULL`).
 
-What is written there, and how it is read again: `tables.py`.
+A journal of an older version is migrated on opening, in one transaction. Older releases then refuse it, as this one
+refuses newer versions.
 
-A journal of an older version is brought to this one when it is opened, in one transaction, so a process that is killed
-meanwhile leaves it as it was. From then on older programs refuse it, as this one refuses those of later versions. Rows
-that are whole, and still in no form that is known here, are another program's: such a journal is refused too, and not
-taken for a damaged one.
+A full disk is a temporary condition: reserved space is released (see `reserve.py`) and the write is retried. Any other
+write or sync error is final, because the contents of the disk are unknown after a failed sync. During opening, both
+kinds of error refuse the journal and leave it unchanged.
 
-The connection keeps its lock for as long as it is open (`locking_mode=EXCLUSIVE`): the index of the WAL is in memory
-then and not in a mapped file, as whoever writes to one of those on a full disk is killed.
-
-A disk that is full is no fault of the journal: some room is kept for that (`reserve.py`), so that what runs can still
-be recorded; what waits is tried again. Any other failure of a write or sync is final: after a failed sync nobody knows
-what the disk holds. At a start both refuse the journal and leave it as it is.
-
-What is damaged is found at the start: by SQLite's own check, by the CRCs, and by transactions in the WAL that come
-after a broken one. At level "process" the last is no damage if the system was started anew meanwhile, as a power cut
-loses any part of what was not synced: so the journal holds under which start of the system it was written. The damaged
-files are set aside, the node gets a new identity, and what can be read of them counts as an old copy: any other copy
-wins over it.
-
-SQLite brings the WAL into the database by itself, but tells nobody if a sync fails there, and at level "process" there
-is no other: so that is done here, each `WAL_PAGES`, after what was written has been told.
-
-The transaction needs the lock of the interpreter at each call of SQLite, and gets it late while the loop is busy: so
-rows go in by many to a statement.
+Damage is detected on opening by SQLite's integrity check, by row checksums and by a scan of the WAL. Damaged files are
+moved to a quarantine directory and the node gets a new identity. Whatever can still be read counts as an outdated
+replica, so any other replica takes precedence.
 """
 
 from __future__ import annotations
@@ -60,36 +45,36 @@ from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage
 from .wal import wal_damage
 
 AGAIN_S = 0.25
-"""Between two tries to write to a disk that is full."""
+"""Time between attempts to write to a full disk."""
 LOOK_S = 1.0
-"""Between two looks for room on one that was full, where nothing is to be written."""
+"""Time between checks for free space on a full disk while there is nothing to write."""
 GROUP_COUNT = 1_000
-"""So many steps go into one transaction."""
+"""Limit on the `Persist` effects in one transaction."""
 ROWS_COUNT = 500
-"""Rows in one statement, as far as SQLite takes as many values."""
+"""Limit on the rows in one statement. Each SQLite call must reacquire the GIL, which is slow while the loop is busy."""
 WAL_PAGES = 1_000
-"""About so many are written before they are brought into the database."""
+"""Approximate size of the WAL, in pages, at which it is checkpointed into the database."""
 PAGE_BYTES = 4_096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""Linux has it."""
+"""The file in which Linux identifies the current boot of the system."""
 _FILES = (DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm")
 _ADVICE = {
-    sqlite3.SQLITE_FULL: "make some room on its disk",
-    sqlite3.SQLITE_BUSY: "end the program that has it open",
-    sqlite3.SQLITE_READONLY: "let this user write there",
-    sqlite3.SQLITE_CANTOPEN: "let this user write there, and see whether its disk has room",
+    sqlite3.SQLITE_FULL: "free some disk space",
+    sqlite3.SQLITE_BUSY: "stop the program that has it open",
+    sqlite3.SQLITE_READONLY: "give this user write permission",
+    sqlite3.SQLITE_CANTOPEN: "check write permission and free disk space",
 }
-"""What to do where a journal can't be opened."""
+"""Advice for the user, by SQLite error code, when a journal cannot be opened."""
 
 
 def pages_of(ops: list[Op]) -> int:
-    """About how many these write: one each, and what is in the rows."""
+    """Estimate how many pages the statements write: one each, plus the size of their binary values."""
     held = sum(len(it) for _, rows in ops for row in rows for it in row if isinstance(it, bytes))
     return len(ops) + held // PAGE_BYTES
 
 
 def system_start() -> bytes:
-    """What tells this start of the system from others; empty: nothing does."""
+    """Return an id for the current boot of the operating system, or b"" if there is none."""
     try:
         return BOOT_ID.read_bytes().strip()
     except OSError:
@@ -97,19 +82,22 @@ def system_start() -> bytes:
 
 
 class Journal:
-    """A journal in a directory that this process has locked. Opened, it has found what there was: `found`.
+    """A journal in a directory that this process has locked. The constructor opens and reads it.
 
     Args:
-        cluster: its name, which stands in the journal.
-        prefix: what the id of its node has to begin with.
-        was_named: whether the cluster had this name before.
+        cluster: The cluster name, which is stored in the journal.
+        level: The durability level, "process" or "power".
+        prefix: The required prefix of the node id.
+        was_named: Returns whether the cluster formerly had the given name.
 
     Raises:
-        DataDirInvalid: there is one that this version can't read, or that is another cluster's.
+        DataDirInvalid: The journal cannot be opened by this version, or belongs to another cluster or key.
 
     Attributes:
-        node, boot: who this node is from now on.
-        damage: what was wrong with what was there; empty: nothing.
+        contents: The state that was read on opening.
+        node: The node id to use.
+        boot: The boot time of this start, which is greater than that of every earlier start.
+        damage: Descriptions of the damage that was found, if any.
     """
 
     def __init__(
@@ -129,7 +117,7 @@ class Journal:
         self._queue: SimpleQueue[Persist | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._full = False
-        self._pages = 0  # in the WAL, about
+        self._pages = 0  # estimated
         self._closing = threading.Event()
         self._is_optional = False
         self._prefix = prefix
@@ -155,10 +143,10 @@ class Journal:
                 self._open(now_ms)
                 return
             code = sqlite3.SQLITE_FULL if is_full else getattr(error, "sqlite_errorcode", 0) & 0xFF
-            advice = _ADVICE.get(code, "see what the system says of its disk")
+            advice = _ADVICE.get(code, "check the system log for disk errors")
             name = getattr(error, "sqlite_errorname", type(error).__name__)
             raise DataDirInvalid(
-                f"can't open {self._file}: {error} ({name}); nothing is changed: {advice} and start again"
+                f"can't open {self._file}: {error} ({name}); the journal is unchanged: {advice}, then start again"
             ) from error
         except DataDirInvalid:
             self._let_go()
@@ -167,20 +155,20 @@ class Journal:
 
     def _take_up(self, now_ms: int) -> None:
         node, boot = b"", 0
-        if self._away.exists() and not self._file.exists():  # killed in `close_unchanged`
+        if self._away.exists() and not self._file.exists():  # a process was killed in `close_unchanged`
             self._away.rename(self._file)
-        (self.folder / GONE).unlink(missing_ok=True)  # killed in `remove`
+        (self.folder / GONE).unlink(missing_ok=True)  # a process was killed in `remove_journal`
         if not self._file.exists():
             self._connect()
         else:
             try:
                 node, boot = self._read()
-            except WireError as error:  # of a row whose checksum is right
+            except WireError as error:  # the row's checksum is valid, so this is an unknown format and not damage
                 if not self.damage:
                     raise DataDirInvalid(
-                        f"{self._file} has rows in a form that this program does not know: start the zhero that wrote "
-                        "it and let its queues run empty, or give this node another data directory (data_dir); nothing "
-                        "is changed"
+                        f"{self._file} has rows in an unknown format: run the zhero version that wrote it until its "
+                        "queues are empty, or give this node another data directory (data_dir); the journal is "
+                        "unchanged"
                     ) from error
                 self.damage.append(f"{self._file.name}: {error}")
             except (sqlite3.Error, ValueError) as error:
@@ -189,8 +177,8 @@ class Journal:
                 self.damage.append(f"{self._file.name}: {error}")
         if node and not self.damage and not node.startswith(self._prefix):
             raise DataDirInvalid(
-                f"{self.folder} holds the journal of a node with another key: stop that one so that others take its "
-                "jobs over, and give this one another data directory"
+                f"{self.folder} holds the journal of a node with another key: stop that node so that others take over "
+                "its jobs, and give this node another data directory"
             )
         if self.damage:
             self._set_aside(now_ms)
@@ -199,15 +187,15 @@ class Journal:
         self.node = new_id(self._prefix) if not node else NodeId(node)
         self.boot = max(now_ms, boot + 1)
         rows = [(key, body, checksum(0, key.encode(), body)) for key, body in self._identity().items()]
-        # All at once: whoever is killed meanwhile, or has no room, leaves none or a whole one.
+        # Use one transaction, so that a crash or a full disk leaves either a complete journal or none.
         self._db.executescript("BEGIN;" if node else f"BEGIN; {SCHEMA} PRAGMA user_version = {VERSION};")
         self._execute("INSERT OR REPLACE INTO meta VALUES (*)", rows)
         self._db.execute("COMMIT")
-        self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # who this is, is synced at any level
-        sync_directory(self.folder)  # or after a power cut there may be no such files; not every SQLite sees to it
+        self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # syncs the identity at every durability level
+        sync_directory(self.folder)  # not every SQLite build does this, and a power failure could lose the new files
 
     def _let_go(self) -> None:
-        """Close the files as they are, if they are open."""
+        """Close the database, if it is open, without modifying its files."""
         close_unchanged(getattr(self, "_db", None), self._file)
 
     def _identity(self) -> dict[str, bytes]:
@@ -215,21 +203,24 @@ class Journal:
         return {"node": self.node, "boot": str(self.boot).encode(), "cluster": self._cluster, "unsynced": unsynced}
 
     def _connect(self) -> None:
-        make_private(self._file)  # the others take their mode from it
+        make_private(self._file)  # SQLite gives its other files the same mode
         self._db = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False, cached_statements=32)
-        self._db.execute("PRAGMA locking_mode = EXCLUSIVE")  # before the WAL is looked at
+        # Set this before the WAL is opened. It keeps the WAL index in memory and not in a mapped file, where a write on
+        # a full disk would kill the process.
+        self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
         self._db.execute("PRAGMA journal_mode = WAL")
+        # An automatic checkpoint hides sync errors, and at level "process" it is the only sync. See `_maintain`.
         self._db.execute("PRAGMA wal_autocheckpoint = 0")
         self._db.execute(f"PRAGMA synchronous = {self._sync}")
-        self._db.execute(f"PRAGMA fullfsync = {self._sync == 'FULL'}")  # macOS syncs to the disk's cache otherwise
-        self._db.execute("PRAGMA checkpoint_fullfsync = ON")  # or a power cut there could damage the database
+        self._db.execute(f"PRAGMA fullfsync = {self._sync == 'FULL'}")  # otherwise macOS syncs only to the disk's cache
+        self._db.execute("PRAGMA checkpoint_fullfsync = ON")  # or a power failure on macOS could corrupt the database
         self._values_max = self._db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
 
     def _read(self) -> tuple[bytes, int]:
-        """Who this node was, and its boot; nobody: there is nothing yet, or `damage`."""
+        """Read the journal, and return the stored node id and boot time, or `(b"", 0)` if they are unknown."""
         wal = self._file.with_name(DATABASE + "-wal")
         if not self._file.stat().st_size and wal.exists() and wal.stat().st_size:
-            self.damage.append(f"{self._file.name} is empty, and {wal.name} is not")
+            self.damage.append(f"{self._file.name} is empty, but {wal.name} is not")
             return b"", 0
         self._connect()
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
@@ -238,33 +229,35 @@ class Journal:
             return b"", 0
         if version > VERSION:
             raise DataDirInvalid(
-                f"{self._file} is of version {version}, and this program knows versions up to {VERSION}: start the "
-                "newer zhero that wrote it, or give this node another data directory (data_dir)"
+                f"{self._file} has format version {version}, but this zhero supports versions up to {VERSION}: run "
+                "the newer zhero that wrote it, or give this node another data directory (data_dir)"
             )
         tables = self._tables
         for (text,) in tables.rows(self._db, "PRAGMA quick_check(10)"):
             if text != "ok":
                 self.damage.append(f"{self._file.name}: {text}")
         meta = tables.read_meta(self._db)
+        # If commits were not synced and the system has rebooted since, a power failure may have lost any part of the
+        # WAL. That does not count as damage.
         self.damage += wal_damage(wal, is_torn=meta.get("unsynced", b"") not in (b"", system_start()))
         name = meta.get("cluster", self._cluster).decode(errors="replace")
         if name != self._cluster.decode() and not self._was_named(name):
             raise DataDirInvalid(
-                f"{self.folder} holds the journal of cluster {name!r}, and this "
-                f"node is of {self._cluster.decode()!r}: give it another data directory"
+                f"{self.folder} holds the journal of cluster {name!r}, but this "
+                f"node belongs to {self._cluster.decode()!r}: give it another data directory"
             )
         if version != VERSION and version not in MIGRATIONS:
-            self.damage.append(f"{self._file.name}: there is no version {version}")
+            self.damage.append(f"{self._file.name}: unknown format version {version}")
         self.found = tables.read(self._db, meta, version)
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
-            self.damage.append("who this node was is not known")
+            self.damage.append("the node's identity is missing")
             return b"", 0
         if version != VERSION and not self.damage:
             self._migrate(version)
         return meta["node"], int(meta["boot"])
 
     def _migrate(self, version: int) -> None:
-        """Bring it from that version to this one, with all that was found: wholly, or it stays as it is."""
+        """Migrate the journal from `version` to the current version, in one transaction."""
         steps = "".join(MIGRATIONS[it] for it in range(version, VERSION))
         self._reserve.free()
         try:
@@ -281,19 +274,19 @@ class Journal:
             if not self._reserve.is_needed(error):
                 raise
             raise DataDirInvalid(
-                f"{self._file} is of version {version}, and there is no room on its disk to bring it to version "
-                f"{VERSION}: nothing is changed; make some room and start again"
+                f"can't migrate {self._file} from version {version} to version {VERSION} because the disk is full; "
+                "the journal is unchanged: free some disk space, then start again"
             ) from error
 
     def _set_aside(self, now_ms: int) -> None:
-        """Keep the damaged files for people, and go on as another node with what could be read."""
+        """Move the damaged files aside for inspection, and keep their readable contents as outdated replicas."""
         self._let_go()
         aside = self._aside(now_ms)
         aside.mkdir(mode=0o700)
         for name in _FILES:
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / name).rename(aside / name)
-        self.damage.append(f"the files are kept in {aside}")
+        self.damage.append(f"the damaged files were moved to {aside}")
         salvaged: list[Shelf] = []
         for found in self.found.shelves:
             found.chunk = consistent(found.chunk)
@@ -307,9 +300,9 @@ class Journal:
         return self.folder / f"damaged-{now_ms}"
 
     def _put_back(self, aside: Path) -> None:
-        """There was no room for a new journal in place of the damaged one, if that was set aside."""
+        """Move any quarantined files back, because the new journal could not be created."""
         if aside.exists():
-            for name in _FILES:  # all of them first: the WAL of one must never be found beside the other
+            for name in _FILES:  # remove all new files first: a WAL must never lie beside the wrong database
                 (self.folder / name).unlink(missing_ok=True)
             for file in aside.iterdir():
                 file.rename(self.folder / file.name)
@@ -325,10 +318,14 @@ class Journal:
         *,
         is_optional: bool = False,
     ) -> None:
-        """From now on what is appended is written, by a thread that calls these.
+        """Start the writer thread, which also runs the callbacks.
 
         Args:
-            is_optional: the node works on when this has failed: then nobody may find what it holds.
+            on_written: Receives the ticket of the last `Persist` in each committed transaction.
+            on_fault: Called when the disk becomes full or a write fails permanently.
+            on_space_available: Called when a full disk has free space again.
+            is_optional: Whether the node continues after a permanent failure. The journal is then removed, so that no
+                later node recovers its outdated contents.
         """
         self._is_optional = is_optional
         self._written, self._failed, self._has_room = written, failed, has_room
@@ -336,11 +333,11 @@ class Journal:
         self._thread.start()
 
     def append(self, persist: Persist) -> None:
-        """Write this too, soon."""
+        """Queue operations for the writer thread."""
         self._queue.put(persist)
 
     def close(self) -> None:
-        """Write all that was appended, as far as that can be done, and end. Blocks meanwhile."""
+        """Write everything that is queued, if possible, and close the database. Block until that is done."""
         self._closing.set()
         if self._thread is not None:
             self._queue.put(None)
@@ -352,7 +349,7 @@ class Journal:
         while True:
             try:
                 first = self._queue.get(timeout=LOOK_S if self._full else None)
-            except Empty:  # nothing to write, and whether there is room again is still to be found out
+            except Empty:  # nothing to write, but a full disk may have free space again
                 if not self._settle():
                     return
                 continue
@@ -369,7 +366,7 @@ class Journal:
                 return
 
     def _write(self, batch: list[Persist]) -> bool:
-        """One transaction. Returns: whether it is worth going on."""
+        """Write a batch in one transaction, retrying while the disk is full. Return False if writing must stop."""
         try:
             ops = list(together(op for persist in batch for step in persist.steps for op in self._tables.ops(step)))
             while True:
@@ -384,7 +381,7 @@ class Journal:
                         return False
                 else:
                     break
-        except Exception as error:  # whatever it was, nobody knows what is on the disk now
+        except Exception as error:  # after any other error, the contents of the disk are unknown
             return self._fail(error)
         self._written(batch[-1].ticket)
         self._pages += pages_of(ops)
@@ -400,9 +397,9 @@ class Journal:
         return False
 
     def _settle(self) -> bool:
-        """Empty the WAL if it is long; if the disk was full, say it if there is room again, for the reserve too.
+        """Checkpoint a long WAL, and report if a full disk has space again, including space for the reserve.
 
-        Returns: whether it is worth going on.
+        Return False if writing must stop.
         """
         try:
             is_short = self._pages < WAL_PAGES or self._checkpoint()
@@ -414,7 +411,7 @@ class Journal:
         return True
 
     def _checkpoint(self) -> bool:
-        """Bring the WAL into the database. Returns: whether there was room; else the next commit tries it again."""
+        """Checkpoint the WAL into the database. Return False if the disk is full; the next commit then retries."""
         while True:
             try:
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
@@ -428,7 +425,7 @@ class Journal:
                 return True
 
     def _commit(self, ops: list[Op]) -> None:
-        if len(ops) == 1 and len(ops[0][1]) <= self._rows_max(ops[0][1]):  # SQLite makes a transaction of it by itself
+        if len(ops) == 1 and len(ops[0][1]) <= self._rows_max(ops[0][1]):  # a single statement is its own transaction
             self._execute(*ops[0])
             return
         self._db.execute("BEGIN IMMEDIATE")
@@ -449,11 +446,11 @@ class Journal:
             self._db.execute(f"{head}{', '.join([one] * len(part))}{tail}", [value for row in part for value in row])
 
     def _rows_max(self, rows: list[tuple[Any, ...]]) -> int:
-        """So many of these go into one statement: SQLite before 3.32 takes 999 values in all."""
+        """Return how many of these rows fit into one statement. SQLite before 3.32 allows only 999 values."""
         return min(ROWS_COUNT, self._values_max // len(rows[0])) if rows else ROWS_COUNT
 
     def _make_room(self) -> bool:
-        """The disk is full: say it, and free what was kept for that. Returns: whether there was any."""
+        """Report the full disk once, and release the reserved space. Return whether there was any to release."""
         had = self._reserve.free()
         if not self._full:
             self._full = True
@@ -461,7 +458,7 @@ class Journal:
         return had
 
     def _wait_for_room(self) -> bool:
-        """The disk is full, and what runs is to be recorded. Returns: whether to try again."""
+        """Release the reserve or wait briefly, because the disk is full. Return whether to retry the write."""
         if not self._make_room():
             if self._closing.is_set():
                 return False

@@ -1,7 +1,7 @@
-"""Journals that nobody holds: what waits in them, and their end.
+"""Inspect and remove orphaned journals, which no running node uses.
 
-A folder that a process has locked (`DataDir`) can be looked at like this while no journal is open in it. It stays as it
-is: SQLite would bring the WAL into the database when it closes, and whatever is damaged there would look whole.
+The caller must have locked the directory (`DataDir`) without opening its journal. Inspection leaves the files
+unchanged. A normal close would checkpoint the WAL into the database and so hide any damage in the WAL.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ from .data_dir import AWAY, DATABASE, sync_directory
 from .tables import VERSION, Tables
 
 LOOK_MAX_BYTES = 32 * 1024 * 1024
-"""A journal that is larger is not read: something waits in it, or did a moment before its node ended."""
+"""Size above which a journal is assumed to contain jobs and is not read."""
 GONE = f"{DATABASE}.gone"
-"""What the database is called while it is being removed."""
+"""The temporary name of the database while it is being removed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """What waits in a journal.
+    """A summary of the contents of an orphaned journal.
 
     Attributes:
-        jobs: how many its node was home of, dead letters too; None: some, probably, as it can't be read here.
-        copies: nodes of whose jobs it has copies.
-        is_remembered: whether it has results, ids or schedules that may still be asked for.
+        jobs: The number of jobs, including dead letters, in the shards that its node was the primary of. None if the
+            journal is too large or unreadable, in which case it probably has some.
+        replica_sources: The nodes whose jobs the journal has replicas of.
+        has_retained_state: Whether it has results, job ids or schedules that callers may still ask for.
     """
 
     jobs: int | None
@@ -39,15 +40,15 @@ class Leftover:
     is_remembered: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
-        """Whether jobs wait for it, where these nodes are alive."""
+        """Return whether the journal may have jobs of its own, or replicas of a node that is not in `alive`."""
         return self.jobs != 0 or not self.copies <= set(alive)
 
 
 def leftover(folder: Path) -> Leftover:
-    """What waits in the journal of a folder that this process has locked."""
+    """Summarize the journal in a directory that this process has locked."""
     file = folder / DATABASE
     try:
-        if (folder / AWAY).exists() and not file.exists():  # whoever looked was killed
+        if (folder / AWAY).exists() and not file.exists():  # an earlier inspection was killed
             (folder / AWAY).rename(file)
         size = sum(it.stat().st_size for it in (file, file.with_name(f"{DATABASE}-wal")) if it.exists())
         if size > LOOK_MAX_BYTES:
@@ -58,7 +59,7 @@ def leftover(folder: Path) -> Leftover:
     damage: list[str] = []
     tables = Tables(DATABASE, damage)
     try:
-        db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so the index of the WAL needs no file
+        db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
         (version,) = db.execute("PRAGMA user_version").fetchone()
         if not version and not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
             return Leftover(0)
@@ -75,17 +76,17 @@ def leftover(folder: Path) -> Leftover:
             elif count:
                 copies.add(shelf.shard_id.home.node)
         return Leftover(None if damage else jobs, frozenset(copies), is_remembered)
-    except Exception:  # whatever is in there
+    except Exception:  # the file may contain anything
         return Leftover(None)
     finally:
         close_unchanged(db, file)
 
 
 def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
-    """Close a database, and leave its files as they are.
+    """Close a database without modifying its files.
 
-    SQLite brings the WAL into the database when it closes, and removes it, but not if the database is no longer where
-    it was.
+    On close, SQLite checkpoints and deletes the WAL, unless the database file has been moved. So the file is renamed
+    during the close.
     """
     away = file.with_name(AWAY)
     with contextlib.suppress(OSError):
@@ -98,12 +99,12 @@ def close_unchanged(db: sqlite3.Connection | None, file: Path) -> None:
 
 
 def remove(folder: Path) -> None:
-    """Remove the journal in a folder that this process has locked; the rest is there for the next node.
+    """Remove the journal from a directory that this process has locked. The directory stays for the next node.
 
-    Whoever is killed meanwhile leaves all of it or nothing that a node would read.
+    A crash during removal leaves either the whole journal or nothing that a node would read.
 
     Raises:
-        OSError: it can't be removed.
+        OSError: The files cannot be removed.
     """
     gone = folder / GONE
     (folder / DATABASE).rename(gone)

@@ -1,7 +1,7 @@
-"""What journals of versions 1 and 2 hold in other forms than today's: a row for each job, by its id.
+"""Read the jobs of version 1 and 2 journals, which have one row per job, and convert them to chunks.
 
-A row has a kind and a body: that of a queued job is as in `Shard.ready`, others are records, and an "all" job on its
-way comes with all its open parts. Such a journal is read like any other, and what was found is written as portions.
+Each row has a kind and a body. The body of a queued job has the format of `Shard.ready`. The body of a broadcast in
+progress includes its unfinished child jobs. Any other body is a job record.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from ...core.schema.values import JobId
 
 LAST_WITH_ROWS = 2
 PORTION_COUNT = 500
-"""Jobs in one portion: however large they are, SQLite takes it."""
+"""Limit on the jobs in one chunk, so that a row fits SQLite's size limit even with the largest jobs."""
 _READY, _DELAYED, _LIVE, _DEAD, _SPREAD = range(5)
 _KEYED = 8
 
 
 @dataclass(slots=True)
 class _SpreadRow:
-    """The body of an "all" job on its way."""
+    """The row body of a broadcast in progress."""
 
     record: Record
     parts: SpreadOut
@@ -35,7 +35,7 @@ _, _unpack_spread = packer(_SpreadRow, "all")
 
 
 def chunks_of(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]:
-    """Shelf -> its jobs. `rows`: shelf, job, kind and body."""
+    """Group rows of `(segment, job id, kind, body)` into one chunk per segment."""
     chunks: dict[int, Chunk] = {}
     for shelf, raw, kind, body in rows:
         chunk, job = chunks.setdefault(shelf, Chunk()), JobId(int.from_bytes(raw))
@@ -54,7 +54,7 @@ def chunks_of(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]
 
 
 def portions_of(chunk: Chunk) -> list[Portion]:
-    """The same jobs as they are written now."""
+    """Split a segment's jobs into journal chunks of the current format."""
     keyed = set(chunk.keyed)
     records = [record.job for record in chunk.records]
     chunks = [Chunk(records=chunk.records, parts=chunk.parts, keyed=[job for job in records if job in keyed])]

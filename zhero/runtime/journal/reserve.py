@@ -1,9 +1,4 @@
-"""Room on the disk of a journal: some is kept, so that what runs can still be recorded once there is no more.
-
-A disk is *full* for whoever may write nothing more to it. SQLite says so only where the whole disk is. A quota that is
-used up looks to it like a disk that is broken, so then something is written beside the journal, to hear it from the
-system.
-"""
+"""Reserve disk space, so that the journal can still record running jobs when the disk is full."""
 
 from __future__ import annotations
 
@@ -15,22 +10,24 @@ from .data_dir import private
 
 RESERVE_BYTES = 4 * 1024 * 1024
 PROBE_BYTES = 1024 * 1024
-"""More than what a write may have lacked: file systems hand out room in lumps."""
+"""Size of the test write. It exceeds what a failed write can have lacked, since file systems allocate in blocks."""
 _RANDOM_BYTES = 1024 * 1024 + 1
-"""What is written repeats after so many, as random bytes take ten times as long to make as to write. It is more than
-file systems compress in one piece, and odd, so that no two blocks are alike for those that deduplicate."""
+"""Length of the random pattern that is repeated, since generating random bytes is ten times slower than writing them.
+
+It exceeds the compression window of file systems, and is odd so that no two blocks can be deduplicated.
+"""
 _NO_ROOM = {errno.ENOSPC, errno.EDQUOT}
 
 
 class Reserve:
-    """A file that is only there to be removed when there is no room."""
+    """A placeholder file that is deleted to free space when the disk is full."""
 
     def __init__(self, folder: Path) -> None:
         self._file = folder / "reserve"
         self._probe = folder / "probe"
 
     def keep(self) -> bool:
-        """Have it, if there is room for it. Returns: whether there is."""
+        """Create the file unless it exists. Return False if that fails, for example for lack of space."""
         try:
             if not self._is_kept():
                 self._write(self._file, RESERVE_BYTES)
@@ -40,7 +37,7 @@ class Reserve:
         return True
 
     def free(self) -> bool:
-        """Make room of it. Returns: whether there was one."""
+        """Delete the file. Return whether it existed."""
         try:
             self._file.unlink()
         except OSError:
@@ -48,12 +45,13 @@ class Reserve:
         return True
 
     def is_needed(self, error: Exception) -> bool:
-        """Whether that has failed because there is no room."""
+        """Return whether the error was caused by a full disk or an exhausted quota."""
         if isinstance(error, OSError):
             return error.errno in _NO_ROOM
         name = getattr(error, "sqlite_errorname", "")
         if name != "SQLITE_IOERR_WRITE":
             return name == "SQLITE_FULL"
+        # SQLite reports an exhausted quota as a generic I/O error. A test write reveals the real error code.
         try:
             self._write(self._probe, PROBE_BYTES)
         except OSError as told:
@@ -69,7 +67,7 @@ class Reserve:
             return any(stream.read(16))
 
     def _write(self, file: Path, size: int) -> None:
-        """Random bytes, as others take no room where the file system compresses."""
+        """Fill a file with random bytes, which take up space even on a compressing file system."""
         noise = os.urandom(min(size, _RANDOM_BYTES))
         with open(file, "wb", opener=private) as stream:
             for start in range(0, size, len(noise)):

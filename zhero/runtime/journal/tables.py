@@ -1,15 +1,16 @@
-"""What is in the tables of a journal: how steps are written there, and what a start finds.
+"""The journal's SQL schema: how journal operations become rows, and how the rows are read back.
 
-`VERSION` is SQLite's `user_version`; each row has a CRC-32 over all of it:
+`VERSION` is SQLite's `user_version`. Every row has a CRC-32. In table and column names, `shelf` means a segment and
+`portion` means a chunk.
 
-    meta     key -> value                        identity, who was here
-    shelves  shelf -> shard, state of the last fold
-    headers  shelf, number -> header             what queued jobs name by number
-    portions shelf, number -> jobs               their state as of some fold: the latest that names a job counts
-    ended    id -> shelf, forget_at_ms, chunk    outcomes, in the portions in which they were folded
-    log      id -> shelf, entries                since the last fold
+    meta     key -> value                          node identity and cluster metadata
+    shelves  segment -> shard, state               as of the last compaction
+    headers  segment, number -> header             job headers, to which queued jobs refer by number
+    portions segment, number -> jobs               compacted jobs; the newest chunk that mentions a job wins
+    ended    id -> segment, forget_at_ms, chunk    results of finished jobs, one row per compaction
+    log      id -> segment, entries                log entries since the last compaction
 
-Nothing is written but whole batches of jobs, and none is looked for: so what a backlog costs is packing it.
+Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
 """
 
 from __future__ import annotations
@@ -58,15 +59,15 @@ CREATE TABLE log (id INTEGER PRIMARY KEY, shelf INTEGER NOT NULL, body BLOB NOT 
 """
 SCHEMA = _OTHERS + _PORTIONS + _ENDED_BY_TIME
 MIGRATIONS = {
-    1: _ENDED_BY_TIME,  # each fold looks for what may be forgotten
-    2: _PORTIONS + "DROP TABLE jobs;",  # what was found there is written as portions
+    1: _ENDED_BY_TIME,  # each compaction searches for expired results
+    2: _PORTIONS + "DROP TABLE jobs;",  # the old rows are rewritten as chunks
 }
-"""Version -> what makes the next one of it. Who changes `VERSION` adds one, and a journal of before to the tests."""
+"""The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 
 
 @dataclass(slots=True)
 class _State:
-    """The row of a shelf. `dead`: its dead letters, the oldest first."""
+    """A row of the `shelves` table. `dead` lists the segment's dead letters, oldest first."""
 
     shard_id: ShardId
     is_copy: bool
@@ -80,9 +81,9 @@ class _State:
     dead: list[JobId] = field(default_factory=list[JobId])
 
 
-_pack_state, _unpack_state = packer(_State, "shelf")
+_pack_state, _unpack_state = packer(_State, "segment")
 _pack_header, _unpack_header = packer(Header, "header")
-_pack_portion, _unpack_portion = packer(Portion, "portion")
+_pack_portion, _unpack_portion = packer(Portion, "journal chunk")
 _pack_chunk, _unpack_chunk = packer(Chunk, "chunk")
 _pack_entries, _unpack_entries = packer(list[Entry], "entries")
 _pack_noted, _unpack_noted = packer(Noted, "noted")
@@ -96,30 +97,30 @@ _DAMAGE = {
 }
 
 Op = tuple[str, list[tuple[Any, ...]]]
-"""A statement for rows of so many values, and the rows."""
+"""An SQL statement and its rows. `(*)` in the statement stands for the placeholders of all the rows."""
 
 
 class Tables:
-    """What the tables hold, as far as that is to be known to write on.
+    """The reader and encoder of the journal's tables. It keeps the state that is needed to continue writing.
 
     Args:
-        name: of the file.
-        damage: gets what can't be read.
+        name: The database file name, for messages.
+        damage: Receives a message for everything that cannot be read.
     """
 
     def __init__(self, name: str, damage: list[str]) -> None:
         self._name = name
         self._damage = damage
         self._states: dict[int, _State] = {}
-        self._log_id = self._ended_id = 0  # of the last row
+        self._log_id = self._ended_id = 0  # the highest row ids so far
 
     # --- reading --------------------------------------------------------------------------------------------------
 
     def rows(self, db: sqlite3.Connection, query: str) -> Iterator[tuple[Any, ...]]:
-        """Rows as far as they can be read.
+        """Yield the rows of a query. If the file is damaged, record that and stop.
 
         Raises:
-            sqlite3.Error: it isn't the file that is to blame.
+            sqlite3.Error: The query failed for another reason, such as a disk error.
         """
         try:
             yield from db.execute(query)
@@ -129,25 +130,25 @@ class Tables:
             self._damage.append(f"{self._name}: {error}")
 
     def is_whole(self, crc: int, what: str, number: int, *parts: bytes) -> bool:
-        """Whether a row is as it was written."""
+        """Return whether a row's checksum is valid. If it is not, record the damage."""
         if crc == checksum(number, *parts):
             return True
-        self._damage.append(f"{what} is damaged")
+        self._damage.append(f"checksum mismatch in {what}")
         return False
 
     def read_meta(self, db: sqlite3.Connection) -> dict[str, bytes]:
-        """Who this node was, and who was here."""
+        """Read the `meta` table, which has the node's identity and the cluster metadata."""
         rows = self.rows(db, "SELECT key, body, crc FROM meta")
         return {key: body for key, body, crc in rows if self.is_whole(crc, f"meta {key}", 0, key.encode(), body)}
 
     def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> Found:
-        """All else, of a journal of that version."""
+        """Read all segments of a journal of the given version."""
         found = Found()
         if "noted" in meta:
             found.noted = _unpack_noted(meta["noted"])
         shelves: dict[int, Shelf] = {}
         for shelf, body, crc in self.rows(db, "SELECT shelf, body, crc FROM shelves"):
-            if self.is_whole(crc, f"shelf {shelf}", shelf, body):
+            if self.is_whole(crc, f"segment {shelf}", shelf, body):
                 state: _State = _unpack_state(body)
                 self._states[shelf] = state
                 shelves[shelf] = Shelf(
@@ -182,7 +183,7 @@ class Tables:
                 shelves[shelf].entries += _unpack_entries(body)
         for shelf, it in shelves.items():
             it.chunk.take_plans(self._states[shelf].plans)
-            if it.number >= 0:  # else a copy of which not all had come
+            if it.number >= 0:  # a negative index marks an incomplete replica
                 found.shelves.append(it)
         return found
 
@@ -197,11 +198,11 @@ class Tables:
             shelves[shelf].chunk = latest([Portion(chunk, [])], self._states[shelf].dead)
 
     def _read_portions(self, db: sqlite3.Connection, shelves: dict[int, Shelf]) -> None:
-        portions: dict[int, list[Portion]] = {shelf: [] for shelf in shelves}  # the newest one first
+        portions: dict[int, list[Portion]] = {shelf: [] for shelf in shelves}  # newest first
         for shelf, number, body, crc in self.rows(
             db, "SELECT shelf, number, body, crc FROM portions ORDER BY shelf, number DESC"
         ):
-            if self.is_whole(crc, f"portion {number} of jobs", number ^ shelf << 20, body) and shelf in shelves:
+            if self.is_whole(crc, f"job chunk {number}", number ^ shelf << 20, body) and shelf in shelves:
                 portions[shelf].append(_unpack_portion(body))
                 shelves[shelf].portion = max(shelves[shelf].portion, number + 1)
                 shelves[shelf].portions_bytes += len(body)
@@ -209,7 +210,7 @@ class Tables:
             shelves[shelf].chunk = latest(told, self._states[shelf].dead)
 
     def _read_headers(self, db: sqlite3.Connection, shelves: dict[int, Shelf]) -> None:
-        places: dict[int, dict[bytes, bytes]] = {shelf: {} for shelf in shelves}  # number of a header -> its place
+        places: dict[int, dict[bytes, bytes]] = {shelf: {} for shelf in shelves}  # header number -> index in the list
         for shelf, number, body, crc in self.rows(db, "SELECT shelf, number, body, crc FROM headers ORDER BY 1, 2"):
             if self.is_whole(crc, "header", number ^ shelf << 20, body) and shelf in shelves:
                 headers = shelves[shelf].chunk.headers
@@ -232,7 +233,7 @@ class Tables:
     # --- writing --------------------------------------------------------------------------------------------------
 
     def ops(self, step: Step) -> Iterable[Op]:
-        """What has to be done for a step."""
+        """Return the SQL statements that apply a journal operation."""
         if isinstance(step, Added):
             body = _pack_entries(step.entries)
             self._log_id += 1
@@ -252,7 +253,7 @@ class Tables:
             self._states[step.shelf] = _State(
                 step.shard_id, step.is_copy, step.behind_ms, home, epoch, number, [], [], Chunk()
             )
-            # A copy of which not all had come when the process ended was not found, and its shelf is taken again.
+            # Clear the segment first: an incomplete replica is ignored on opening, so its segment can be reused.
             return [*self._clear(step.shelf), self.shelf_op(step.shelf)]
         assert isinstance(step, Renamed)
         self._states[step.shelf] = replace(self._states[step.shelf], shard_id=step.shard_id)
@@ -292,20 +293,20 @@ class Tables:
         return ops
 
     def shelf_op(self, shelf: int) -> Op:
-        """Write the row of a shelf."""
+        """Return the statement that writes a segment's row."""
         body = _pack_state(self._states[shelf])
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(shelf, body, checksum(shelf, body))]
 
 
 def portions_op(shelf: int, first: int, portions: list[Portion]) -> Op:
-    """Write these, numbered from `first` on."""
+    """Return the statement that inserts the chunks, numbered from `first`."""
     told = [(number, _pack_portion(portion)) for number, portion in enumerate(portions, first)]
     rows = [(shelf, number, body, checksum(number ^ shelf << 20, body)) for number, body in told]
     return "INSERT INTO portions VALUES (*)", rows
 
 
 def together(ops: Iterable[Op]) -> Iterator[Op]:
-    """Rows for the same statement, one after the other, at once."""
+    """Merge consecutive inserts that use the same statement into one."""
     last: Op | None = None
     for sql, rows in ops:
         if last is not None and last[0] == sql and "(*)" in sql:
@@ -319,13 +320,13 @@ def together(ops: Iterable[Op]) -> Iterator[Op]:
 
 
 def is_damage(error: sqlite3.Error) -> bool:
-    """Whether what is in a file is wrong; else its disk is, or somebody else uses it."""
-    code = getattr(error, "sqlite_errorcode", None)  # none: what should be text is not
+    """Return whether the error means that the file is corrupt, as opposed to a disk error or a lock conflict."""
+    code = getattr(error, "sqlite_errorcode", None)  # None if a text column cannot be decoded
     return code is None or code & 0xFF in _DAMAGE
 
 
 def checksum(number: int, *parts: bytes) -> int:
-    """Over bytes and what they belong to."""
+    """Return the CRC-32 of the parts, seeded with a number that identifies their row."""
     crc = number & 0xFFFFFFFF
     for part in parts:
         crc = crc32(part, crc)

@@ -1,16 +1,15 @@
-"""Looks into the write-ahead log of a SQLite database before SQLite does.
+"""Check a SQLite write-ahead log (WAL) for damage that SQLite would ignore.
 
-SQLite takes the first frame whose checksum is wrong for the end of the log, as a crash may have cut it there. Where
-another transaction follows, it is no end: something that was written has been damaged since, and what comes after it
-would be lost without a word.
+SQLite treats the first frame with a bad checksum as the end of the log, since a crash may have cut the log there. But
+if another transaction follows, committed data has been damaged, and everything after it would be lost silently.
 
-    commit | frame, frame, commit | broken, frame, commit               the end: power failed while this was synced
-    commit | broken, frame, commit | frame                              damage: the next one began when this was synced
+    commit | frame, frame, commit | bad, frame, commit      not damage: power failed during the last sync
+    commit | bad, frame, commit | frame                     damage: the next transaction began after the sync
 
-A system writes the pages of a file in any order, so of the transaction that a power cut has torn, later frames may be
-there, its commit too. Where commits are not synced it may tear many: no broken frame says anything then.
+The operating system writes pages in any order, so later frames of a torn transaction may exist, even its commit. If
+commits are not synced, a power failure can tear many transactions, and a bad frame proves nothing.
 
-Source: the format is that of sqlite.org/fileformat2.html#walformat.
+The format is described at sqlite.org/fileformat2.html#walformat.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from pathlib import Path
 
 
 def wal_damage(file: Path, *, is_torn: bool = False) -> list[str]:
-    """What is wrong with a WAL, for people; empty: nothing, or only its end is missing.
+    """Return descriptions of the damage in a WAL file. A missing or torn end is not damage.
 
     Args:
-        is_torn: power may have failed before its last transactions were synced.
+        may_be_torn: Whether power may have failed while several transactions were not yet synced.
     """
     try:
         data = file.read_bytes()
@@ -33,16 +32,16 @@ def wal_damage(file: Path, *, is_torn: bool = False) -> list[str]:
         return []
     magic, _, page = struct.unpack(">III", data[:12])
     if magic not in (0x377F0682, 0x377F0683) or not 512 <= page <= 65536:
-        return [f"{file.name}: no WAL"] if any(data) else []
+        return [f"{file.name}: not a WAL file"] if any(data) else []
     order = ">" if magic & 1 else "<"
     salts, size = data[16:24], page + 24
     sums = struct.unpack(">II", data[24:32])
     if _wal_sum(data[:24], (0, 0), order) != sums:
-        return [f"{file.name}: its head is damaged"]
-    broken, is_over = None, False  # the first broken frame, and whether its transaction has ended
+        return [f"{file.name}: the header is damaged"]
+    broken, is_over = None, False  # the first bad frame, and whether its transaction has committed
     for first in range(32, len(data) - size + 1, size):
         frame = data[first : first + size]
-        is_ours = frame[8:16] == salts  # else it is of an earlier use of the file, or damaged
+        is_ours = frame[8:16] == salts  # otherwise it is from an earlier use of the file, or damaged
         if broken is None:
             sums = _wal_sum(frame[24:], _wal_sum(frame[:8], sums, order), order)
             if not is_ours or sums != struct.unpack(">II", frame[16:24]):
@@ -50,8 +49,8 @@ def wal_damage(file: Path, *, is_torn: bool = False) -> list[str]:
                 if is_torn:
                     return []
         elif is_ours and is_over:
-            return [f"{file.name}: frame {broken} is damaged, and others follow"]
-        if broken is not None and is_ours and any(frame[4:8]):  # a commit says how large the database is
+            return [f"{file.name}: frame {broken} is damaged, and later transactions follow it"]
+        if broken is not None and is_ours and any(frame[4:8]):  # only commit frames store the database size
             is_over = True
     return []
 
