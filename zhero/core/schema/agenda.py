@@ -1,27 +1,28 @@
-"""Who has something to do says so, and `Engine.settle` asks nobody else.
+"""Dirty flags that show which components of the engine have work to do.
 
-Most inputs concern two or three of some twenty protocols, and to ask the others was a third of what a job cost. So a
-protocol that is left with work puts itself on the agenda, and takes itself off when it has none. What a shard is left
-with lies in the shard, where the engine sees it without a call: `endings`, `withheld`, `pending`.
+Most inputs concern only two or three of about twenty components, and polling all of them took a third of the time of a
+job. A component therefore sets its flag when it has work and clears it when it has none, and `Engine.process_pending`
+calls only the flagged components. The pending work of a shard is stored in the shard itself, where the engine can see
+it without a function call.
 
-To be on the agenda in vain costs time and nothing else. To be missing there is a bug: the `check` of each protocol
-compares its item with the truth, in each simulated world. What only time changes is not here: it has a deadline.
+A flag that is set needlessly only costs time. A missing flag is a bug, which the `check` method of each component
+detects in every simulation. Work that depends only on time has a deadline and no flag.
 """
 
 from __future__ import annotations
 
 
 class Agenda:
-    """What the next settling has to see to.
+    """The dirty flags that the next call of `Engine.process_pending` acts on.
 
     Attributes:
-        cluster: anything but the plain way of jobs: members, homes, who keeps copies, questions to all. These depend on
-            one another and change seldom, so they are one item, with which everybody is asked. It stays for as long as
-            a shard lacks its home or a copy.
-        receipts: a home is to hear how far its copy reaches.
-        lending: a grant is to be said, or a member that has offered room waits for an answer.
-        loans: homes are to hear of their runs, or stand in line for a slot.
-        journal: something is to be written.
+        cluster: There is work outside the fast path of jobs: membership, failover, choice of backups or cluster-wide
+            queries. These are rare and depend on each other, so they share one flag, which makes the engine call every
+            component. The flag stays set while a shard lacks its primary or a replica.
+        acks: A replica owes its primary an ack.
+        dispatch: There are jobs to assign, or a worker that offered capacity waits for a reply.
+        assignments: This worker has reports to send, or primaries are waiting for one of its slots.
+        journal: There is data to write to the journal.
     """
 
     __slots__ = ("cluster", "journal", "lending", "loans", "receipts")

@@ -1,7 +1,7 @@
-"""What identifies a task's code, and which versions of that code can run a job.
+"""Definitions, which identify the code of a task and decide which versions of that code can run a job.
 
 Members advertise a definition for each task, and a job records the definition of the process that enqueued it. The
-primary compares the two when it assigns the job (`Roster.match`). A definition travels as one string, because it is
+primary compares the two when it assigns the job (`MemberList.match`). A definition travels as one string, because it is
 part of every job header and is hashed on every assignment, but is parsed only when the members change.
 """
 
@@ -18,14 +18,14 @@ class Definition(NamedTuple):
     """One version of a task's code. The defaults mean "unknown", which never excludes a member.
 
     Attributes:
-        function: module and qualified name, as the defining process imported them.
-        file: name of the source file, without its folder.
-        digest: hash of the code.
-        version: the task's `version` option.
-        required: names of the parameters without a default. For a job: the arguments that it certainly has.
-        optional: names of the parameters with a default. For a job: the arguments that it may have.
-        takes_any: the function accepts any keyword argument.
-        has_signature: the three fields above are known.
+        function: The module and qualified name, as the defining process imported them.
+        file: The name of the source file, without its folder.
+        digest: A hash of the code.
+        version: The task's `version` option.
+        required: The names of the parameters without a default. For a job: the arguments that it certainly has.
+        optional: The names of the parameters with a default. For a job: the arguments that it may have.
+        takes_any: The function accepts any keyword argument.
+        has_signature: The three fields above are known.
     """
 
     function: str = ""
@@ -39,7 +39,7 @@ class Definition(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The form that is sent and stored."""
+        """The definition as one string, in the form that is sent and stored."""
         fields = [self.function, self.file, self.digest, str(self.version)]
         optional = (*self.optional, _ANY) if self.takes_any else self.optional
         signature = [" ".join(self.required), " ".join(optional)] if self.has_signature else []
@@ -47,7 +47,7 @@ class Definition(NamedTuple):
         return text if len(text) <= DEFINITION_MAX_LENGTH else "\0".join(fields)
 
     def is_same_program(self, other: Definition) -> bool:
-        """Whether both may be the same task. They are not only if both their code and their file names differ."""
+        """Return whether two definitions may be the same task: their code or their file name matches, or is unknown."""
         if self.digest and other.digest:
             return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
         if not (self.function and other.function):
@@ -56,7 +56,7 @@ class Definition(NamedTuple):
         return _without_package(self.function) == _without_package(other.function)
 
     def accepts(self, job: Definition) -> bool:
-        """Whether this function can be called with the job's arguments."""
+        """Return whether this function can be called with the job's arguments."""
         if not (self.has_signature and job.has_signature):
             return True
         if not set(self.required) <= set(job.required):
@@ -75,7 +75,7 @@ class Definition(NamedTuple):
 
 @lru_cache(maxsize=4_096)
 def parse_definition(text: str) -> Definition:
-    """Read `Definition.text`, or a function's name alone. Never raises: what cannot be read is unknown."""
+    """Parse `Definition.text`, or a bare function name. Parts that cannot be parsed are treated as unknown."""
     fields = text[:DEFINITION_MAX_LENGTH].split("\0")
     if len(fields) < 4 or not (fields[3].isascii() and fields[3].isdigit()):
         return Definition(fields[0])

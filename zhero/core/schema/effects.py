@@ -1,7 +1,7 @@
-"""What the core wants from the world, and the outbox in which protocols leave it.
+"""Effects, which are the actions that the engine asks the runtime to perform, and the outbox that collects them.
 
-Few, plain, batched. All protocols append to one shared `Outbox`; the engine drains it at the end of each input and
-returns the list, so a caller can't forget to flush.
+All components append to one shared `Outbox`. The engine drains it at the end of each input and returns the effects, so
+the runtime cannot forget to flush.
 """
 
 from __future__ import annotations
@@ -19,10 +19,7 @@ from .values import JobId, Life, Member, Run
 
 @dataclass(slots=True)
 class Send:
-    """Say this to the process `frame.to`: a member to which `Connect` was asked for, or a client that has spoken to us.
-
-    A wish: it may get lost.
-    """
+    """Send a frame to a connected member, or to a client that has contacted this node. The frame may be lost."""
 
     to: Life
     frame: Frame
@@ -30,7 +27,7 @@ class Send:
 
 @dataclass(slots=True)
 class Knock:
-    """Say this to whoever listens at that endpoint. The same: it may get lost."""
+    """Send a frame to an address whose member is not known yet, in order to join it. The frame may be lost."""
 
     endpoint: str
     frame: Frame
@@ -38,37 +35,38 @@ class Knock:
 
 @dataclass(slots=True)
 class Connect:
-    """From now on there are frames for this member, and its beats are wanted. Again: with other endpoints."""
+    """Connect to a member and subscribe to its heartbeats. This is repeated if the member's endpoints change."""
 
     member: Member
 
 
 @dataclass(slots=True)
 class Disconnect:
-    """No more of this one; what has been said gets a moment to leave."""
+    """Close the connection to a member, after a short time in which queued frames can still be sent."""
 
     life: Life
 
 
 @dataclass(slots=True)
 class Probe:
-    """Try a plain connect to its inbox. The world owes a `probed`, with whether it was *refused*, within a second."""
+    """Test whether a member's address accepts TCP connections. The runtime must report the result within a second."""
 
     member: Member
 
 
 @dataclass(slots=True)
 class Start:
-    """Run these. The world owes a `started` and a `finished` for each."""
+    """Start these runs. The runtime must call `Engine.started` and then `Engine.finished` for each."""
 
     runs: list[Run]
 
 
 @dataclass(slots=True)
 class Stop:
-    """End this run, if that can be done; the world still owes its `finished`.
+    """Stop a run if possible. The runtime must still call `Engine.finished` for it.
 
-    `requeue`: the job is not cancelled. The node is stopping, and the report is that of `values.interrupted`.
+    Attributes:
+        requeue: The job is not cancelled. The node is shutting down, and the report must be an `interrupted_report`.
     """
 
     job: JobId
@@ -77,7 +75,7 @@ class Stop:
 
 @dataclass(slots=True)
 class Reply:
-    """The answer to a call of the own process."""
+    """Deliver the answer to a call from the node's own process."""
 
     ref: int
     answer: Answer
@@ -85,8 +83,10 @@ class Reply:
 
 @dataclass(slots=True)
 class Persist:
-    """Write this to the journal, in the order of tickets, each as a whole. The world owes a `persisted`, or a
-    `persist_failed`."""
+    """Write these operations to the journal atomically, in ticket order.
+
+    The runtime must then call `Engine.persisted` or `Engine.persist_failed`.
+    """
 
     ticket: int
     steps: list[Step]
@@ -94,7 +94,7 @@ class Persist:
 
 @dataclass(slots=True)
 class Tell:
-    """Let people know."""
+    """Publish an event to the log and to subscribers."""
 
     fact: Fact
 
@@ -103,56 +103,61 @@ Effect = Send | Knock | Connect | Disconnect | Probe | Start | Stop | Reply | Pe
 
 
 class Peer(NamedTuple):
-    """A member that asks, for itself or for one of its callers."""
+    """A member that has forwarded a call, for itself or for one of its callers."""
 
     life: Life
     ref: int
 
 
 Asker = int | tuple[Life, int] | Peer
-"""Who asked: a call of the own process by its ref, a client and its ref, or a member and its ref."""
+"""The origin of a call: a ref of the node's own process, a client with its ref, or a member with its ref."""
 
 
 class Outbox:
-    """Effects of one input, in order; starts, and what is said to one process, are merged.
+    """The effects of one input, in order. Its size is bounded by what one input can cause.
 
-    What is to be said waits in `loose` and `posted` until `Link.pack` makes frames of it. Bound: what one input can
-    cause. What protocols want of the engine, and not of the world, is on the `agenda`.
+    Starts are merged into one effect, and messages to the same process into one frame.
+
+    Attributes:
+        pending_work: The dirty flags. They are for the engine, not for the runtime.
+        listening: Whether to create routine job events.
+        unreliable: Messages by receiver that may be lost. They wait here until the link packs them into frames.
+        reliable: Messages by receiver that must arrive, each with its estimated size in bytes.
     """
 
     __slots__ = ("_effects", "_starts", "agenda", "listening", "loose", "posted")
 
     def __init__(self) -> None:
         self.agenda = Agenda()
-        self.listening = True  # whether facts about jobs that go well are worth their making
+        self.listening = True
         self.loose: dict[Life, list[Message]] = {}
-        self.posted: dict[Life, list[tuple[Message, int]]] = {}  # with about how many bytes each takes
+        self.posted: dict[Life, list[tuple[Message, int]]] = {}
         self._effects: list[Effect] = []
         self._starts: list[Run] = []
 
     def send(self, to: Life, message: Message) -> None:
-        """Say it to a member or a client; it may get lost."""
+        """Send a message to a member or a client. The message may be lost."""
         self.loose.setdefault(to, []).append(message)
 
     def post(self, to: Life, message: Message, about_bytes: int = 64) -> None:
-        """Say it to a member, once and in order with all else that is posted to it, as long as that life is one."""
+        """Send a message to a member exactly once and in order, provided that this incarnation remains a member."""
         if to in self.posted:
             self.posted[to].append((message, about_bytes))
         else:
             self.posted[to] = [(message, about_bytes)]
 
     def start(self, runs: list[Run]) -> None:
-        """Run these, in this order."""
+        """Ask the executor to start these runs, in this order."""
         self._starts += runs
 
     def stop(self, job: JobId, *, requeue: bool = False) -> None:
-        if self._starts:  # it may be one of these
+        if self._starts:  # The job may be among the pending starts, which must then come first.
             self._effects.append(Start(self._starts))
             self._starts = []
         self._effects.append(Stop(job, requeue))
 
     def answer(self, asker: Asker, answer: Answer, *, more: bool = False) -> None:
-        """To whoever asked; `more`: another part follows."""
+        """Send an answer to a caller. `more` means that another part of the answer follows."""
         if isinstance(asker, int):
             self._effects.append(Reply(asker, answer))
         elif isinstance(asker, Peer):
@@ -164,16 +169,16 @@ class Outbox:
         self._effects.append(Tell(fact))
 
     def want(self, effect: Send | Knock | Connect | Disconnect | Probe | Persist) -> None:
-        """Something of the network, or of the journal."""
+        """Add a network or journal effect."""
         self._effects.append(effect)
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is wanted or to be said."""
+        """Whether there are no effects and no unsent messages."""
         return not (self._effects or self._starts or self.loose or self.posted)
 
     def drain(self) -> list[Effect]:
-        """Everything since the last drain: in the order in which it came, then starts."""
+        """Remove and return all effects in the order in which they were added, followed by the pending starts."""
         effects, self._effects = self._effects, []
         if self._starts:
             effects.append(Start(self._starts))

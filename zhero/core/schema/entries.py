@@ -1,10 +1,10 @@
-"""The entries of a shard: all that can happen to its jobs and schedules.
+"""The entries of a shard's log: every possible change to its jobs and schedules.
 
-A job changes only by an entry that is applied through `Shard.apply`, here and, in the same order, wherever a copy of
-the shard is kept. So an entry holds what was decided, never a question: what depends on a clock, on chance or on who
-is here is settled before it is appended. Instants are ms on the home's clock.
+A job changes only when `Shard.apply` applies an entry. The primary and every replica apply the same entries in the same
+order. An entry therefore records a decision: anything that depends on a clock, on randomness or on membership is
+resolved before the entry is appended. Timestamps are in ms on the primary's clock.
 
-An entry that concerns many jobs alike names them all: the price of an entry is paid once per turn, not per job.
+Many entries list several jobs, so that the cost of an entry is paid once per loop iteration and not once per job.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ from .values import Header, JobId, Life, Outcome, Pace, ShardId
 
 @dataclass(slots=True)
 class Put:
-    """New jobs with one header. `due_at_ms`: 0: ready at once. `keyed`: their ids are remembered after the end.
+    """New jobs that share one header were enqueued.
 
-    `more`: a part of a batch, which is put with its last part and not before, so that it is there as a whole or not.
+    Attributes:
+        due_at_ms: When the jobs are due; 0 means immediately.
+        keyed: The ids are remembered after the jobs finish.
+        more: More entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
     """
 
     header: Header
@@ -33,14 +36,18 @@ class Put:
 
 @dataclass(slots=True)
 class Due:
-    """Delayed jobs whose time has come."""
+    """Delayed jobs reached their due time and are now ready."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class Lent:
-    """Given to an executor: each one's next attempt. `paces`: of limits whose next start is far away by now."""
+    """Jobs were assigned to a worker, each for its next attempt.
+
+    Attributes:
+        limiter_states: The state of rate limits whose next start is now far in the future.
+    """
 
     jobs: list[JobId]
     to: Life
@@ -49,21 +56,25 @@ class Lent:
 
 @dataclass(slots=True)
 class Returned:
-    """Back from an executor that had not started them: the attempt is not counted."""
+    """A worker returned these jobs without starting them. The attempt is not counted."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class Cleared:
-    """Doubtful jobs that nobody has begun: their old home has said so, or a person."""
+    """The former primary or an operator confirmed that these doubtful jobs never started, so they may run."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class Orphaned:
-    """Their executor died. The attempt stays counted, but is no try. `killed`: those it may have been running."""
+    """The worker of these jobs died. The attempt stays counted, but uses no retry.
+
+    Attributes:
+        killed: The jobs that the worker may have been running when it died.
+    """
 
     jobs: list[JobId]
     killed: list[JobId]
@@ -71,7 +82,7 @@ class Orphaned:
 
 @dataclass(slots=True)
 class Adopted:
-    """It turns out that a member holds these, each as that attempt: a home that died, or was away, had lent them."""
+    """A worker turned out to hold these jobs, with these attempt numbers, because a former primary assigned them."""
 
     jobs: list[JobId]
     attempts: list[int]
@@ -80,7 +91,7 @@ class Adopted:
 
 @dataclass(slots=True)
 class Done:
-    """Ended for good, each with the outcome at the same place of the other list."""
+    """Jobs finished for good. `outcomes[i]` is the outcome of `jobs[i]`."""
 
     jobs: list[JobId]
     outcomes: list[Outcome]
@@ -89,7 +100,12 @@ class Done:
 
 @dataclass(slots=True)
 class RetryAt:
-    """A run ended and another follows at `due_at_ms`. `counted`: it used up a try; `paces`: of limits that rest now."""
+    """A run finished, and the job runs again at `due_at_ms`.
+
+    Attributes:
+        uses_retry: The run counts against the job's `retries`.
+        limiter_states: The state of the limits that this run has snoozed.
+    """
 
     job: JobId
     outcome: Outcome
@@ -100,7 +116,7 @@ class RetryAt:
 
 @dataclass(slots=True)
 class DeadLettered:
-    """Out of tries, or discarded: a dead letter from now on."""
+    """A job became a dead letter, because it has no retries left or was discarded."""
 
     job: JobId
     outcome: Outcome
@@ -109,16 +125,17 @@ class DeadLettered:
 
 @dataclass(slots=True)
 class CancelAsked:
-    """Somebody asked to cancel what has been lent: the verdict decides."""
+    """A caller asked to cancel an assigned job. The worker's report decides how the job finishes."""
 
     job: JobId
 
 
 @dataclass(slots=True)
 class Revived:
-    """A person wants the dead letter run again, with its tries counted from new.
+    """An operator retried a dead letter. The job's retry count starts again from zero.
 
-    `target`: it was the part of an "all" job at a member that is gone, so this one is to run it.
+    Attributes:
+        target: The member that runs the job, if it is a child job whose original member is gone.
     """
 
     job: JobId
@@ -127,14 +144,14 @@ class Revived:
 
 @dataclass(slots=True)
 class LetterDropped:
-    """The dead letter is forgotten."""
+    """A dead letter was deleted."""
 
     job: JobId
 
 
 @dataclass(slots=True)
 class Replaced:
-    """A job that waits gets other params, and another time. `due_at_ms`: 0: as soon as possible."""
+    """A waiting job got new arguments and a new due time. A `due_at_ms` of 0 means immediately."""
 
     job: JobId
     params: bytes
@@ -143,7 +160,7 @@ class Replaced:
 
 @dataclass(slots=True)
 class Saved:
-    """What a run has saved for the next one, in the place of what was saved before."""
+    """A run saved a checkpoint for the job's next run. It replaces any earlier checkpoint."""
 
     job: JobId
     state: bytes
@@ -151,7 +168,7 @@ class Saved:
 
 @dataclass(slots=True)
 class Spread:
-    """An "all" job becomes one part per member; `skipped` members could not run it."""
+    """A broadcast job was split into one child job per member. The `skipped` members cannot run the task."""
 
     job: JobId
     members: list[Life]
@@ -161,7 +178,7 @@ class Spread:
 
 @dataclass(slots=True)
 class Planned:
-    """The schedule of a periodic task, new or changed. `number`: of the last round made; the rest: see `Plan`."""
+    """The schedule of a periodic task was created or changed. `ScheduleState` describes the fields."""
 
     task: str
     frequency_ms: int
@@ -174,17 +191,19 @@ class Planned:
 
 @dataclass(slots=True)
 class PlanStopped:
-    """No further round, until it is planned again."""
+    """A schedule was stopped. It creates no occurrences until it is set again."""
 
     task: str
 
 
 @dataclass(slots=True)
 class Advanced:
-    """Round `number` begins: the schedule moves on and the round's job is put, in one step.
+    """A schedule advanced to occurrence `number`, and the job for that occurrence was enqueued.
 
-    So whoever has one has the other: a home that dies neither skips nor doubles a round.
-    `due_at_ms`: the next round, if it does not wait for the end of this one; else 0.
+    One entry does both, so the death of the primary can neither skip nor repeat an occurrence.
+
+    Attributes:
+        due_at_ms: When the next occurrence is due; 0 if that depends on when this one finishes.
     """
 
     header: Header
@@ -196,9 +215,10 @@ class Advanced:
 
 @dataclass(slots=True)
 class Imported:
-    """What another was home of is of this home now. None of its live jobs is in the shard yet.
+    """A chunk of another primary's shard was merged into this shard. None of its live jobs was here before.
 
-    `source`: the shard that it comes from; tokens of runs grow beyond those that it gave.
+    Attributes:
+        source: The shard that the chunk comes from. Later fencing tokens exceed the ones that it issued.
     """
 
     source: ShardId
@@ -207,16 +227,17 @@ class Imported:
 
 @dataclass(slots=True)
 class Moved:
-    """Another home has these now."""
+    """Jobs were removed from this shard because another primary has them now."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
 class Rehomed:
-    """The home goes on under another life; what it runs itself it goes on running.
+    """The primary continues under a new incarnation. Its own runs continue, unless it has restarted.
 
-    `restarted`: not so, it is another process now. What the old one held is lost with it, and tokens of runs grow.
+    Attributes:
+        restarted: The primary is a new process. The runs of the old process are lost, and fencing tokens increase.
     """
 
     home: Life
@@ -225,7 +246,7 @@ class Rehomed:
 
 @dataclass(slots=True)
 class Rejoined:
-    """A member that others had given up goes on under its next life, and with what it holds."""
+    """A worker that was declared dead has rejoined under a new incarnation, and keeps its assignments."""
 
     before: Life
     now: Life

@@ -1,8 +1,9 @@
-"""What the core reports upward, past tense. Nothing depends on whether anybody listens.
+"""Events that the engine emits. They become log lines and the public events of `node.events()`.
 
-A fact becomes a log line and an event for `node.events()`; the engine builds those of jobs that go well only while
-`Engine.listening` is set, so they cost nothing when nobody does. What goes wrong is always told. `key` of a job is the
-id that its caller gave it, if any.
+Events are informational: the protocol behaves the same whether or not they are consumed. The engine creates routine job
+events only while `Engine.listening` is set, so they cost nothing otherwise. It always emits failures.
+
+In job events, `key` is the job's custom id, or empty if it has none.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from .values import Failure, JobId, Life, Member, Status
 
 @dataclass(slots=True)
 class JobQueued:
-    """Accepted. `run_in_ms`: 0 if it is ready at once."""
+    """A job was accepted. It is due in `run_in_ms`, or immediately if that is 0."""
 
     job: JobId
     task: str
@@ -26,7 +27,7 @@ class JobQueued:
 
 @dataclass(slots=True)
 class JobMerged:
-    """Another one was enqueued that counts as the same. `replaced`: this one has its params now."""
+    """A duplicate of this job was enqueued. If `replaced` is set, this job now has the duplicate's arguments."""
 
     job: JobId
     task: str
@@ -46,7 +47,7 @@ class JobStarted:
 
 @dataclass(slots=True)
 class JobRetried:
-    """A run ended without success and the job waits for its next one."""
+    """A run finished without success, and the job waits for its next run."""
 
     job: JobId
     task: str
@@ -72,9 +73,11 @@ class JobEnded:
 
 @dataclass(slots=True)
 class TaskScheduled:
-    """A periodic task has its schedule; the first or next round is due in `run_in_ms`.
+    """A periodic task was scheduled. Its next occurrence is due in `run_in_ms`.
 
-    `cron`: by the calendar, as the task has it; then `instant` is what that round stands for, in ms since the epoch.
+    Attributes:
+        cron: The task's cron expression, if it has one.
+        next_at_ms: The scheduled time of the next cron occurrence, in ms since the epoch.
     """
 
     task: str
@@ -85,9 +88,13 @@ class TaskScheduled:
 
 @dataclass(slots=True)
 class TaskPaused:
-    """Jobs of a task are not started, by what somebody has said `since_ms` ago; `ends_in_ms`: 0: until it is lifted.
+    """The jobs of a task are paused, or were resumed.
 
-    `where`: only those with these params, encoded; `lifted`: they are started again.
+    Attributes:
+        where: Encoded arguments. Only jobs with these values are affected.
+        since_ms: The time since the pause was issued.
+        ends_in_ms: The time until the pause expires; 0 means that it lasts until it is lifted.
+        is_lifted: The pause is over, and the jobs start again.
     """
 
     task: str
@@ -99,7 +106,7 @@ class TaskPaused:
 
 @dataclass(slots=True)
 class RoundLeftOut:
-    """A task that runs by the calendar has no round for that instant, in ms since the epoch."""
+    """A cron task skipped the occurrence that was scheduled for `scheduled_at_ms`, in ms since the epoch."""
 
     task: str
     instant: int
@@ -108,7 +115,7 @@ class RoundLeftOut:
 
 @dataclass(slots=True)
 class TaskUnscheduled:
-    """A periodic task is stopped: by a person, by an error that it does not survive, or its definition is gone."""
+    """A schedule stopped: on request, after a failed occurrence, or because the task is no longer defined."""
 
     task: str
     why: str
@@ -116,7 +123,7 @@ class TaskUnscheduled:
 
 @dataclass(slots=True)
 class TaskMissing:
-    """Jobs wait for a task that no member has."""
+    """Jobs are waiting for a task that no member has."""
 
     task: str
     waiting: int
@@ -124,7 +131,7 @@ class TaskMissing:
 
 @dataclass(slots=True)
 class FunctionMissing:
-    """Jobs wait for a function that no member has any more; they run what their task is now, which is `instead`."""
+    """No member has the function that jobs were enqueued for. They run the task's current function, `replacement`."""
 
     task: str
     function: str
@@ -133,9 +140,11 @@ class FunctionMissing:
 
 @dataclass(slots=True)
 class TaskMixed:
-    """Members have different definitions of a task: so many another one than that which counts here.
+    """Members define a task differently.
 
-    `functions`: what it runs, where that is not the same for all.
+    Attributes:
+        others: The number of members whose definition differs from the one in effect on this node.
+        functions: The functions behind the task name, if they differ between members.
     """
 
     task: str
@@ -145,7 +154,7 @@ class TaskMixed:
 
 @dataclass(slots=True)
 class DeadLetterDropped:
-    """The store of dead letters is full: the oldest one made room."""
+    """The oldest dead letter was dropped because the dead letter store is full."""
 
     job: JobId
     task: str
@@ -153,7 +162,7 @@ class DeadLetterDropped:
 
 @dataclass(slots=True)
 class VerdictIgnored:
-    """An executor reported a run that the home does not wait for: of an older attempt, or ended meanwhile."""
+    """A run report was ignored, because it belongs to an older attempt or the job has already finished."""
 
     job: JobId
     attempt: int
@@ -161,7 +170,7 @@ class VerdictIgnored:
 
 @dataclass(slots=True)
 class PeerMisbehaved:
-    """Somebody said what makes no sense; it was dropped."""
+    """A peer sent an invalid message, which was dropped."""
 
     peer: Life
     what: str
@@ -169,7 +178,7 @@ class PeerMisbehaved:
 
 @dataclass(slots=True)
 class PeerJoined:
-    """A member that was not here before."""
+    """A new member joined the cluster."""
 
     member: Member
     joined: int
@@ -177,7 +186,7 @@ class PeerJoined:
 
 @dataclass(slots=True)
 class PeerSuspected:
-    """Nothing is heard of it; unless that changes it is dead in `dead_in_ms`."""
+    """A member is unreachable. It will be declared dead in `dead_in_ms` unless it responds."""
 
     member: Member
     dead_in_ms: int
@@ -185,13 +194,20 @@ class PeerSuspected:
 
 @dataclass(slots=True)
 class PeerRefuted:
-    """It was suspected, and it is well."""
+    """A member that was suspected of being dead is alive."""
 
     member: Member
 
 
 class Death(Enum):
-    """How a death was found out: nobody listens there any more, silence, others said so, another listens there."""
+    """The way in which a member's death was detected.
+
+    Attributes:
+        REFUSED: Its address refuses connections.
+        SILENT: It sent nothing until the suspicion timed out.
+        REPORTED: Another member reported the death.
+        REPLACED: Another process listens at its address.
+    """
 
     REFUSED = "refused"
     SILENT = "silent"
@@ -201,7 +217,7 @@ class Death(Enum):
 
 @dataclass(slots=True)
 class PeerDied:
-    """A member is given up."""
+    """A member was declared dead."""
 
     member: Member
     how: Death
@@ -209,14 +225,14 @@ class PeerDied:
 
 @dataclass(slots=True)
 class PeerLeft:
-    """A member has said farewell."""
+    """A member left the cluster gracefully."""
 
     member: Member
 
 
 @dataclass(slots=True)
 class PeerUnresponsive:
-    """A member sends heartbeats but has acknowledged no message for `waited_ms`. `is_over`: it responds again."""
+    """A member sends heartbeats but has acknowledged no message for `waited_ms`, or responds again (`is_over`)."""
 
     member: Member
     waited_ms: int
@@ -225,7 +241,7 @@ class PeerUnresponsive:
 
 @dataclass(slots=True)
 class PeerLagging:
-    """Its loop has not turned for `age_ms`; not `lagging`: it does again."""
+    """A member's event loop has been blocked for `age_ms`. If `lagging` is false, the loop is running again."""
 
     member: Member
     age_ms: int
@@ -234,7 +250,7 @@ class PeerLagging:
 
 @dataclass(slots=True)
 class Joined:
-    """This node is a member now, with that join number; `others`: how many it knows."""
+    """This node joined the cluster. `others` is the number of other members that it knows."""
 
     joined: int
     others: int
@@ -242,33 +258,33 @@ class Joined:
 
 @dataclass(slots=True)
 class Paused:
-    """This node did not run for `span_ms`: it asks its peers before it starts anything."""
+    """This process did not run for `duration_ms`. It confirms its membership with its peers before it starts jobs."""
 
     span_ms: int
 
 
 @dataclass(slots=True)
 class Confirmed:
-    """The pause is over: a peer still counts this node, or nobody else is left."""
+    """After a `ProcessPaused` event, a peer confirmed that this node is still a member, or no peer is left."""
 
 
 @dataclass(slots=True)
 class Reborn:
-    """This node had been given up by others: it goes on under a new life."""
+    """This node rejoined under a new incarnation, because its peers had declared it dead."""
 
     life: Life
 
 
 @dataclass(slots=True)
 class IdentityTaken:
-    """Another process lives under this node's id: this one has to stop."""
+    """Another live process has this node's id, so this node must stop."""
 
     other: Member
 
 
 @dataclass(slots=True)
 class OwnerChanged:
-    """The delayed queue has another owner; `mine`: it is this node."""
+    """The delayed shard has a new owner. `is_self` is true if the owner is this node."""
 
     owner: Member
     epoch: int
@@ -277,7 +293,7 @@ class OwnerChanged:
 
 @dataclass(slots=True)
 class TookOver:
-    """This node is the home of what that member was home of: `jobs` that had not ended."""
+    """This node took over the shard of the member `name`, with `jobs` unfinished jobs."""
 
     name: str
     jobs: int
@@ -285,7 +301,7 @@ class TookOver:
 
 @dataclass(slots=True)
 class Doubted:
-    """Taken over from that member, which fell silent: `jobs` that may run at most once, and may have begun there."""
+    """This node took over `jobs` at-most-once jobs that the unreachable member `name` may have started."""
 
     name: str
     jobs: int
@@ -293,7 +309,7 @@ class Doubted:
 
 @dataclass(slots=True)
 class Recovered:
-    """The journal had so many jobs that this node was home of, and copies of so many shards of others."""
+    """This node restored `jobs` jobs of its own and `replicas` replicas of other shards from its journal."""
 
     jobs: int
     copies: int
@@ -301,47 +317,53 @@ class Recovered:
 
 @dataclass(slots=True)
 class MajorityLost:
-    """Too few members are seen, and the cluster is to work in the larger side of a split only: nothing starts here."""
+    """This node cannot reach a majority of the members. In majority mode, it now starts no jobs."""
 
     why: str
 
 
 @dataclass(slots=True)
 class MajorityFound:
-    """Enough members are seen again: this node works on."""
+    """This node can reach a majority of the members again, and resumes work."""
 
 
 @dataclass(slots=True)
 class DiskFull:
-    """The journal can't write: nothing new is taken, what runs goes on. `is_over`: it can again."""
+    """The journal's disk is full, or has space again (`is_over`).
+
+    While the disk is full, the node refuses new jobs. Running jobs continue.
+    """
 
     is_over: bool
 
 
 @dataclass(slots=True)
 class DiskFailed:
-    """A write or sync of the journal has failed, so nobody knows what is on the disk: this node has to stop."""
+    """A journal write or sync failed. The contents of the disk are unknown, so this node must stop."""
 
     why: str
 
 
 @dataclass(slots=True)
 class JournalLate:
-    """Its disk is full or slow, and nothing waits for it: copies alone count. `is_over`: it has all again."""
+    """The journal is behind because its disk is full or slow, or it has caught up (`is_over`).
+
+    While the journal is behind, the node does not wait for it, and only replicas protect new jobs.
+    """
 
     is_over: bool
 
 
 @dataclass(slots=True)
 class JournalLost:
-    """A write or sync of it has failed, and this node works on without one."""
+    """A journal write or sync failed, and this node continues without a journal."""
 
     why: str
 
 
 @dataclass(slots=True)
 class Degraded:
-    """Jobs of this node have fewer copies than was asked for; 0: all have them again."""
+    """This node has `jobs` under-replicated jobs. A count of 0 means that all are fully replicated again."""
 
     jobs: int
 

@@ -1,6 +1,6 @@
-"""What members tell one another about members: who is here, who may not be, and what each can do.
+"""Membership messages: heartbeats, failure detection, member updates and task tables.
 
-All but the task tables is repeated or outdated anyway: it may get lost, and costs nothing then.
+Except for the task tables, these messages are repeated or soon outdated, so losing one does no harm.
 """
 
 from __future__ import annotations
@@ -11,30 +11,31 @@ from ..lazy_dataclass import dataclass
 from .values import Life, Member, Pause, Rumour, TaskSpec
 
 PROTOCOL = 2
-"""What this version understands that an earlier one does not.
+"""The feature level of this version. Each level adds fields and entries that earlier versions do not understand.
 
-1: `Offer.copy`, `Enqueue.only`, `Enqueue.steps`, `Replaced`, `Saved`.
-2: `Grant.after`.
+1: `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced`, `CheckpointSaved`.
+2: `AssignJobs.after_index`.
 """
 WAITS_FOR_JOURNAL = 2
-"""From this `PROTOCOL` on a member can be lent a job of which its journal has no copy yet."""
+"""The first `PROTOCOL` level at which a worker can be assigned a job that its journal does not have yet."""
 
 
 @dataclass(slots=True)
 class Heartbeat:
-    """What a member publishes twice a second, also while its loop is blocked.
+    """The message that a member publishes twice a second, even while its event loop is blocked.
 
     Attributes:
-        number: from 1, one more each time.
-        joined: its join number; 0: not yet.
-        view: hash of whom it believes to be here.
-        tasks: hash of its task table.
-        slots, held: jobs it wants to hold, and does.
-        age_ms: how long ago its loop last turned.
-        paused: its listener takes no connections at the moment, so a refused connect shows nothing.
-        at_ms: its clock when this was made, or a little earlier; 0: not said.
-        full: how much of what it may hold it does, jobs of its own and copies of others', in percent.
-        protocol: see `PROTOCOL`.
+        number: A sequence number, from 1.
+        join_number: The member's position in the order of joining; 0 if it has not joined yet.
+        view_hash: A hash of its member list.
+        tasks_hash: A hash of its task table.
+        slots: How many jobs it wants to hold.
+        busy: How many jobs it holds.
+        age_ms: The time since the last iteration of its event loop.
+        paused: Its listening socket accepts no connections at the moment, so a refused connection proves nothing.
+        at_ms: Its clock when the heartbeat was made, or slightly earlier; 0 if not given.
+        full_percent: How much of its job storage is used, by its own jobs and by replicas.
+        protocol: Its feature level; see `PROTOCOL`.
     """
 
     number: int
@@ -52,7 +53,7 @@ class Heartbeat:
 
 @dataclass(slots=True)
 class Ping:
-    """Are you there, and do you know me? Answered by a `Pong` if so."""
+    """Check that a member is alive and knows the sender. If it does, it replies with `Pong`."""
 
     ref: int
 
@@ -64,7 +65,7 @@ class Pong:
 
 @dataclass(slots=True)
 class PingFor:
-    """Is that one there? Asked of another member by one that does not hear it."""
+    """Ask another member to check `target`, which the sender cannot reach."""
 
     ref: int
     target: Life
@@ -72,7 +73,7 @@ class PingFor:
 
 @dataclass(slots=True)
 class PongFor:
-    """`heard`: it was heard just now; False: not by me either."""
+    """Reply to `IndirectPing`. `is_reachable` is true if the sender has just received a message from `target`."""
 
     ref: int
     target: Life
@@ -81,7 +82,7 @@ class PongFor:
 
 @dataclass(slots=True)
 class ProbeFor:
-    """Does the host of that one refuse connections to it? Asked by a member that was refused."""
+    """Ask another member whether the address of `target` refuses its connections too."""
 
     ref: int
     target: Life
@@ -89,7 +90,7 @@ class ProbeFor:
 
 @dataclass(slots=True)
 class ProbedFor:
-    """`refused`: the connect was refused, and nothing was heard of it since the question."""
+    """Reply to `IndirectProbe`. `refused` is true if the connection was refused and `target` has sent nothing since."""
 
     ref: int
     target: Life
@@ -98,14 +99,14 @@ class ProbedFor:
 
 @dataclass(slots=True)
 class Rumours:
-    """News of members."""
+    """Gossip about members whose state has changed."""
 
     told: list[Rumour]
 
 
 @dataclass(slots=True)
 class Sync:
-    """All that the sender believes of members, itself first. `wanted`: the same is wanted back."""
+    """The sender's whole member list, starting with the sender. If `wants_reply` is set, the receiver sends its own."""
 
     told: list[Rumour]
     wanted: bool
@@ -113,23 +114,25 @@ class Sync:
 
 @dataclass(slots=True)
 class IdentityInUse:
-    """The process that wants to join has the identity of one that is alive: this one."""
+    """Reply to a join request: `member` is alive and already has the node id of the joining process."""
 
     member: Member
 
 
 @dataclass(slots=True)
 class AskTasks:
-    """Send me your task table."""
+    """Ask a member for its `TaskTable`."""
 
 
 @dataclass(slots=True)
 class Tasks:
-    """The task table of the sender. `slots`: how many jobs it wants to hold, for those that hear no beat of it yet.
+    """The tasks that the sender can run.
 
-    `hash`: of the table, as its beats say it; 0: an earlier version does not say it here. Whoever hears the table can't
-    always work it out, as options that its own version does not know are missing there.
-    `pauses`: all that the sender knows of.
+    Attributes:
+        slots: How many jobs the sender wants to hold. Receivers use it until its first heartbeat arrives.
+        hash: The hash of the table, as in the sender's heartbeats; 0 from earlier versions. A receiver cannot always
+            compute it, because decoding drops the options that its version does not know.
+        pauses: All pauses that the sender knows.
     """
 
     specs: list[TaskSpec]

@@ -1,11 +1,12 @@
-"""What a journal is given, and what it gives back: the steps by which a shard is kept on a disk.
+"""The operations that the engine writes to a journal, and the contents that it reads back at startup.
 
-A journal has *shelves*. Each holds one shard, of which this node is home or has a copy: its entries in order (`Added`)
-on top of the latest state of its jobs (`Checkpoint`), which takes the place of all entries up to there. So what a job
-went through costs one entry a turn, and only what outlives a fold is written once more.
+A journal consists of segments. A segment stores one shard, for which this node is the primary or a backup. It holds the
+state of the jobs at the last compaction, followed by the entries since then. Compaction replaces the entries with the
+current state, so only jobs that outlive a compaction are written a second time.
 
-The state of the jobs is in *portions*, numbered from 1 on: of each job the latest one that names it counts (`latest`).
-`compaction.py` says what is in them, and when the first ones are not needed any more; `journal.py`, when to fold.
+The state is stored in chunks, numbered from 1. For each job, the newest chunk that mentions it is authoritative (see
+`merge_chunks`). `journal/writer.py` decides when to compact, and `journal/compaction.py` decides what the chunks
+contain and when old ones can be deleted.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from .values import Header, JobId, Life, NodeId, Pause, ShardId, State
 
 
 class DiskFault(Enum):
-    """Why a journal could not write."""
+    """The reason why a journal write failed."""
 
     FULL = "full"
     FAILED = "failed"
@@ -30,7 +31,12 @@ class DiskFault(Enum):
 
 @dataclass(slots=True)
 class Portion:
-    """The state of some jobs at a fold; and which were `gone`. Queued ones name headers of their shelf by number."""
+    """The state of some jobs at a compaction.
+
+    Attributes:
+        contents: The jobs. Packed jobs refer to the headers of their segment by number.
+        removed: The jobs that are no longer in the shard.
+    """
 
     chunk: Chunk
     gone: list[JobId]
@@ -38,7 +44,7 @@ class Portion:
 
 @dataclass(slots=True)
 class Shelved:
-    """A shelf is taken for a shard, empty at first. `behind_ms`: of a copy, how far the clock of its home is behind."""
+    """Create an empty segment for a shard. For a replica, `behind_ms` is how far the primary's clock is behind."""
 
     shelf: int
     shard_id: ShardId
@@ -48,7 +54,7 @@ class Shelved:
 
 @dataclass(slots=True)
 class Renamed:
-    """What is on the shelf goes on under another name."""
+    """Change the shard id under which a segment is stored."""
 
     shelf: int
     shard_id: ShardId
@@ -56,7 +62,7 @@ class Renamed:
 
 @dataclass(slots=True)
 class Added:
-    """The next entries of a shard."""
+    """Append the next entries of a shard to its segment."""
 
     shelf: int
     entries: list[Entry]
@@ -64,17 +70,19 @@ class Added:
 
 @dataclass(slots=True)
 class Checkpoint:
-    """The latest state of all that has changed since the last fold; no entry before this is needed any more.
+    """Store the state of everything that changed since the last compaction, and delete all earlier entries.
 
     Attributes:
-        number: of the last entry; -1: a copy that is not whole yet.
-        copies: how many copies its jobs have asked for.
-        taken: shards that are part of this one.
-        headers: those that have come since the last fold, numbered from `first_header` on.
-        portions: the next ones, numbered from `first_portion` on; those before `needed` are not needed any more.
-        plans: schedules, rounds and paces, all of them.
-        dead: all dead letters, the oldest first: it makes room for the next one, which no entry says.
-        ended: how jobs have ended since the last fold, to be forgotten at `forget_at_ms`; None: none has.
+        last_index: The index of the last entry; -1 for a replica that is not in sync yet.
+        backup_counts: The distinct numbers of backups that the shard's jobs have requested.
+        imported: The shards that were merged into this one.
+        headers: The headers added since the last compaction, numbered from `first_header`.
+        chunks: The new chunks, numbered from `first_chunk`.
+        first_needed_chunk: Chunks with a lower number can be deleted.
+        schedules: All schedules, occurrences and rate limiter states.
+        dead: All dead letters, oldest first. The order matters because no entry records the eviction of the oldest.
+        results: The results of the jobs that finished since the last compaction, or None if there are none.
+        forget_at_ms: When all of `results` has expired.
     """
 
     shelf: int
@@ -97,16 +105,19 @@ class Checkpoint:
 
 @dataclass(slots=True)
 class Cleared:
-    """What was on the shelf is not needed any more."""
+    """Delete a segment and its contents."""
 
     shelf: int
 
 
 @dataclass(slots=True)
 class Noted:
-    """Who is here besides this node, and which is the delayed queue: who comes back later waits for them.
+    """The state of the cluster that a node needs after a restart.
 
-    `pauses`: what is not to be started.
+    Attributes:
+        nodes: The other members. The restarted node waits for them.
+        delayed: The id of the delayed shard, if known.
+        pauses: The known pauses.
     """
 
     nodes: list[NodeId]
@@ -119,9 +130,12 @@ Step = Shelved | Renamed | Added | Checkpoint | Cleared | Noted
 
 @dataclass(slots=True)
 class Shelf:
-    """What a journal has found on a shelf: the state at the last fold, and the entries after it.
+    """A segment as read from the journal: the state at the last compaction, and the entries after it.
 
-    `portion`: number of the next one; `portions_bytes`: about how large those before it are.
+    Attributes:
+        is_damaged: The journal was corrupt, and the segment has only the data that could still be read.
+        next_chunk: The number of the next chunk to write.
+        chunks_bytes: The approximate total size of the existing chunks.
     """
 
     shelf: int
@@ -133,7 +147,7 @@ class Shelf:
     number: int
     copies: list[int] = field(default_factory=list[int])
     taken: list[ShardId] = field(default_factory=list[ShardId])
-    is_damaged: bool = False  # only what could still be read
+    is_damaged: bool = False
     portion: int = 1
     portions_bytes: int = 0
     chunk: Chunk = field(default_factory=Chunk)
@@ -142,16 +156,17 @@ class Shelf:
 
 @dataclass(slots=True)
 class Found:
-    """All that a journal has found. An empty one is that of a node that has never been."""
+    """Everything that was read from a journal at startup. It is empty for a new node."""
 
     shelves: list[Shelf] = field(default_factory=list[Shelf])
     noted: Noted = field(default_factory=lambda: Noted([], None))
 
 
 def latest(portions: Iterable[Portion], dead: Iterable[JobId]) -> Chunk:
-    """What portions say that are given newest first: queued jobs in the order of their enqueues, `dead` in this one.
+    """Merge journal chunks, given newest first, into one chunk with the latest state of each job.
 
-    Cost: but a few steps a portion, and none a job, where no other names the same jobs.
+    Ready jobs are sorted by enqueue time, and dead letters follow the order of `dead`. If no job appears in more than
+    one chunk, the merge needs only a few steps per chunk and none per job.
     """
     told: set[JobId] = set()
     chunks: list[Chunk] = []
@@ -169,7 +184,7 @@ def latest(portions: Iterable[Portion], dead: Iterable[JobId]) -> Chunk:
         whole.records += chunk.records
         whole.parts += chunk.parts
         whole.keyed += chunk.keyed
-    whole.ready.sort(key=itemgetter(0))  # who puts many in one ms numbers them
+    whole.ready.sort(key=itemgetter(0))  # Jobs enqueued within the same millisecond have increasing ids.
     whole.ready.sort(key=lambda it: it[1][4:10])
     whole.records.sort(key=attrgetter("enqueued_at_ms"))
     letters = {record.job: record for chunk in chunks for record in chunk.dead}
@@ -178,7 +193,7 @@ def latest(portions: Iterable[Portion], dead: Iterable[JobId]) -> Chunk:
 
 
 def consistent(chunk: Chunk) -> Chunk:
-    """What of a damaged shard makes sense by itself: no parts without their whole, no job without its header."""
+    """Return the self-consistent part of a damaged shard, without broadcasts and without jobs that lack a header."""
     known = len(chunk.headers)
     kept = Chunk(
         headers=chunk.headers,

@@ -1,10 +1,10 @@
-"""What members say to one another about jobs, and the frame in which all travels that is said between processes.
+"""Messages that members exchange about jobs, and the frame that carries all messages between processes.
 
-There are two ways to say something. What is repeated or outdated anyway (`gossip.py`), and what is said to clients,
-stands in `Frame.messages` and may get lost. What has to arrive, once and in order, stands in `Frame.numbered`
-(`link.py`): all about jobs, and what members ask one another for callers (`requests.py`).
+A frame has two channels. `Frame.messages` is unreliable: it carries gossip, which is repeated anyway, and messages to
+clients. `Frame.reliable` delivers each message once and in order (see `membership/link.py`): it carries the messages
+about jobs, and the requests that members forward for their callers.
 
-Dispatch is by type. Messages are never mutated once built.
+Receivers dispatch on the type of a message. A message is never modified after it is built.
 """
 
 from __future__ import annotations
@@ -18,14 +18,15 @@ from .records import Chunk
 from .requests import Exchange
 from .values import Finished, Header, JobId, Life, Progress, Run, ShardId
 
-# --- copies -------------------------------------------------------------------------------------------------------
+# --- replication ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Follow:
-    """Keep a copy of this shard: `Copied` pieces follow, then its entries from `number + 1` on.
+    """Ask a backup to create a replica. `SnapshotChunk` messages follow, then the entries after `last_index`.
 
-    `at_ms`: the clock of its home.
+    Attributes:
+        at_ms: The current time on the primary's clock.
     """
 
     shard_id: ShardId
@@ -35,9 +36,11 @@ class Follow:
 
 @dataclass(slots=True)
 class Copied:
-    """A piece of the shard; `last`: it is whole now.
+    """One chunk of the snapshot that initializes a replica.
 
-    `more`: but for some of what is remembered of jobs that have ended; it follows between the entries.
+    Attributes:
+        last: The replica is in sync after this chunk.
+        more: Some results of finished jobs are still missing. They follow between the entries.
     """
 
     shard_id: ShardId
@@ -48,7 +51,7 @@ class Copied:
 
 @dataclass(slots=True)
 class Entries:
-    """The next entries of a shard that is followed; `first`: number of the first one."""
+    """The next log entries of a shard, sent by the primary to a backup. The first one has the index `first_index`."""
 
     shard_id: ShardId
     first: int
@@ -56,12 +59,16 @@ class Entries:
 
 
 NO_COPY = -1
-"""What is received where no copy is kept any more."""
+"""The `ReplicaAck.last_index` of a member that no longer has a replica of the shard."""
 
 
 @dataclass(slots=True)
 class Received:
-    """All entries up to `number` are in the copy; -1: there is none any more. `leaves`: its keeper soon is gone."""
+    """A backup's acknowledgement that its replica has all entries up to `last_index`, or `NO_REPLICA`.
+
+    Attributes:
+        is_leaving: The backup is shutting down.
+    """
 
     shard_id: ShardId
     number: int
@@ -70,11 +77,11 @@ class Received:
 
 @dataclass(slots=True)
 class Followers:
-    """Who has a whole copy of the shard: with whom to agree when its home dies.
+    """The members that have an in-sync replica of the shard. If the primary dies, they agree on who takes over.
 
     Attributes:
-        is_spare: there are copies enough without the one of whoever hears this, or nobody else could keep one: if it
-            leaves it need not wait.
+        is_spare: The receiver may leave without waiting, because there are enough other replicas or no member could
+            replace it.
     """
 
     shard_id: ShardId
@@ -84,16 +91,18 @@ class Followers:
 
 @dataclass(slots=True)
 class Unfollow:
-    """The copy is needed no more."""
+    """Ask a backup to drop its replica of the shard."""
 
     shard_id: ShardId
 
 
 @dataclass(slots=True)
 class ReplicaReach:
-    """The home of that shard is dead, and the sender's copy reaches up to before `number`; 0: there is none.
+    """The position of the sender's replica, which backups compare after the primary has died.
 
-    `complete`: with all that was remembered of jobs that have ended.
+    Attributes:
+        next_index: The index of the first entry that the replica lacks; 0 if the sender has no replica.
+        complete: The replica also has all stored results of finished jobs.
     """
 
     shard_id: ShardId
@@ -101,12 +110,12 @@ class ReplicaReach:
     complete: bool = True
 
 
-# --- loans --------------------------------------------------------------------------------------------------------
+# --- assignments ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class GrantedLot:
-    """Runs that are alike: all that a `Run` says, but each job and its params, holds for them all."""
+    """The compact form of runs that differ only in job id and arguments. `Run` describes the fields."""
 
     jobs: list[tuple[JobId, bytes]]
     header: Header
@@ -118,7 +127,7 @@ class GrantedLot:
     saved: bytes = b""
 
     def runs(self) -> list[Run]:
-        """Each by itself."""
+        """Return one `Run` for each job in the batch."""
         if self.saved:
             return [replace(run, saved=self.saved) for run in replace(self, saved=b"").runs()]
         header, attempt, tries, epoch = self.header, self.attempt, self.tries, self.epoch
@@ -128,9 +137,12 @@ class GrantedLot:
 
 @dataclass(slots=True)
 class Grant:
-    """Run these; `more`: there is more where they come from.
+    """Assign jobs to the receiving worker.
 
-    `after`: they begin when the receipt of whoever is told so reaches this entry of the shard; 0: at once.
+    Attributes:
+        more: The primary has more ready jobs.
+        after_index: The worker starts the jobs only once it can acknowledge this entry of the shard; 0 means
+            immediately.
     """
 
     shard_id: ShardId
@@ -140,7 +152,7 @@ class Grant:
 
     @property
     def runs(self) -> list[Run]:
-        """What is to be run, in this order."""
+        """The assigned runs, in the order in which to start them."""
         runs: list[Run] = []
         for lot in self.lots:
             runs += lot.runs()
@@ -149,7 +161,11 @@ class Grant:
 
 @dataclass(slots=True)
 class Began:
-    """These have been started, or are further: for people. `progress`: of each of them; empty: they say nothing."""
+    """A worker's notice that jobs have started or made progress. It is used only for display.
+
+    Attributes:
+        progress: The progress of each job; empty if the message reports none.
+    """
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -158,9 +174,10 @@ class Began:
 
 @dataclass(slots=True)
 class Reported:
-    """How runs ended, kept until they are `Settled`; `window`: the sender may be lent so many at once by this home.
+    """A worker's reports of finished runs. The worker keeps them until it receives `ReportsAcked`.
 
-    `GiveBack` says the same of the window. None: as many as it has slots.
+    Attributes:
+        window: How many jobs this primary may assign to the worker at once; None means the worker's slot count.
     """
 
     shard_id: ShardId
@@ -170,7 +187,11 @@ class Reported:
 
 @dataclass(slots=True)
 class GiveBack:
-    """These were not started: there is no slot for them, or the task is gone."""
+    """Return unstarted jobs to the primary, because the worker has no free slot or no longer has the task.
+
+    Attributes:
+        window: See `RunsFinished.window`.
+    """
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -179,7 +200,7 @@ class GiveBack:
 
 @dataclass(slots=True)
 class Settled:
-    """The home and its backups know how these ended."""
+    """Reply to `RunsFinished`: the primary and its backups have recorded the reports of these jobs."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -187,7 +208,7 @@ class Settled:
 
 @dataclass(slots=True)
 class Recall:
-    """Stop these, or do not begin them: they are cancelled, or somebody else's."""
+    """Ask a worker to stop these jobs, or not to start them, because they were cancelled or reassigned."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -195,7 +216,7 @@ class Recall:
 
 @dataclass(slots=True)
 class NotYours:
-    """These runs matter to nobody: their jobs are lent to others by now, or are over."""
+    """Notify a worker that these runs no longer count, because their jobs were reassigned or have finished."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -203,7 +224,7 @@ class NotYours:
 
 @dataclass(slots=True)
 class CannotStop:
-    """That one runs on."""
+    """Reply to `RecallJobs`: the worker cannot stop this job, so it keeps running."""
 
     shard_id: ShardId
     job: JobId
@@ -211,24 +232,27 @@ class CannotStop:
 
 @dataclass(slots=True)
 class WindowUpdate:
-    """The sender has room: this home may lend it `window` jobs at once, of either shard. None: as many as slots."""
+    """A worker's offer of capacity: the receiver may assign up to `window` jobs at once, from either of its shards.
+
+    A `window` of None means the worker's slot count.
+    """
 
     window: int | None
 
 
 @dataclass(slots=True)
 class NoWork:
-    """There is nothing to lend to the receiver now: its room is somebody else's."""
+    """Notify a worker that this primary has no jobs for it, so that it can offer its capacity to another primary."""
 
 
 @dataclass(slots=True)
 class WorkAvailable:
-    """There are ready jobs here that nobody has room for."""
+    """Notify a worker that this primary has ready jobs and has found no free capacity for them."""
 
 
 @dataclass(slots=True)
 class CheckLoans:
-    """Are these still held? Asked where nothing was heard of them for long."""
+    """Ask a worker whether it still has these jobs. The primary sends this after a long time without a report."""
 
     shard_id: ShardId
     jobs: list[JobId]
@@ -236,21 +260,24 @@ class CheckLoans:
 
 @dataclass(slots=True)
 class NotHeld:
-    """These are not."""
+    """Reply to `CheckAssignments`: the worker does not have these jobs."""
 
     shard_id: ShardId
     jobs: list[JobId]
 
 
-# --- changing homes -----------------------------------------------------------------------------------------------
+# --- failover and handoff ---------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class AskLoans:
-    """What is held of that shard, and has it another home? Its old home is dead, has come back, or does not turn.
+    """A recovery query: ask a member which jobs of the shard it holds, and whether the shard has a new primary.
 
-    `number`: what the sender has of it reaches up to before that: the old home, or who is to take over from its copy.
-    0: an earlier version does not say so of a copy.
+    It is sent when the shard's primary has died, has come back, or has a blocked event loop.
+
+    Attributes:
+        next_index: The index of the first entry that the sender lacks. The sender is the old primary, or the backup
+            that intends to take over. Backups of earlier versions send 0.
     """
 
     ref: int
@@ -260,7 +287,7 @@ class AskLoans:
 
 @dataclass(slots=True)
 class LoanHeld:
-    """A job held for another home; `report`: how its run has ended."""
+    """A job that a worker holds for another primary. `report` is set if the run has already finished."""
 
     run: Run
     started: bool
@@ -269,11 +296,16 @@ class LoanHeld:
 
 @dataclass(slots=True)
 class LoansHeld:
-    """The answer to `AskLoans`; `into`: the shard that took it over; `more`: another part of the answer follows.
+    """Reply to `QueryAssignments`: the jobs of the shard that the sender holds.
 
-    `kept`: the home of `into` is gone too, and the sender has a copy of that; or it is the sender, has come back, and
-    does not know yet whether it goes on with it. If it is the shard that was asked about, and its old home asks, that
-    has lost the end, and gets it from this copy; if another asks, it is the home that answers, and has as much.
+    Attributes:
+        into: The shard that has taken over the queried shard, if any.
+        more: Another part of the reply follows.
+        has_replica: The sender has the state of `into`. If `into` is another shard, then its primary is gone too and
+            the sender has a replica, or the sender is that primary, has come back and does not know yet whether it
+            keeps the shard. If `into` is the queried shard and its old primary asked, then that primary has lost the
+            end of its log and gets it from the sender's replica. If another member asked, then the sender is the
+            primary and has at least as many entries.
     """
 
     ref: int
@@ -285,9 +317,12 @@ class LoansHeld:
 
 @dataclass(slots=True)
 class ShardMoved:
-    """What was in one shard is in the other now, and so are its loans. `more`: the loans are, not all of the rest.
+    """An announcement that the jobs and assignments of `shard_id` now belong to the shard `into`.
 
-    In itself: whoever asked what is held of it does not take it over, its home goes on.
+    If the two ids are equal, the member that sent a recovery query does not take over, and the primary continues.
+
+    Attributes:
+        more: The assignments have moved, but some of the other state has not arrived yet.
     """
 
     shard_id: ShardId
@@ -297,10 +332,15 @@ class ShardMoved:
 
 @dataclass(slots=True)
 class Offer:
-    """A piece of a shard that is to have another home; with the `last` one it is whole. `at_ms`: the sender's clock.
+    """One chunk of a shard that the sender hands off to the receiver.
 
-    `number`: it goes back to its own home, which has lost the end: up to which entry this copy reaches.
-    `copy`: the receiver has a copy, and with this entry it is all of it: there is no piece. 0: there are pieces.
+    Attributes:
+        last: This chunk completes the shard.
+        at_ms: The current time on the sender's clock.
+        last_index: The last entry of the sender's replica, when the shard goes back to a primary that lost the end of
+            its log.
+        replica_index: If not 0, the chunk is empty: the receiver's replica is the complete shard once it has this
+            entry.
     """
 
     shard_id: ShardId
@@ -313,7 +353,7 @@ class Offer:
 
 @dataclass(slots=True)
 class OfferTaken:
-    """Copies of all that was offered exist under its new home."""
+    """Reply to a handoff: the successor has merged the shard into `into` and has replicated all of it."""
 
     shard_id: ShardId
     into: ShardId
@@ -321,9 +361,10 @@ class OfferTaken:
 
 @dataclass(slots=True)
 class OfferRefused:
-    """The receiver can't take it: it has left, or does not own the delayed queue.
+    """Reply to a handoff: the receiver cannot take the shard, because it has left or is not the owner.
 
-    `lacks`: it could, but does not have the copy that was meant.
+    Attributes:
+        lacks_replica: The receiver could take the shard, but lacks the replica that the handoff refers to.
     """
 
     shard_id: ShardId
@@ -332,7 +373,7 @@ class OfferRefused:
 
 @dataclass(slots=True)
 class Owns:
-    """The delayed queue is that shard now."""
+    """An announcement that `shard_id` is now the delayed shard, so that its primary is the owner."""
 
     shard_id: ShardId
 
@@ -342,7 +383,7 @@ class Owns:
 
 @dataclass(slots=True)
 class Rejected:
-    """A frame that this node can't talk to: of another cluster or version. The only answer to it."""
+    """The only reply to a frame from another cluster or from an incompatible version."""
 
     why: str
 
@@ -383,14 +424,14 @@ Message = (
 
 @dataclass(slots=True)
 class Frame:
-    """What one process says to another in one turn.
+    """All messages that one process sends to another in one loop iteration.
 
     Attributes:
-        to: None where the sender does not know it yet, or speaks to all.
-        messages: may get lost.
-        numbered: arrive once and in order, over this frame or a later one; only between members.
-        first: number of the first of `numbered`; 0: there is none.
-        ack: all numbered messages up to this one, the other way, have arrived; 0: none has.
+        to: The receiver; None if the sender does not know it yet, or if the frame is published to all members.
+        messages: Messages that may be lost.
+        reliable: Messages that arrive once and in order, in this frame or a retransmission. Only members use them.
+        first_sequence: The sequence number of the first reliable message; 0 if there is none.
+        ack: The sequence number up to which the sender has received the other side's reliable messages; 0 if none.
     """
 
     sender: Life

@@ -1,8 +1,10 @@
-"""A job as its home keeps it from its first claim to its end, and a piece of a shard as it goes to another member.
+"""The state that a primary keeps for its jobs and schedules, and the chunks in which it transfers that state.
 
-A `Chunk` is what a copy begins with, what a taker-over brings into its own shard, and what moves when a home leaves or
-yields. Queued jobs stay what they are, bytes: the number of a header (here in the chunk's own list), two instants and
-the params. Instants are ms on the clock of the home that it comes from; `shifted` turns them into another's.
+A `Chunk` is a part of a shard. Snapshots for new backups, takeovers and handoffs all use chunks. Queued jobs stay in
+their packed form in a chunk: a prefix (see `PREFIX_BYTES`) followed by the arguments. The header number in the prefix
+is an index into the chunk's own list of headers.
+
+Timestamps are in ms on the clock of the primary that made the chunk. `Chunk.shifted` converts them to another clock.
 """
 
 from __future__ import annotations
@@ -15,17 +17,21 @@ from ..limits import NUMBER_MAX
 from .values import BY_CALENDAR_MS, NO_JOB, NOTHING, SOMEDAY_MS, Header, JobId, Life, Outcome, Pace, State, Status
 
 HEAD = 16
-"""Bytes before the params of a queued job: header number (4), enqueued at (6), due at (6; 0: was never delayed)."""
+"""The size of a packed job's prefix: header number (4 bytes), enqueue time (6), due time (6; 0 if never delayed)."""
 
 
 @dataclass(slots=True)
 class Record:
-    """A job that has been claimed at least once: its mutable state at the home.
+    """The mutable state that the primary keeps for a job once it has been assigned.
 
-    `attempt` counts starts (a fencing token grows with it), `tries` the ended ones that count against `retries`.
-    `target`: the one member that may run it, for a part of an "all" job; of a doubtful job the home that fell silent.
-    `keyed`: of a dead letter, whether its id was the caller's own. `kills`: members that died while they ran it.
-    `ended_at_ms`: of a dead letter. `saved`: by its runs, for the next one.
+    Attributes:
+        attempt: The number of starts. It is part of the fencing token.
+        tries: The number of finished runs that count against `retries`.
+        target: For a child job, the only member that may run it. For a doubtful job, the unreachable primary.
+        keyed: For a dead letter, whether it had a custom id.
+        crash_count: The number of members that died while they ran this job.
+        ended_at_ms: For a dead letter, when its last run finished.
+        checkpoint: The state that a run has saved for the next run.
     """
 
     job: JobId
@@ -49,7 +55,7 @@ class Record:
 
     @property
     def is_kept(self) -> bool:
-        """Whether it is a step of a flow that has succeeded: it sleeps, and has its result for the others."""
+        """Whether the job is a workflow step that has succeeded, and is parked to hold its result for later steps."""
         return (
             self.header.step is not None
             and self.state is State.DELAYED
@@ -59,22 +65,24 @@ class Record:
 
     @property
     def waits(self) -> bool:
-        """Whether it is a step of a flow that waits for others."""
-        is_someday = self.state is State.DELAYED and self.due_at_ms >= SOMEDAY_MS // 2  # clocks differ
+        """Whether the job is a workflow step that waits for other steps."""
+        # Half of the delay leaves a margin for clock differences between primaries.
+        is_someday = self.state is State.DELAYED and self.due_at_ms >= SOMEDAY_MS // 2
         return is_someday and self.header.step is not None and not self.is_kept
 
     @property
     def size(self) -> int:
-        """Bytes of all that its caller gave it, that it has saved, and of a result that it keeps for others."""
+        """The total size of the arguments, carried headers, checkpoint and stored result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
         return len(self.params) + self.header.carried_bytes + len(self.saved) + result
 
 
 @dataclass(slots=True)
 class Claim:
-    """Jobs that were enqueued alike and lent together for the first time: all that their records would have in common.
+    """The shared state of jobs that have one header and were assigned together for the first time.
 
-    Nothing else has happened to them, and nobody knows whether they have begun.
+    It saves one `JobRecord` per job for as long as nothing else happens to them. The primary does not know whether they
+    have started.
     """
 
     header: Header
@@ -85,7 +93,12 @@ class Claim:
 
 @dataclass(slots=True)
 class Parts:
-    """An "all" job on its way: part -> member still to end, and how the others did."""
+    """The progress of a broadcast job.
+
+    Attributes:
+        pending: The member that runs each unfinished child job.
+        finished: The outcome on each member whose child job has finished.
+    """
 
     open: dict[JobId, Life]
     ended: dict[Life, Outcome]
@@ -93,11 +106,14 @@ class Parts:
 
 @dataclass(slots=True)
 class Plan:
-    """The schedule of a periodic task. `due_at_ms`: of the next round, unless `running` or `stopped`.
+    """The schedule of a periodic task.
 
-    `number`: of the last round made; it only grows. By the calendar it is the instant up to which all is done, and
-    falls where a clock turns out to have been far ahead. `cron`: as the task had it; empty: none, or it is not known.
-    `is_new`: the same for one that has had no round yet: then it only says since when there is one.
+    Attributes:
+        number: The number of the last occurrence. For an interval schedule it only increases. For a cron schedule it is
+            the time up to which all occurrences are handled, and it decreases if a clock was far ahead.
+        due_at_ms: When the next occurrence is due. Meaningless while `running` or `stopped` is set.
+        cron: The task's cron expression; empty if it has none, or if the expression is unknown.
+        is_new: The cron schedule has had no occurrence yet, so `number` is only the time at which it was created.
     """
 
     task: str
@@ -112,7 +128,7 @@ class Plan:
 
     @property
     def by_calendar(self) -> bool:
-        """Whether its rounds stand for times of day."""
+        """Whether this is a cron schedule, whose occurrence numbers are timestamps."""
         return self.frequency_ms == BY_CALENDAR_MS
 
     @property
@@ -122,10 +138,13 @@ class Plan:
 
 @dataclass(slots=True)
 class Ending:
-    """What a shard tells its engine about a job that has just ended.
+    """A shard's notification to the engine that a job has just finished.
 
-    `record`: as it was; `parts`: of an "all" job; `number`: the round that it, or the job it is a part of, was, else 0;
-    `displaced`: the dead letter that made room for this one.
+    Attributes:
+        record: The last state of the job.
+        child_outcomes: For a broadcast job, the outcome on each member.
+        number: The occurrence number of the job, or of its parent; 0 if it is not periodic.
+        evicted: The dead letter that was dropped to make space for this one.
     """
 
     record: Record
@@ -138,14 +157,15 @@ class Ending:
 
 @dataclass(slots=True)
 class EndedAlike:
-    """The same about jobs with one header, executor and status, one after another: no parts, and no rounds.
+    """A shard's notification that consecutive jobs with the same header, worker and status have finished.
 
-    The most frequent end is so no object a job.
+    This is the common case, and it needs no object per job. Child jobs and occurrences use `FinishedJob`.
 
     Attributes:
-        outcomes: of each; what they have returned may differ.
-        records: of all of them; empty: they were lent once, and ended before anybody heard that they had begun.
-        header: None: of no jobs at all.
+        header: The shared header; None if the batch is empty.
+        outcomes: The outcome of each job. The results may differ.
+        records: The record of each job; empty if the jobs were assigned once and finished before the primary learned
+            that they had started.
     """
 
     jobs: list[JobId]
@@ -158,7 +178,7 @@ class EndedAlike:
 
 @dataclass(frozen=True, slots=True)
 class UniqueSpan:
-    """A job that has ended counts until then where another one would be the same. `key`: see `UniqueKey`."""
+    """The time until which a finished job still blocks duplicates with this `key` (see `UniqueKey`)."""
 
     key: bytes
     until_ms: int
@@ -166,7 +186,12 @@ class UniqueSpan:
 
 @dataclass(slots=True)
 class Remembered:
-    """The outcome of a job that has ended. `parts`: of an "all" job; `span`: None: others are not compared with it."""
+    """The stored outcome of a finished job.
+
+    Attributes:
+        child_outcomes: For a broadcast job, the outcome on each member.
+        unique_window: How long the job blocks duplicates, or None if it does not.
+    """
 
     job: JobId
     outcome: Outcome
@@ -176,14 +201,14 @@ class Remembered:
     span: UniqueSpan | None = None
 
     def shifted(self, span_ms: int) -> Remembered:
-        """The same with its instants that much later."""
+        """Return a copy with `offset_ms` added to all timestamps."""
         span = None if self.span is None else UniqueSpan(self.span.key, self.span.until_ms + span_ms)
         return replace(self, at_ms=self.at_ms + span_ms, span=span)
 
 
 @dataclass(slots=True)
 class SpreadOut:
-    """The parts of an "all" job on its way."""
+    """The `BroadcastState` of one broadcast job, in the form that is sent and stored."""
 
     job: JobId
     open: list[tuple[JobId, Life]]
@@ -192,9 +217,23 @@ class SpreadOut:
 
 @dataclass(slots=True)
 class Chunk:
-    """A piece of a shard. `tombs`: ids of jobs that have ended, and when to forget that; `epoch`: of the shard.
+    """A part of a shard's state, in the form that is sent and stored.
 
-    `paces`: of limits whose next start is far away.
+    Attributes:
+        headers: The headers that the packed jobs refer to.
+        ready: Packed jobs that are ready.
+        delayed: Packed jobs that are due later.
+        records: Live jobs that have a record.
+        dead: Dead letters.
+        broadcasts: The progress of each broadcast job.
+        schedules: The schedules of periodic tasks.
+        occurrences: The job id, task name and number of each live occurrence.
+        keyed: The live jobs whose ids must be remembered after they finish.
+        results: The stored outcomes of finished jobs.
+        keyed_ids: The ids of finished keyed jobs, each with its expiry time.
+        tombstones: The ids of recently finished jobs, each with its expiry time.
+        epoch: The epoch of the shard.
+        limiter_states: The state of rate limits whose next start is far in the future.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -214,25 +253,25 @@ class Chunk:
 
     @property
     def jobs(self) -> list[JobId]:
-        """The live ones."""
+        """The ids of the live jobs."""
         return [job for job, _ in (*self.ready, *self.delayed)] + [record.job for record in self.records]
 
     def take_plans(self, of: Chunk) -> None:
-        """Have what that one says of the shard as a whole: schedules, their rounds, and when limits let jobs begin."""
+        """Copy the shard-wide state from `other`: schedules, occurrences and rate limiter states."""
         self.plans, self.rounds, self.paces = of.plans, of.rounds, of.paces
 
     def ids_of_all(self) -> list[JobId]:
-        """Of each job of which it says anything but that it has ended some time ago; some maybe twice."""
+        """Return the id of every job in the chunk, except tombstones. The list may contain duplicates."""
         others = [*[it.job for it in self.dead], *[it.job for it in self.ended]]
         return [*self.jobs, *others, *[job for job, *_ in self.rounds], *[job for job, _ in self.ids]]
 
     def knows(self, job: JobId) -> bool:
-        """Whether it says anything of that job."""
+        """Return whether the chunk has the job as a live job, dead letter, broadcast, result or occurrence."""
         others = [*[it.job for it in self.dead], *[it.job for it in self.parts], *[it.job for it in self.ended]]
         return job in self.jobs or job in others or any(it == job for it, *_ in self.rounds)
 
     def shifted(self, span_ms: int) -> Chunk:
-        """The same with all instants that much later."""
+        """Return a copy with `offset_ms` added to all timestamps."""
         return replace(
             self,
             ready=_shift_all(self.ready, span_ms),
@@ -247,9 +286,10 @@ class Chunk:
         )
 
     def doubting(self, home: Life) -> Chunk:
-        """The same where that home fell silent: nobody knows whether it has begun what may run at most once.
+        """Return the chunk with its at-most-once jobs marked as doubtful, because `primary` may have started them.
 
-        Rounds of periodic tasks are not held back: each side of a split makes its own.
+        Use this when the primary became unreachable and may still be running. Occurrences of periodic tasks are not
+        marked: each side of a network partition creates its own.
         """
         rounds = {job for job, _, _ in self.rounds}
         doubted: list[Record] = []
@@ -282,7 +322,7 @@ class Chunk:
         return replace(self, ready=ready, delayed=delayed, records=records + doubted)
 
     def only(self, takes: Callable[[JobId], bool], plans: Container[str]) -> Chunk:
-        """What is about jobs that `takes`, and the plans of tasks that are in `plans`."""
+        """Return a copy with only the jobs for which `includes` is true, and only the schedules of `tasks`."""
         return replace(
             self,
             ready=[it for it in self.ready if takes(it[0])],
@@ -299,7 +339,7 @@ class Chunk:
 
 
 def _shift_all(queue: list[tuple[JobId, bytes]], span_ms: int) -> list[tuple[JobId, bytes]]:
-    """Queued jobs. Those that were enqueued together have the same head."""
+    """Add `offset_ms` to the timestamps of packed jobs. Jobs that were enqueued together reuse one shifted prefix."""
     shifted: list[tuple[JobId, bytes]] = []
     before = after = b""
     for job, held in queue:
@@ -329,7 +369,7 @@ def _shift_record(record: Record, span_ms: int) -> Record:
 
 
 def whole_of(parts: list[Outcome]) -> Outcome:
-    """The outcome of an "all" job: good if every member that ran it did well."""
+    """Combine the outcomes of a broadcast's child jobs. The broadcast succeeds if every child that ran succeeded."""
     ran = [part for part in parts if part.status is not Status.SKIPPED]
     if not ran:
         return Outcome(Status.SKIPPED)

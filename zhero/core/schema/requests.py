@@ -1,9 +1,10 @@
-"""What callers ask of a node, and what they are answered.
+"""The calls that a node accepts, their answers, and the messages that carry both.
 
-A *call* asks for something; an *answer* is what comes back. Calls of the own process reach `Engine.call` as they
-are; those of a client, which is no member, travel in a `Request` and are answered by `Response`s; those that one member
-passes on to another in an `Ask`, answered by `Answered`. A long list is answered in several parts, all but the last
-marked `more`.
+A call from the node's own process goes directly to `Engine.call`. A client, which is not a member, wraps a call in a
+`ClientRequest` and receives a `ClientResponse`. A member forwards a call in a `PeerRequest` and receives a
+`PeerResponse`. A long list is answered in several responses, and all but the last have `more` set.
+
+Several answers have a field `unreachable`, with the names of the members that did not reply in time.
 """
 
 from __future__ import annotations
@@ -19,7 +20,11 @@ from .values import NO_JOB, NO_PARAMS, Carried, JobId, JobInfo, Member, Outcome,
 
 @dataclass(slots=True)
 class NewStep:
-    """A job of a flow. `params`: encoded, those that are results of others apart; the rest: as in `Enqueue`."""
+    """One step of a workflow to enqueue.
+
+    `params` holds the encoded arguments, except those that are results of other steps. `Enqueue` describes the other
+    fields.
+    """
 
     task: str
     params: bytes
@@ -32,24 +37,25 @@ class NewStep:
 
 @dataclass(slots=True)
 class Enqueue:
-    """Take these jobs of one task: all of them, or none.
+    """Enqueue jobs of one task atomically: either all are accepted or none.
 
     Attributes:
-        jobs: id and encoded params of each.
-        priority, announce: None: as the definition says.
-        delay_ms: span from now; 0: as soon as possible.
-        keyed: the ids are the callers' own, remembered after their end: the same id twice is one job.
-        key: the id of the one job, as its caller gave it.
-        function: what the caller means by `task`, where several functions have that name; empty: any.
-        typed: name -> text of params that were typed in a shell; who takes them in reads them as its task says.
-            If it is not None, the other params came from JSON, and their strings are read by the annotations too.
-        only: of `PLANS`: the one job with this `key` from now on; what had it is cancelled.
-        follows: the same, but only as long as that job, which asks, is the one with this `key`.
-        carried: what travels with each of them.
-        unique: which other jobs count as the same as these; None: as the definition says.
-        steps: of `FLOWS`: the steps of the one job, which is a flow.
-        gives: number of the step whose result is that of the flow; 0: the last one.
-        definition: the caller's version of the task, as `Definition.text`; empty: the caller knows only its name.
+        jobs: The id and the encoded arguments of each job.
+        priority: Overrides the task's priority, unless None.
+        announce: Overrides the task's `announce` option, unless None.
+        delay_ms: How long from now the jobs are due; 0 means immediately.
+        keyed: The ids are custom ids. They are remembered after the jobs finish, so a repeated id creates no new job.
+        key: The custom id of a single job, as the caller wrote it.
+        function: The function that the caller means, if several share the task name; empty means any.
+        typed: Arguments typed on a command line, as text by name. The receiving node parses them with the task's
+            annotations. If this is not None, the other arguments came from JSON, and their strings are parsed too.
+        replaces: For `SCHEDULE_TASK`: this job becomes the only one with its `key`, and the previous one is cancelled.
+        follows: With `replaces`: replace only if this job, which makes the call, still holds the `key`.
+        carried: Name-value pairs that travel with each job.
+        unique: Overrides the task's deduplication rule, unless None.
+        steps: For `WORKFLOW_TASK`: the steps of the workflow that the single job represents.
+        result_step: The number of the step whose result is the workflow's result; 0 means the last step.
+        definition: The caller's version of the task, as `Definition.text`; empty if the caller knows only its name.
     """
 
     task: str
@@ -72,35 +78,38 @@ class Enqueue:
 
 @dataclass(slots=True)
 class Cancel:
-    """Do not run it (any more). Answer: `Did(True)` if it will not run; False if it has ended, or runs on."""
+    """Cancel a job. The answer is `ActionResult(False)` if the job has already finished or cannot be stopped."""
 
     job: JobId
 
 
 @dataclass(slots=True)
 class Retry:
-    """Run a dead letter again, with its tries counted from new."""
+    """Run a dead letter again, with its retry count reset."""
 
     job: JobId
 
 
 @dataclass(slots=True)
 class Discard:
-    """Forget a dead letter."""
+    """Delete a dead letter."""
 
     job: JobId
 
 
 @dataclass(slots=True)
 class AwaitResult:
-    """Answered by `Ended` when the job has ended."""
+    """Wait for a job to finish. The answer is a `JobResult`."""
 
     job: JobId
 
 
 @dataclass(slots=True)
 class Save:
-    """Keep this for the next run of that job; whoever runs it asks. Answer: `Did(False)`: that run counts no more."""
+    """Store a checkpoint for the job's next run. Only the job's worker makes this call.
+
+    The answer is `ActionResult(False)` if the job is no longer assigned to that worker.
+    """
 
     job: JobId
     state: bytes
@@ -108,23 +117,27 @@ class Save:
 
 @dataclass(slots=True)
 class StopTask:
-    """Stop the schedule of a periodic task, also while it runs."""
+    """Stop the schedule of a periodic task, even while an occurrence is running."""
 
     task: str
 
 
 @dataclass(slots=True)
 class StartTask:
-    """Start the schedule of a periodic task again: the next round is due one period from now."""
+    """Restart the schedule of a periodic task. The next occurrence is due one interval from now."""
 
     task: str
 
 
 @dataclass(slots=True)
 class PauseJobs:
-    """Start no jobs of that task, or do so again (`lifted`), in the whole cluster.
+    """Pause or resume the jobs of a task in the whole cluster.
 
-    `where`: only those with these params, encoded; `for_ms`: 0: until it is lifted; `typed`: as in `Enqueue`.
+    Attributes:
+        where: Encoded arguments. Only jobs with these values are affected.
+        for_ms: The duration of the pause; 0 means until it is lifted.
+        is_lifted: Resume the jobs instead of pausing them.
+        typed: See `Enqueue.typed`.
     """
 
     task: str
@@ -136,11 +149,15 @@ class PauseJobs:
 
 @dataclass(slots=True)
 class ListJobs:
-    """The live jobs, or the dead letters; `task`: only of that one.
+    """List the live jobs or the dead letters.
 
-    `limit`: 0 for all, in no order; else the first so many by `JobInfo.place`, of those that come `after` that place.
-    `queue`: only those in that one; empty: in any. `text`: only those that have it in their params, as far as these are
-    no secret, or in the error of their last run.
+    Attributes:
+        task: List only the jobs of this task.
+        dead: List dead letters instead of live jobs.
+        limit: Return this many jobs, ordered by `JobInfo.sort_key`; 0 returns all jobs in no particular order.
+        after: With `limit`, start after this sort key.
+        queue: List only the jobs in this queue; empty means all queues.
+        text: List only the jobs that contain this text in their last error or in arguments that are not sensitive.
     """
 
     task: str | None = None
@@ -153,10 +170,12 @@ class ListJobs:
 
 @dataclass(slots=True)
 class FindJob:
-    """One job, also if it is a dead letter.
+    """Look up one live job or dead letter.
 
-    `key`: an id that a caller gave; then those jobs that have it, of whatever tasks, also if all that is known of them
-    is that they have ended (`State.ABSENT`). `stack`: also where its code is now, if it runs.
+    Attributes:
+        key: If set, find the jobs of all tasks that have this custom id. Finished jobs are included, with the state
+            `JobState.ABSENT`.
+        stack: Also return the current stack trace if the job is running.
     """
 
     job: JobId
@@ -166,14 +185,17 @@ class FindJob:
 
 @dataclass(slots=True)
 class CountJobs:
-    """How many jobs are in each queue."""
+    """Count the jobs in each queue."""
 
 
 @dataclass(slots=True)
 class AskStats:
-    """What has been done since the start.
+    """Get the counters of the work done since the members started.
 
-    `each`: by each member, too; `task`: only with that one, and by the minute; empty: all together by the minute.
+    Attributes:
+        per_member: Also return the counters of each member separately.
+        task: Return only this task's counters, with its per-minute history. "" returns the history of all tasks
+            together.
     """
 
     each: bool = False
@@ -182,12 +204,12 @@ class AskStats:
 
 @dataclass(slots=True)
 class AskStatus:
-    """Who is here, who owns the delayed queue, how much is to do."""
+    """Get the status of the cluster: its members, the owner, the schedules and the queue lengths."""
 
 
 @dataclass(slots=True)
 class Leave:
-    """Take nothing new, do what is ready, and answer `Left`: at the latest in `within_ms`."""
+    """Shut the node down gracefully. The answer, a `LeaveResult`, is due within `within_ms`."""
 
     within_ms: int
 
@@ -214,7 +236,7 @@ Call = (
 
 
 class Refusal(Enum):
-    """Why a call was refused; `zhero.tasks.job.error_of` says which error each becomes."""
+    """The reason why a call was refused. `zhero.views.refusals` maps each reason to an exception."""
 
     UNKNOWN_TASK = "unknown_task"
     UNKNOWN_JOB = "unknown_job"
@@ -226,9 +248,9 @@ class Refusal(Enum):
     LEAVING = "leaving"
     DISK_FULL = "disk_full"
     NOT_HOME = "not_home"
-    """Between members: somebody else answers that, or will in a moment."""
+    """Used between members: another member answers this call, or will be able to shortly."""
     NOT_ACCEPTED = "not_accepted"
-    """The copies that were promised do not exist yet, but still may: the job is held, and may run."""
+    """The job was not replicated in time. It is still stored, and may run."""
     NO_MAJORITY = "no_majority"
 
 
@@ -240,10 +262,11 @@ class Refused:
 
 @dataclass(slots=True)
 class Accepted:
-    """The jobs are held as promised.
+    """The answer to `Enqueue`: the jobs are stored and replicated as requested.
 
-    `existed`: the one job was there before: its id is the caller's own, or another one counts as the same. Then, and
-    of a periodic task, a job has another id than was asked for.
+    Attributes:
+        jobs: The ids of the jobs. For a duplicate and for a periodic task, they can differ from the requested ids.
+        existed: The job already existed, either under the same custom id or as a duplicate.
     """
 
     jobs: list[JobId]
@@ -252,7 +275,12 @@ class Accepted:
 
 @dataclass(slots=True)
 class Did:
-    """`silent`: members that did not answer, by name: they may not know of it yet."""
+    """The answer to a call that changes a job, a schedule or a pause.
+
+    Attributes:
+        done: The call had its effect.
+        unreachable: The members that did not reply, and may not know of the change yet.
+    """
 
     done: bool
     silent: list[str] = field(default_factory=list[str])
@@ -260,7 +288,7 @@ class Did:
 
 @dataclass(slots=True)
 class PartEnded:
-    """What became of an "all" job at one member."""
+    """The outcome of a broadcast job on one member."""
 
     member: Member
     outcome: Outcome
@@ -268,7 +296,7 @@ class PartEnded:
 
 @dataclass(slots=True)
 class Ended:
-    """How a job ended; of an "all" job, at each member (`parts` is None for scope "any")."""
+    """The answer to `AwaitResult`. `children` has the outcome on each member for a broadcast, and is otherwise None."""
 
     job: JobId
     outcome: Outcome
@@ -277,9 +305,11 @@ class Ended:
 
 @dataclass(slots=True)
 class Listed:
-    """Jobs; `total` counts also those that a limit left out; `silent`: members that did not answer, by name.
+    """The answer to `ListJobs` and `FindJob`.
 
-    `stack`: of the one job that was asked for, if it runs, where its code is, as a traceback.
+    Attributes:
+        total: The number of matching jobs, including those that the limit left out.
+        stack: For `FindJob`, the stack trace of the job if it is running.
     """
 
     jobs: list[JobInfo]
@@ -290,7 +320,7 @@ class Listed:
 
 @dataclass(slots=True)
 class Counted:
-    """Queue name -> jobs in it. `silent`: members that did not answer, by name."""
+    """The answer to `CountJobs`: the number of jobs by queue name."""
 
     queues: dict[str, int]
     silent: list[str] = field(default_factory=list[str])
@@ -298,30 +328,44 @@ class Counted:
 
 @dataclass(slots=True)
 class MemberStats:
-    """What one member has done since its start.
+    """The statistics of one member since it started.
 
-    `tasks`: as in `Stats`; `spans`: task -> how long its runs took there, see `SPANS_MS`.
+    Attributes:
+        tasks: The counters of each task, as in `Stats`.
+        durations: A histogram of run durations for each task; see `DURATION_BUCKETS_MS`.
+        backlog: For each task, the numbers of ready, paused and limited jobs, and the age of the oldest ready job in
+            ms. None if unknown.
+        waits: A histogram like `durations`, of the time from a job's due time to its assignment.
     """
 
     member: Member
     tasks: dict[str, dict[str, int]]
     spans: dict[str, list[int]]
-    backlog: dict[str, list[int]] | None = None  # task -> ready, paused, limited, oldest ready in ms; None: unknown
-    waits: dict[str, list[int]] | None = None  # like `spans`: from due to assigned
+    backlog: dict[str, list[int]] | None = None
+    waits: dict[str, list[int]] | None = None
     loop_lag_ms: int | None = None
 
 
 SPANS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)
-"""`MemberStats.spans` are the sum of all in ms, then how many took up to each of these, then how many took longer."""
+"""The upper bounds of the histogram buckets in `MemberStats`.
+
+A histogram is a list: the sum of all durations in ms, one count per bucket, and the count of longer durations.
+"""
 
 
 @dataclass(slots=True)
 class Stats:
-    """Counters since the start of the node: `totals` name -> count; `tasks` task -> name -> count.
+    """The answer to `GetStats`: counters since the node started.
 
-    Names: enqueued, started, succeeded, retried, dead, cancelled. `silent`: members that did not answer, by name.
-    `dropped`: why -> how often somebody was turned away, or a frame dropped. `members`: if that was asked for.
-    `minutes`: the same; how many have succeeded in this minute, and failed, then in the one before, and so on.
+    The counters are named enqueued, started, succeeded, retried, dead and cancelled.
+
+    Attributes:
+        totals: The counters of all tasks together, by name.
+        tasks: The counters of each task.
+        dropped: The number of rejected connections and dropped frames, by reason.
+        members: The statistics of each member, if requested.
+        minutes: If requested, pairs of succeeded and failed counts per minute, flattened, with the current minute
+            first.
     """
 
     totals: dict[str, int]
@@ -334,10 +378,13 @@ class Stats:
 
 @dataclass(slots=True)
 class PlanInfo:
-    """The schedule of one periodic task.
+    """A snapshot of a periodic task's schedule, for listings.
 
-    `due_in_ms`: None while a round runs, when it is stopped, or while no member has the task. `cron`: by the calendar,
-    as the task has it; `instant`: what its next round stands for, in ms since the epoch; 0: there is none.
+    Attributes:
+        due_in_ms: The time until the next occurrence. None while an occurrence is running, while the schedule is
+            stopped, and while no member has the task.
+        cron: The task's cron expression, if it has one.
+        next_at_ms: The scheduled time of the next cron occurrence, in ms since the epoch; 0 if there is none.
     """
 
     task: str
@@ -351,11 +398,17 @@ class PlanInfo:
 
 @dataclass(slots=True)
 class MemberStatus:
-    """One member. `slots`: jobs it runs at once; `busy`: how many it holds now; `joined`: its join number.
+    """The status of one member, as seen by the node that reports it.
 
-    `silent_ms`: how long ago it was last heard; `lagging`: alive, but its loop is late; `mine`: of the speaker itself;
-    `degraded`: jobs it is home of that have fewer copies than was asked for; `fenced`: it sees no majority, and starts
-    nothing.
+    Attributes:
+        slots: How many jobs the member can run at once.
+        busy: How many jobs it holds now.
+        join_number: Its position in the order of joining.
+        lagging: The member is alive, but its event loop is blocked.
+        silent_ms: The time since the last message from it.
+        is_self: The member is the reporting node.
+        degraded: The number of under-replicated jobs for which it is the primary.
+        fenced: The member cannot reach a majority, and starts no jobs.
     """
 
     member: Member
@@ -374,11 +427,14 @@ class MemberStatus:
 
 @dataclass(slots=True)
 class ClusterStatus:
-    """The cluster at one moment. `missing`: tasks that wait and that no member has; `silent`: who did not answer.
+    """The answer to `GetStatus`: a snapshot of the cluster.
 
-    `mixed`: tasks of which members have different definitions; `pauses`: what is not started; `waits_ms`: how long the
-    job that has waited longest could have run already; 0: none waits; `limited`: name of a limit -> jobs that wait for
-    it, at most.
+    Attributes:
+        missing: The tasks that have waiting jobs, but that no member has.
+        mixed: The tasks that members define differently.
+        pauses: The active pauses.
+        waits_ms: How long the oldest ready job has been waiting; 0 if no job is waiting.
+        limited: An upper bound of the number of jobs that each limit blocks, by limit name.
     """
 
     members: list[MemberStatus]
@@ -396,31 +452,34 @@ class ClusterStatus:
 
 @dataclass(slots=True)
 class Left:
-    """The node has nothing to do any more, or its time is up. `lost`: accepted jobs that will not run."""
+    """The answer to `Leave`: the node has drained or reached its deadline. `lost` counts the jobs that will not run."""
 
     lost: int
 
 
 Answer = Refused | Accepted | Did | Ended | Listed | Counted | Stats | ClusterStatus | Left
 
-# --- how they travel ----------------------------------------------------------------------------------------------
+# --- messages that carry calls and answers ----------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Request:
-    """A client's call; `ref` comes back in the response."""
+    """A call from a client. The response repeats `ref`."""
 
     ref: int
     call: Call
 
 
 TO_ALL = 0
-"""A `ref` that no client gives."""
+"""The `ref` of a response that answers no request. Clients never use this value for a request."""
 
 
 @dataclass(slots=True)
 class Response:
-    """The answer to `ref`; `more`: another part of it follows. `TO_ALL`: to nothing, the node says that it leaves."""
+    """The answer to the client request `ref`. `more` means that another part of the answer follows.
+
+    A node sends a response with `NOTIFICATION_REF` to notify its clients that it is shutting down.
+    """
 
     ref: int
     answer: Answer
@@ -429,22 +488,23 @@ class Response:
 
 @dataclass(slots=True)
 class GiveUp:
-    """Whoever asked does not wait for the answer to `ref` any more. What was asked for goes on."""
+    """A notice that the caller no longer waits for the answer to `ref`. The requested work continues."""
 
     ref: int
 
 
 @dataclass(slots=True)
 class Hello:
-    """The first thing a client says: who are you?"""
+    """The first message from a client. The node replies with `Welcome`."""
 
 
 @dataclass(slots=True)
 class Welcome:
-    """The answer to `Hello`.
+    """Reply to `Hello`: the identity of the node.
 
-    `payload_max_bytes`: the largest params that this cluster takes; `now_ms`: the clock of the node; 0: it says nothing
-    of it.
+    Attributes:
+        payload_max_bytes: The maximum size of a job's arguments in this cluster.
+        now_ms: The current time on the node's clock; 0 if it is not given.
     """
 
     member: Member
@@ -454,7 +514,7 @@ class Welcome:
 
 @dataclass(slots=True)
 class Ask:
-    """A call that is put to another member, or to all; `ref` comes back in each `Answered`."""
+    """A call that a member forwards to one or all of its peers. Each `PeerResponse` repeats `ref`."""
 
     ref: int
     call: Call
@@ -462,7 +522,7 @@ class Ask:
 
 @dataclass(slots=True)
 class Answered:
-    """What this member says to `ref`; `more`: another part of it follows."""
+    """A member's answer to the peer request `ref`. `more` means that another part of the answer follows."""
 
     ref: int
     answer: Answer
@@ -473,7 +533,7 @@ Exchange = Request | Response | GiveUp | Hello | Welcome | Ask | Answered
 
 
 def about_bytes(answer: Answer) -> int:
-    """About how many bytes it takes on the wire."""
+    """Estimate the encoded size of an answer, in bytes."""
     if isinstance(answer, Listed):
         return sum(map(about_bytes_of, answer.jobs)) + len(answer.stack) + 64
     if isinstance(answer, Stats):
@@ -484,7 +544,7 @@ def about_bytes(answer: Answer) -> int:
 
 
 def about_bytes_of(info: JobInfo) -> int:
-    """About how many bytes it takes on the wire."""
+    """Estimate the encoded size of one job in a listing, in bytes."""
     failure = info.outcome.failure if info.outcome is not None else None
     told = 0 if failure is None else len(failure.message) + len(failure.traceback)
     return len(info.params) + told + 512

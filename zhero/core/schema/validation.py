@@ -1,14 +1,14 @@
-"""What may be taken in of what others say: numbers in their bounds, texts that people can be shown.
+"""Validation of values that peers send: numbers must be in range, and text must be safe to display.
 
-The codec sees to types, not to sense. A member that holds the secret may say that it joined as number -1, or that a
-task wants -7 copies; taken in, that would break this node long after the message, and be passed on to others. So
-whatever stays is looked at here first: what is not sound is left out, and `PeerMisbehaved` tells so.
+The codec checks only types. An authenticated member could still send a join number of -1, or a task with -7 backups.
+Such a value would break this node long after the message arrived, and would spread to other members. Every value that
+the node keeps is therefore checked here first. An invalid value is dropped, and a `PeerMisbehaved` event is emitted.
 
-Nothing here is done for each job on its usual way: entries are looked at as a whole, and pieces of shards come seldom.
+The checks add no per-job cost on the fast path: an entry is checked as a whole, and chunks are rare.
 
-Not all can be seen before. So a message that raises when it is dealt with is the last that counts of what it is about:
-it is told as `misbehaved`, and the others of its frame are heard. Where no member is mad that is a fault of our own,
-and the simulator and the tests take it for one.
+Some errors cannot be detected in advance. If a message handler raises, the engine emits `misbehavior_event` and
+continues with the rest of the frame. Between correct members this indicates a bug in zhero, so the simulator and the
+tests treat it as a failure.
 """
 
 from __future__ import annotations
@@ -57,32 +57,32 @@ from .values import (
 )
 
 SENSITIVE_MAX_LENGTH = 40_000
-"""Characters in the names of all sensitive params of a task together; and of those that are compared."""
+"""The maximum total length of the names of a task's sensitive parameters, and of its `unique` parameters."""
 LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
-"""Characters in the name of a limit; that of a param is called `task(param)`."""
+"""The maximum length of a limit's name. A limit on a parameter is named `task(param)`."""
 _HELD = (State.LENT, State.RUNNING)
 _LIVE = (State.READY, State.DELAYED, State.SPREAD, State.DOUBTFUL, *_HELD)
 TOLD_MAX_LENGTH = 200
-"""Characters of an exception that are told."""
+"""The maximum length of the exception text in a `PeerMisbehaved` event."""
 
 
 def misbehaved(sender: Life, message: object, error: Exception) -> PeerMisbehaved:
-    """What is told where a message could not be dealt with: which, why and where."""
+    """Return the event for a message whose handler raised. It names the message type, the error and its location."""
     trace, place = error.__traceback__, ""
     while trace is not None:
         place = f"{trace.tb_frame.f_code.co_name}:{trace.tb_lineno}"
         trace = trace.tb_next
     why = repr(error)[:TOLD_MAX_LENGTH]
-    return PeerMisbehaved(sender, f"sent a {type(message).__name__} that makes no sense: {why} in {place}")
+    return PeerMisbehaved(sender, f"sent an invalid {type(message).__name__}: {why} in {place}")
 
 
 def is_number(*numbers: int) -> bool:
-    """Whether each may be a count, or an instant that is not over for long."""
+    """Return whether every number is between 0 and `NUMBER_MAX`, the range of counts and recent timestamps."""
     return min(numbers) >= 0 and max(numbers) <= NUMBER_MAX
 
 
 def _is_instant(at_ms: int) -> bool:
-    """Whether it may be one, on whatever clock."""
+    """Return whether the value is in the range of timestamps, which can be negative after conversion between clocks."""
     return -NUMBER_MAX <= at_ms <= NUMBER_MAX
 
 
@@ -90,7 +90,7 @@ def _is_instant(at_ms: int) -> bool:
 
 
 def is_valid(member: Member) -> bool:
-    """Whether people can be shown what it calls itself, that takes little memory, and it may be a life."""
+    """Return whether the member's text fields are short and printable, and its numbers are in range."""
     texts = member.name, member.endpoint, member.version, member.beats, member.key
     if not all(len(text) <= MEMBER_TEXT_MAX_LENGTH and text.isprintable() for text in texts):
         return False
@@ -98,12 +98,12 @@ def is_valid(member: Member) -> bool:
 
 
 def is_valid_rumour(told: Rumour) -> bool:
-    """The same of what is said of a member."""
+    """Return whether the update's counters are in range and the member that it describes is valid."""
     return is_number(told.count, told.joined) and is_valid(told.member)
 
 
 def is_valid_heartbeat(beat: Heartbeat) -> bool:
-    """Whether its numbers can be."""
+    """Return whether all numbers in the heartbeat are in range."""
     return is_number(beat.number, beat.joined, beat.slots, beat.held, beat.age_ms, beat.at_ms, beat.full, beat.protocol)
 
 
@@ -115,7 +115,7 @@ def _is_name(name: str) -> bool:
 
 
 def is_valid_header(header: Header | TaskSpec) -> bool:
-    """Whether a definition can have these options: see `options`, which reads them where a task is defined."""
+    """Return whether the options are within the bounds that `tasks/options.py` enforces when a task is defined."""
     return (
         0 <= header.result_ttl_ms <= SPAN_MAX_MS
         and -PRIORITY_MAX <= header.priority <= PRIORITY_MAX
@@ -138,7 +138,7 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
 
 
 def _is_valid_limit(limit: Limit) -> bool:
-    """Whether a definition can have it: what it takes is bounded, and somebody can run."""
+    """Return whether the limit is of bounded size and allows at least one job to run."""
     return (
         len(limit.name) <= LIMIT_NAME_MAX
         and len(limit.by) <= NAME_MAX_LENGTH
@@ -151,7 +151,7 @@ def _is_valid_limit(limit: Limit) -> bool:
 
 
 def is_valid_step(step: Step) -> bool:
-    """Whether a flow can have it: it needs only steps before it, and is given only what it needs."""
+    """Return whether the step depends only on earlier steps, and takes inputs only from its dependencies."""
     needs = frozenset(step.needs)
     before = range(1, step.number) if step.number else range(1, STEPS_MAX_COUNT + 1)
     return (
@@ -167,7 +167,7 @@ def is_valid_step(step: Step) -> bool:
 
 
 def is_valid_unique(unique: UniqueKey | UniqueRule) -> bool:
-    """Whether jobs may be compared like that."""
+    """Return whether a deduplication rule or key is within its size and time bounds."""
     if not 0 <= unique.per_ms <= SPAN_MAX_MS:
         return False
     if isinstance(unique, UniqueKey):
@@ -181,7 +181,7 @@ def is_valid_unique(unique: UniqueKey | UniqueRule) -> bool:
 
 
 def is_valid_spec(spec: TaskSpec) -> bool:
-    """Whether it may be the definition of a task."""
+    """Return whether the task's name, options and schedule are valid."""
     return (
         _is_name(spec.name)
         and is_valid_header(spec)
@@ -196,14 +196,14 @@ def is_valid_spec(spec: TaskSpec) -> bool:
 
 
 def is_valid_pause(pause: Pause) -> bool:
-    """Whether somebody may have said so."""
+    """Return whether the pause has a valid task name, valid timestamps and a filter of bounded size."""
     return (
         _is_name(pause.task) and is_number(pause.at_ms, pause.until_ms) and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
     )
 
 
 def is_valid_progress(progress: Progress) -> bool:
-    """Whether a run may have said so."""
+    """Return whether the progress has numbers in range and a text of bounded length."""
     return is_number(progress.done, progress.total) and len(progress.text) <= PROGRESS_TEXT_MAX_LENGTH
 
 
@@ -211,7 +211,7 @@ def is_valid_progress(progress: Progress) -> bool:
 
 
 def is_valid_entry(entry: Entry) -> bool:
-    """Whether its numbers can be. Whether it follows from those before it only the shard knows."""
+    """Return whether the entry's values are in range. Only the shard can check that it fits the preceding entries."""
     match entry:
         case Put():
             return is_valid_header(entry.header) and _is_name(entry.header.task)
@@ -236,7 +236,7 @@ def is_valid_entry(entry: Entry) -> bool:
 
 
 def is_valid_chunk(chunk: Chunk) -> bool:
-    """Whether a piece of a shard holds together by itself."""
+    """Return whether the chunk is internally consistent and its values are in range."""
     count, jobs = len(chunk.headers), chunk.jobs
     queued = (held for queue in (chunk.ready, chunk.delayed) for _, held in queue)
     spread = {it.job: dict(it.open) for it in chunk.parts}

@@ -1,11 +1,8 @@
-"""Values that the protocol speaks of: ids, lives, headers, outcomes. All immutable.
+"""Values that describe tasks, jobs, runs and their outcomes.
 
-A job is named by a 128-bit integer. Whoever enqueues makes it: 64 random bits drawn once per process and a counter
-(reference: 0.14 us against 1.7 us for a uuid4, and ids of one process grow). Ids that several nodes must make alike
-are hashes: the round of a periodic task (`round_id`), an id of the caller's own (`keyed_id`), the part of a job of
-scope "all" for one member (`part_id`).
-
-What jobs enqueued alike have in common is one shared `Header`, so that a queued job is its params and 16 bytes more.
+A task is a function that can run in the background, a job is one request to call it, and a run is one attempt at that
+job. Jobs that are enqueued with the same options share one `Header`, so a queued job takes only 16 bytes more than its
+arguments.
 """
 
 from __future__ import annotations
@@ -20,31 +17,36 @@ from ..lazy_dataclass import dataclass
 from .definitions import parse_definition
 
 JobId = NewType("JobId", int)
-"""128 bits."""
+"""A 128-bit integer that identifies a job."""
 NodeId = NewType("NodeId", bytes)
-"""16 random bytes."""
+"""The identity of a node: 16 random bytes."""
 
 Scope = Literal["any", "all"]
 ShardName = Literal["own", "delayed"]
-"""The codec takes no other: what members say of shards is remembered for long."""
+"""The kind of a shard. The codec rejects other values, because members remember shard ids for a long time."""
 
 Carried = tuple[tuple[str, str], ...]
-"""What travels with a job beside its params: name and value of each header."""
+"""Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
 
 Work = tuple[str, str]
-"""Name of a task, and the definition that its jobs were enqueued for (`definitions.py`); "": any definition."""
+"""A task name and the definition that its jobs were enqueued for (see `definitions.py`); "" means any definition."""
 
 NO_JOB = JobId(0)
 NOTHING = b"\xc0"
-"""None, encoded."""
+"""The encoded form of `None`."""
 NO_PARAMS = b"\x80"
-"""No params, encoded."""
+"""The encoded form of an empty set of arguments."""
 
 
 class Life(NamedTuple):
-    """One life of one process: what a peer is always called by.
+    """One period of a node's membership in the cluster. Members always address each other by incarnation.
 
-    node: whose; boot: which start of it (ms since the epoch, grows); life: its return after having been given up.
+    A node gets a new incarnation when it restarts, and when it rejoins after its peers declared it dead.
+
+    Attributes:
+        node: The id of the node.
+        boot: When the process started, in ms since the epoch. Increases with every restart.
+        rejoin_count: How often this process has rejoined.
     """
 
     node: NodeId
@@ -54,14 +56,14 @@ class Life(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A process that takes part, as the others see it.
+    """The identity and addresses of a member, as its peers see them.
 
     Attributes:
-        endpoint: of its inbox, where others dial it.
-        beats: endpoint of what it publishes; empty for one that nobody can join.
-        advertised: the endpoints were given by a person (a proxy, a container's host), so a connect that is refused
-            there shows nothing.
-        key: names the secret with which it listens, of several that its cluster may have; empty: none.
+        endpoint: The address at which the member accepts connections.
+        heartbeat_endpoint: The address at which it publishes heartbeats; empty if no other node can join it.
+        is_advertised: The user configured the endpoints (for example, a proxy or a container's host), so a refused
+            connection does not prove that the process is gone.
+        secret_id: Identifies which of the cluster's secrets the member listens with; empty if it uses none.
     """
 
     life: Life
@@ -75,7 +77,7 @@ class Member:
 
 
 class Standing(Enum):
-    """What is believed of a member. DEAD and LEFT are final for a life."""
+    """The state of a member according to the failure detector. DEAD and LEFT are final for an incarnation."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -84,12 +86,12 @@ class Standing(Enum):
 
 
 class Listener(Enum):
-    """What a plain connect has shown of whoever listens at a member's address.
+    """The result of opening a plain TCP connection to a member's address.
 
     Attributes:
-        UNKNOWN: nothing: it was taken, or nothing came back in time.
-        REFUSED: nobody listens there, or a firewall that refuses stands before it.
-        GONE: nobody listens there: the address is of this very host, which knows it.
+        UNKNOWN: Inconclusive: the connection was accepted, or it timed out.
+        REFUSED: The connection was refused. Either no process listens there, or a firewall rejects it.
+        GONE: No process listens there. This is certain, because the address belongs to the local host.
     """
 
     UNKNOWN = "unknown"
@@ -99,12 +101,14 @@ class Listener(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Rumour:
-    """What one member says of another, or of itself.
+    """A gossip statement about the state of one member, which may be the sender itself.
 
     Attributes:
-        count: how often the member has refuted; only it may raise this, and it cancels nothing but a suspicion.
-        joined: its join number, from 1; 0: it has not joined yet. The lowest is the oldest.
-        sure: of one that is dead: its process ended while it was still heard, so it has done nothing unseen.
+        refute_count: How often the member has refuted a suspicion. Only the member itself may increase the count, and a
+            higher count overrides only a suspicion, never a death.
+        join_number: The member's position in the order of joining, from 1 (the oldest); 0 if it has not joined yet.
+        is_confirmed: For a dead member: its process ended while it was still reachable, so it cannot have done work
+            that its peers do not know of.
     """
 
     member: Member
@@ -115,10 +119,13 @@ class Rumour:
 
 
 class ShardId(NamedTuple):
-    """One shard of entries under one home: what is fenced as a whole.
+    """The identity of a shard under one primary. A shard is fenced as a whole, by this id.
 
-    name: "own", the shard of that member, or "delayed", the one that is elected; epoch: of the delayed shard, higher
-    with each owner; of a member's own, one more with each that it has given away in one life.
+    Attributes:
+        name: "own" for a member's own shard, or "delayed" for the shard whose primary is elected.
+        primary: The member that appends to the shard's log.
+        term: For the delayed shard, increases with each new owner. For a member's own shard, increases each time the
+            member hands its shard off within one incarnation.
     """
 
     name: ShardName
@@ -127,10 +134,7 @@ class ShardId(NamedTuple):
 
 
 class IdSource:
-    """Makes job ids: a random origin in the upper 64 bits, a counter below.
-
-    Cost: one addition an id.
-    """
+    """A generator of job ids: a random origin in the upper 64 bits and a counter in the lower 64 bits."""
 
     __slots__ = ("_next",)
 
@@ -141,23 +145,23 @@ class IdSource:
         return self.take_many(1)[0]
 
     def take_many(self, count: int) -> list[JobId]:
-        """So many of them."""
+        """Return `count` new, consecutive ids."""
         first = self._next
         self._next += count
         return cast("list[JobId]", list(range(first, first + count)))
 
 
 Place = tuple[int, JobId]
-"""Where a job stands in lists, see `JobInfo.place`."""
+"""The position of a job in listings; see `JobInfo.sort_key`."""
 
 
 def job_text(job: JobId) -> str:
-    """The id as people see it: 32 hexadecimal digits."""
+    """Format a job id as 32 hexadecimal digits."""
     return f"{job:032x}"
 
 
 def job_from_text(text: str) -> JobId | None:
-    """The id behind `job_text`, or None if the text is none."""
+    """Parse the output of `format_job_id`. Return None if the text is not a job id."""
     if len(text) != 32 or any(c not in "0123456789abcdef" for c in text):
         return None
     return JobId(int(text, 16))
@@ -172,64 +176,71 @@ def _digest(kind: bytes, *parts: bytes) -> JobId:
 
 
 def round_id(task: str, number: int) -> JobId:
-    """The job of round `number` of a periodic task: the same on every node that makes it."""
+    """Return the job id of a periodic task's occurrence `number`. Every node computes the same id."""
     return _digest(b"round", task.encode(), number.to_bytes(8))
 
 
 PLANS = "runPlan"
-"""The task whose jobs are the schedules that were made at runtime: one live job for each, which has its name as `key`.
+"""The built-in task that implements schedules created at runtime.
 
-It runs at each of its times, and puts the next one in its place.
+Each such schedule is one live job whose `key` is the schedule's name. The job runs at the scheduled time and enqueues
+its own successor.
 """
 
 INSTANTS_FROM = 1 << 40
-"""Numbers of rounds from here on are instants, in ms since the epoch; those of periods stay far below."""
+"""Occurrence numbers from this value up are timestamps, in ms since the epoch. Interval counts stay far below it."""
 BY_CALENDAR_MS = 1
-"""The `frequency_ms` of a schedule that follows the calendar.
+"""The `frequency_ms` that marks a cron schedule.
 
-No period is so short. Members that know nothing of calendars keep such a schedule, and let it sleep.
+No real interval is this short. A member whose version has no cron support keeps such a schedule but never runs it.
 """
 
 
 def planned_at_ms(number: int) -> int:
-    """The time of day that the round with this number stands for, in ms since the epoch; 0: it counts periods."""
+    """Return the scheduled time of a cron occurrence, in ms since the epoch, or 0 for an interval occurrence."""
     return number if number >= INSTANTS_FROM else 0
 
 
 def shown_id(job: JobId, key: str) -> str:
-    """The id by which people know a job: the one that its caller gave it, else its 32 digits."""
+    """Return the id to show to users: the custom id if the job has one, or else its 32 hexadecimal digits."""
     return key or job_text(job)
 
 
 def keyed_id(task: str, key: str) -> JobId:
-    """The job a caller names itself (`options(id=...)`), one name space per task."""
+    """Return the job id for a custom id (`options(id=...)`). Each task has its own namespace of custom ids."""
     return _digest(b"keyed", task.encode(), key.encode())
 
 
 def part_id(parent: JobId, node: NodeId) -> JobId:
-    """The part of an "all" job that one member runs."""
+    """Return the id of the child job that `node` runs for the broadcast job `parent`."""
     return _digest(b"part", parent.to_bytes(16), node)
 
 
 FLOWS = "runFlow"
-"""The task whose jobs are the flows: each is a delayed job that ends when nothing of its flow can run any more."""
+"""The built-in task that represents workflows.
+
+Each workflow is one delayed job of this task. The job finishes when none of the workflow's steps can run any more.
+"""
 
 SOMEDAY_MS = 1 << 47
-"""Until then steps of a flow wait that have to wait for others, and those that have succeeded keep their results."""
+"""The delay that parks a step indefinitely, while it waits for other steps or holds its result for them."""
 
 
 def step_id(flow: JobId, number: int, element: int = -1) -> JobId:
-    """The job of a step of a flow; where it runs once for each element of a list, of that element."""
+    """Return the job id of a workflow step, or of one `element` of a step that maps over a list."""
     return _digest(b"step", flow.to_bytes(16), number.to_bytes(4), (element + 1).to_bytes(4))
 
 
 def after(now_ms: int, span_ms: int) -> int:
-    """The instant that is surely `span_ms` after this one: a clock is read rounded down, so it takes one ms more."""
+    """Return the first timestamp at which `duration_ms` has certainly passed.
+
+    The clock is rounded down to whole milliseconds, so the result includes one extra millisecond.
+    """
     return now_ms + span_ms + 1
 
 
 def earliest(*instants: int | None) -> int | None:
-    """The first of these instants; None stands for one that will not come."""
+    """Return the earliest timestamp, ignoring None. Return None if there is no timestamp."""
     least: int | None = None
     for at_ms in instants:
         if at_ms is not None and (least is None or at_ms < least):
@@ -238,7 +249,7 @@ def earliest(*instants: int | None) -> int | None:
 
 
 def span_until(now_ms: int, at_ms: int) -> int:
-    """How far away an instant made by `after` is: the span, without the ms that was added."""
+    """Return the time left until a deadline made by `deadline_after`, without its extra millisecond."""
     return max(0, at_ms - now_ms - 1)
 
 
@@ -246,27 +257,30 @@ _PARAMS = itemgetter(1)
 
 
 def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
-    """Bytes of the params of all these."""
+    """Return the total size of the jobs' encoded arguments, in bytes."""
     return sum(map(len, map(_PARAMS, jobs)))
 
 
 def size_of(carried: Carried) -> int:
-    """Bytes of all names and values."""
+    """Return the total size of the names and values of the carried headers, in bytes."""
     return sum([len(text.encode(errors="replace")) for header in carried for text in header])
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """What all jobs together may do that have a limit of this name, in the whole cluster.
+    """A cluster-wide concurrency limit or rate limit. All jobs with a limit of the same name share it.
+
+    Do not rename the fields: they are part of the task table hash that members exchange.
 
     Attributes:
-        name: a task's own has brackets in it, so it is never that of one which tasks share.
-        running: so many run at once; 0: any number.
-        by: name of a param: each of its values has a limit of its own; empty: there is one for all.
-        default: the encoded value of that param where a job has none.
-        in_order: one after the other: whoever waits for its next try keeps its place.
-        starts: so many begin in a span of `per_ms`; 0: any number.
-        burst: so many of them may begin together.
+        name: The name of the limit. A limit private to one task has brackets in its name, so that it cannot collide
+            with a shared limit.
+        running: The maximum number of jobs that run at once; 0 means unlimited.
+        by: The name of a parameter. Each of its values is limited separately. Empty means one limit for all jobs.
+        default: The encoded value to use for a job that omits the `by` argument.
+        in_order: Strict FIFO: a job that waits for a retry blocks later jobs.
+        starts: The maximum number of jobs that start within `per_ms`; 0 means unlimited.
+        burst: How many of those jobs may start at the same time.
     """
 
     name: str
@@ -278,22 +292,30 @@ class Limit:
     per_ms: int = 0
     burst: int = 1
 
+    def __repr__(self) -> str:
+        # The task table hash includes this text, so it must stay the same across versions.
+        fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.__match_args__)
+        return f"Limit({fields})"
+
 
 Then = Literal["keep", "replace", "again", "raise"]
-"""What becomes of a job where there is one already that counts as the same."""
+"""The action to take when a new job duplicates an existing one; see `UniqueRule.then`."""
 
 
 @dataclass(frozen=True, slots=True)
 class UniqueRule:
-    """Which jobs of a task count as one.
+    """A task's deduplication rule: which jobs are duplicates, and what happens to them.
+
+    Do not rename the class or its fields: they are part of the task table hash that members exchange.
 
     Attributes:
-        by: names of the params that are compared; empty: all.
-        then: "keep": the first one is meant; "replace": if it waits, it gets the params of the new one; "again": the
-            same, and if it runs one more follows it; "raise": the new one is refused.
-        per_ms: so long after its enqueueing the first one counts, also when it has succeeded; 0: until it has ended.
-        max_wait_ms: so long after its enqueueing the first one runs, however often it is replaced; 0: no matter.
-        defaults: encoded, of the compared params that a call may leave out.
+        by: The names of the parameters to compare; empty means all.
+        then: "keep" returns the existing job. "replace" gives a waiting job the new arguments. "again" does that too,
+            and enqueues a follow-up job if the existing one is running. "raise" refuses the new job.
+        per_ms: How long after its enqueue a job blocks duplicates, even after it has succeeded; 0 means until it
+            finishes.
+        max_wait_ms: A job runs at most this long after its enqueue, however often it is replaced; 0 means no limit.
+        defaults: The encoded default values of the compared parameters that a caller may omit.
     """
 
     by: tuple[str, ...] = ()
@@ -305,12 +327,12 @@ class UniqueRule:
 
 @dataclass(frozen=True, slots=True)
 class UniqueKey:
-    """By what a job counts as the same as others.
+    """The deduplication key of one job. Jobs with equal keys are duplicates.
 
     Attributes:
-        key: hash of its task and of the params that are compared.
-        per_ms: as that of the rule.
-        in_turn: it does not begin before the one that was enqueued before it has ended.
+        key: A hash of the task name and the compared arguments.
+        per_ms: A copy of `UniqueRule.per_ms`.
+        is_sequential: The job does not start until the previous job with this key has finished.
     """
 
     key: bytes
@@ -319,9 +341,12 @@ class UniqueKey:
 
 
 class Pace(NamedTuple):
-    """Up to when the starts that a limit allows have been given away, or its jobs rest.
+    """The time up to which a rate limit's starts are used up, or its jobs are snoozed.
 
-    name, value: of the limit, and of the param by which it counts; until_ms: an instant on the home's clock.
+    Attributes:
+        name: The name of the limit.
+        value: The value of the limit's `by` argument.
+        until_ms: A timestamp on the primary's clock.
     """
 
     name: str
@@ -331,7 +356,13 @@ class Pace(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """A param of a step that is the result of another step; `is_list`: a list of the results of these."""
+    """An argument of a workflow step whose value is the result of other steps.
+
+    Attributes:
+        name: The name of the parameter.
+        steps: The numbers of the steps that produce the value.
+        is_list: The value is the list of those steps' results, not a single result.
+    """
 
     name: str
     steps: tuple[int, ...]
@@ -340,18 +371,18 @@ class Given:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What a job is in its flow.
+    """The role of a job in its workflow.
 
     Attributes:
-        flow: the job that stands for all of it: that is step 0, and what it is `given` is the result of the flow.
-        number: its place; it needs only steps before it.
-        needs: the steps that have to end before it begins.
-        given: which of its params are results of these.
-        each: name of the param that gets one element of a result: it runs once for each; empty: it runs once.
-        element: it is the run for one of these.
-        always: it runs also if what it needs has failed; what it would be given of that is None.
-        retries: in place of what its task says; None: as that says.
-        delay_ms: so long after it could begin it does.
+        flow: The job that represents the whole workflow. That job is step 0, and its input is the workflow's result.
+        number: The position of the step. A step can depend only on steps with lower numbers.
+        needs: The steps that must finish before this one starts.
+        inputs: The arguments that receive the results of those steps.
+        each: For a step that maps over a list, the parameter that receives one element; otherwise empty.
+        is_element: This job processes one element of such a list.
+        always: The step runs even if a dependency has failed. It then receives None in place of that result.
+        retries: Overrides the task's `retries` option, unless None.
+        delay_ms: How long the step waits after its dependencies have finished.
     """
 
     flow: JobId
@@ -367,26 +398,26 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """What jobs enqueued alike have in common.
+    """The options of a job. Jobs that are enqueued with the same options share one instance.
 
     Attributes:
-        task: name of the definition.
-        scope: "any": one member runs it; "all": each does.
-        priority: -100..100; higher is claimed first.
-        announce: whether start and end are logged; errors always are.
-        result_ttl_ms: how long the outcome can be asked for after the end.
-        backups: copies that have to exist before it is accepted; None: as many as the node has by default.
-        once: at most once: a run that may have begun is never begun again.
-        sensitive: names of params whose values people are not shown.
-        key: the id that its caller gave the job; such a job shares its header with no other. Empty: none, or it is
-            longer than `KEY_MAX_LENGTH`.
-        function: what it was enqueued for, of several of that name; empty: any.
-        carried: what travels with the job, such as a trace. It differs from call to call, so such jobs share their
-            header only with those of the same call.
-        limits: what it has to wait for besides a free slot, where its home is the owner of the delayed queue.
-        unique: None: it counts as no other; else it shares its header with no other, as with `key`.
-        step: None: it is in no flow; else it shares its header with no other, or with the other elements of its step.
-        definition: the code that enqueued it, as `Definition.text`; empty if zhero 0.2.0 or earlier stored the job.
+        task: The name of the task.
+        scope: "any" if one member runs the job; "all" if every member does (a broadcast).
+        priority: From -100 to 100. Jobs with a higher priority are assigned first.
+        announce: Whether to log the start and the finish. Errors are always logged.
+        result_ttl_ms: How long the outcome stays available after the job has finished.
+        backups: How many replicas must exist before the job is accepted; None means the node's default.
+        once: The job runs at most once: a run that may have started is never repeated.
+        sensitive: The names of the parameters whose values are redacted.
+        key: The job's custom id; empty if it has none, or if the id is longer than `KEY_MAX_LENGTH`. A job with a key
+            has its own header.
+        function: The function that the job was enqueued for, if several share the task name; empty means any.
+        carried: Name-value pairs that travel with the job. They differ between calls, so only the jobs of one call
+            share such a header.
+        limits: The limits that apply to the job. They are enforced only in the delayed shard.
+        unique: The deduplication key, or None. A job with such a key has its own header.
+        step: The job's role in a workflow, or None. Only the elements of one step share such a header.
+        definition: The code that enqueued the job, as `Definition.text`; empty if zhero 0.2.0 or earlier stored it.
     """
 
     task: str
@@ -407,39 +438,41 @@ class Header:
 
     @property
     def is_own(self) -> bool:
-        """Whether it is that of one call alone."""
+        """Whether this header belongs to a single enqueue call and cannot be reused for other calls."""
         return bool(self.key or self.carried or self.unique or self.step)
 
     @property
     def carried_bytes(self) -> int:
-        """What each job of it takes beside its params."""
+        """The size of the carried headers, which counts towards the size of each job."""
         return size_of(self.carried) if self.carried else 0
 
     @property
     def work(self) -> Work:
-        """What it wants to have run."""
+        """The task and the definition that a worker needs in order to run these jobs."""
         return self.task, self.definition or self.function
 
 
 @dataclass(frozen=True, slots=True)
 class TaskSpec:
-    """What members tell one another about a task. Spans in ms.
+    """The description of a task that a member advertises to its peers.
+
+    Do not rename the fields: they are part of the task table hash that members exchange.
 
     Attributes:
-        frequency_ms: 0: never by itself; else the period.
-        fixed_rate: periods count from due to due, not from end to due.
-        run_on_start: the first round is due at once, not after one period.
-        reenqueue_on_error: a periodic task goes on after a round that failed.
-        sensitive: names of params whose values people are not shown.
-        version: of definitions that differ the one with the highest counts.
-        function: module and name of what is run; empty: not told. Two programs may have a task of one name.
-        cron: when it runs by the calendar, and in which zone, as `0 9 * * mon-fri Europe/Berlin`; empty: it does not.
-            Only the function that an engine is given as `calendar` reads that.
-        jitter_ms: by so much at most each such round is late, by a hash.
-        max_late_ms: a round that is later is left out; 0: none is.
-        limits: how many of its jobs may run at once.
-        unique: which of its jobs count as one; None: none do.
-        definition: its code and parameters, as `Definition.text`; empty on members of zhero 0.2.0 or earlier.
+        frequency_ms: The interval of a periodic task; 0 if the task has no interval.
+        fixed_rate: The interval counts from the previous due time, not from the end of the previous run.
+        run_on_start: The first occurrence is due immediately, not after one interval.
+        reenqueue_on_error: The schedule continues after an occurrence fails.
+        sensitive: The names of the parameters whose values are redacted.
+        version: If members define the task differently, the definition with the highest version wins.
+        function: The module and name of the task's function; empty if unknown. Two programs may use one task name.
+        cron: A cron expression with its time zone, such as `0 9 * * mon-fri Europe/Berlin`, or empty. Only the
+            `calendar` function that is passed to the engine interprets it.
+        jitter_ms: The maximum delay added to each cron occurrence. The actual delay is derived from a hash.
+        max_late_ms: An occurrence that is later than this is skipped; 0 means that none is skipped.
+        limits: The concurrency limits and rate limits of the task's jobs.
+        unique: The deduplication rule, or None.
+        definition: The code and parameters, as `Definition.text`; empty on members of zhero 0.2.0 or earlier.
     """
 
     name: str
@@ -465,11 +498,11 @@ class TaskSpec:
 
     @property
     def is_periodic(self) -> bool:
-        """Whether it runs by itself, again and again."""
+        """Whether the task has an interval or a cron schedule."""
         return self.frequency_ms > 0 or self.cron != ""
 
     def header(self) -> Header:
-        """What its jobs have in common, where nobody says otherwise of them."""
+        """Return the header for jobs of this task that override no option."""
         # A scheduled run has no arguments, so every version of the program can run it.
         program = parse_definition(self.definition)._replace(version=0, has_signature=False)
         return Header(
@@ -488,7 +521,7 @@ class TaskSpec:
 
 
 class Status(Enum):
-    """How a run, or a whole job, ended."""
+    """The way in which a run, or a whole job, finished."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -502,7 +535,7 @@ class Status(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An exception as text: the only form in which it leaves its process."""
+    """An exception converted to text. Exceptions leave their process only in this form."""
 
     kind: str
     message: str
@@ -511,7 +544,7 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a run ended. `result` is encoded (present only if it succeeded)."""
+    """The outcome of a run. `result` holds the encoded return value, and is set only if the run succeeded."""
 
     status: Status
     result: bytes = b""
@@ -520,13 +553,13 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Jobs of a task that are accepted and not started. Instants are times of day, in ms since the epoch.
+    """A rule that stops jobs of a task from starting. The jobs are still accepted.
 
     Attributes:
-        where: some encoded params: only jobs that have these; `NO_PARAMS`: all.
-        at_ms: when somebody said so: of two words about the same jobs the later one counts.
-        until_ms: when it ends by itself; 0: never.
-        lifted: it is over.
+        where: Encoded arguments. Only jobs with these values are paused; `NO_PARAMS` matches every job.
+        at_ms: When the rule was issued, in ms since the epoch. Of two rules for the same jobs, the later one wins.
+        until_ms: When the pause expires, in ms since the epoch; 0 means never.
+        is_lifted: The pause was lifted, and the jobs may start again.
     """
 
     task: str
@@ -537,11 +570,11 @@ class Pause:
 
 
 SUCCEEDED = Outcome(Status.SUCCEEDED, NOTHING)
-"""The outcome of every run that returns nothing: shared, so that it costs no object."""
+"""The outcome of a run that returns None. All such runs share this instance, to avoid an allocation."""
 
 
 class Verdict(Enum):
-    """What the executor says is to become of a job; a home needs no definition to act on it."""
+    """The worker's decision on what happens to a job after a run. The primary can apply it without the task's code."""
 
     DONE = "done"
     RETRY = "retry"
@@ -552,13 +585,13 @@ class Verdict(Enum):
 
 @dataclass(slots=True)
 class Run:
-    """One start of a job, as an executor receives it.
+    """One attempt at a job, in the form that the executor receives.
 
     Attributes:
-        attempt: number of this start, from 1; grows with each, so (epoch, attempt) is a fencing token.
-        tries: how many starts count against `retries`, this one included.
-        number: the round, for a periodic task; else 0.
-        saved: what it, or an earlier one, has saved last, encoded; empty: nothing.
+        attempt: The number of this attempt, from 1. It always increases, so (epoch, attempt) is a fencing token.
+        tries: How many attempts count against `retries`, including this one.
+        number: The occurrence number for a periodic task; otherwise 0.
+        checkpoint: The encoded state that this run or an earlier one saved last; empty if there is none.
     """
 
     job: JobId
@@ -574,9 +607,11 @@ class Run:
 
 @dataclass(slots=True)
 class Finished:
-    """What an executor reports of a run. `delay_ms`: the wait of a RETRY or SNOOZE.
+    """The executor's report of a finished run.
 
-    `rests`: of a SNOOZE, whether all jobs that have its limits wait for so long.
+    Attributes:
+        delay_ms: For RETRY and SNOOZE, how long to wait before the next run.
+        pauses_limits: For SNOOZE, all jobs that share this job's limits wait for `delay_ms` as well.
     """
 
     job: JobId
@@ -599,12 +634,12 @@ def interrupted(run: Run, *, has_started: bool) -> Finished:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a run is, as it says itself.
+    """The progress that a running job has reported.
 
     Attributes:
-        done: so much of it.
-        total: of so much; 0: it does not know.
-        text: what it is at.
+        done: The amount of work that is complete.
+        total: The total amount of work, or 0 if it is unknown.
+        text: A short description of what the job is doing.
     """
 
     done: int
@@ -613,9 +648,10 @@ class Progress:
 
 
 class State(Enum):
-    """Where a job is in its life; the steps between them are the table of `transitions.py`.
+    """The state of a job. `jobs/transitions.py` lists the allowed transitions.
 
-    DOUBTFUL: it may run at most once, and its home fell silent before anybody could know whether it has begun it.
+    A job is DOUBTFUL if it may run at most once and its primary became unreachable, so that no member knows whether the
+    job has started.
     """
 
     DELAYED = "delayed"
@@ -627,11 +663,19 @@ class State(Enum):
     ABSENT = "absent"
     DOUBTFUL = "doubtful"
 
-    __hash__ = object.__hash__  # a member is one object; Enum's own is no C function, and felt with every job
+    # Enum members are singletons, and `Enum.__hash__` is Python code that would slow down every job.
+    __hash__ = object.__hash__
 
 
 class Queue(Enum):
-    """The queues as people see them."""
+    """The queue in which a job appears in listings and counts.
+
+    Attributes:
+        GLOBAL: The job is ready and waits for a worker.
+        LOCAL: The job is assigned to a node, but is not known to have started.
+        DELAYED: The job waits for its due time, a retry, other steps of its workflow, or a manual decision.
+        PROCESSING: The job is running.
+    """
 
     GLOBAL = "global"
     LOCAL = "local"
@@ -650,19 +694,19 @@ QUEUE_OF: dict[State, Queue] = {
 
 @dataclass(frozen=True, slots=True)
 class JobInfo:
-    """A job as it is at one moment, for people. Instants in ms on the home's clock; 0: not yet.
+    """A snapshot of a job, for listings. Timestamps are in ms on the primary's clock; 0 means "not yet".
 
     Attributes:
-        node: the member that runs it, or is to run it.
-        parent: for a part of an "all" job, that job; for a step of a flow, that; else 0.
-        number: for a periodic task, the round; else 0.
-        outcome: of the last run that ended: the failure a retry waits for, or that of a dead letter.
-        sensitive: names of params whose values are not to be shown.
-        key: the id that its caller gave it; empty: none.
-        ended_at_ms: of a dead letter, when its last run ended.
-        progress: of the run that goes on; None: it has said nothing.
-        waits_for: of a step of a flow that waits for others, names of their tasks; of a flow what goes on in it.
-        carried: the headers that it was enqueued with.
+        node: The member to which the job is assigned.
+        parent: The broadcast job of a child job, or the workflow of a step; otherwise 0.
+        number: The occurrence number for a periodic task; otherwise 0.
+        outcome: The outcome of the last finished run: the failure that caused a retry or a dead letter.
+        sensitive: The names of the parameters whose values must be redacted.
+        key: The job's custom id; empty if it has none.
+        ended_at_ms: For a dead letter, when its last run finished.
+        progress: The progress of the current run, or None if it has reported none.
+        waits_for: For a waiting step, the task names of its dependencies. For a workflow, those of its active steps.
+        carried: The headers that the job was enqueued with.
     """
 
     job: JobId
@@ -690,7 +734,7 @@ class JobInfo:
 
     @property
     def place(self) -> Place:
-        """Where it stands in lists: what is due next first; of dead letters the newest."""
+        """The key that orders listings: live jobs by due time, and dead letters newest first."""
         if self.state is State.DEAD:
             return -self.ended_at_ms, self.job
         return self.run_at_ms or self.enqueued_at_ms, self.job
