@@ -1,13 +1,13 @@
-"""The protocol of a node, pure: no clock, socket, thread, log or chance of its own.
+"""The protocol of a node, as pure code: it has no clock, socket, thread, log or randomness of its own.
 
-Where to begin: `engine.py` says what goes in and what comes out. `jobs/transitions.py` has the life of a job on one
-page, `failover/phases.py` that of a shard. Then follow one job:
+Start with `engine.py`, which describes the inputs and outputs. `jobs/transitions.py` has the state table of a job, and
+`failover/phases.py` that of a shard. Then follow one job through the packages:
 
-    api/          a caller asks; limits are checked; the job is put into a shard's log
-    replication/  backups get the entry, and say so: it is committed
-    dispatch/     a member that has room runs it, and reports its end
-    journal/      what a restart finds
-    failover/     who is home of the job when members die, leave or come back
-    membership/   who is here at all
-    schema/       the plain data that all of them speak of
+    api/          handles calls, checks limits and appends the job to a shard's log
+    replication/  copies the entry to the backups, whose acks commit it
+    dispatch/     assigns the job to a worker and records the result
+    journal/      stores the shard on disk for a restart
+    failover/     finds a new primary when members die, leave or come back
+    membership/   tracks which members are alive
+    schema/       defines the data types that all packages share
 """

@@ -1,17 +1,17 @@
-"""Graceful shutdown: the node hands its shards over, lets running jobs finish, and sends its leave message.
+"""Graceful shutdown: the node hands its shards off, lets running jobs finish, and sends its leave message.
 
-Shards go at once to a member that stays (`failover/transfer.py`), so a later kill costs only the jobs that still run
-here. Running jobs and the application can use the node until the end; clients are sent to other nodes.
+Shards go at once to a member that stays (the successor), so a later kill affects only the jobs that still run here.
+Running jobs and the application can use the node until the end; clients are sent to other nodes.
 
 If no member stays, as when a whole service stops, what happens depends on the journal:
 
 - With a journal that the user configured, jobs that have not started are left in it.
 - With the default journal, the node runs the jobs that are ready, because the program may never start again.
-- Without a journal, the node runs what is ready and hands the rest to the oldest member. That member waits for a new
-  node if it has jobs that would be lost, and reports how many were.
+- Without a journal, the node runs the ready jobs and hands the rest to the oldest member. That member waits for a new
+  node if it has jobs that would be lost, and reports how many were lost.
 
-The node keeps its replicas until their primaries have other backups, and takes part in failovers until it has left.
-At the deadline it interrupts the remaining runs and waits for them to stop, so their permits are not released early.
+The node keeps its replicas until their primaries have other backups, and takes part in failovers until it has left. At
+the deadline it interrupts the remaining runs and waits for them to stop, so their permits are not released early.
 """
 
 from __future__ import annotations
@@ -42,21 +42,24 @@ from .schema.values import Life, ShardId, earliest
 
 CLIENTS_MAX_COUNT = 1_000
 CLIENT_MS = 10_000
-"""A client that has asked for nothing for so long does so at another node, once its connection here is over."""
+"""A client that has been idle for this long is not notified. It moves to another node when its connection closes."""
 LINGER_MS = 200
-"""What a client has sent before it knew is here by then."""
+"""How long the node stays after it has notified a client, so that requests already in transit can arrive."""
 ASK_MS = LATE_MS + 500
-"""Who does not know yet what is still its own may find out for so long, though its time is up, and whose loop was late
-hears first what has come meanwhile: until then it can't say which jobs have ended here, and they would run again. So a
-member whose loop is late is waited for, too."""
+"""How far the deadline may be extended while the node finds out which shards it still has, or after its loop was
+blocked.
+
+Until the node has processed the pending messages, it cannot report which jobs finished here, and they would run again.
+The value exceeds the time for which a recovery query waits for a lagging member.
+"""
 LAST_START_PERCENT = 75
 """After this share of its drain time the node starts no job that can wait: the deadline might cut the run short."""
 STOP_MS = 4_000
-"""How long the node waits for interrupted runs to stop. The executor ends them by force before this is over."""
+"""How long the node waits for interrupted runs to stop. The executor stops them by force before this time is up."""
 
 
 class Draining:
-    """Ends this node's part in the cluster."""
+    """The graceful shutdown of this node."""
 
     def __init__(
         self,
@@ -105,7 +108,7 @@ class Draining:
         self._expects_heir_until_ms: int | None = None
 
     def on_client(self, life: Life, now_ms: int) -> None:
-        """A client has said something."""
+        """Record a client's activity, or notify the client if the node is draining."""
         if self._askers:
             self._tell(life, now_ms)
             return
@@ -119,10 +122,10 @@ class Draining:
         if not self._askers:
             for row in self._roster.others:
                 self.on_arrived(row)
-            if self._roster.others or self._roster.gone:  # else it has always been alone
+            if self._roster.others or self._roster.gone:  # A node that has always been alone expects no successor.
                 self._expects_heir_until_ms = now_ms + self._shards.own.shard.limits.heir_wait_ms
         self._admission.draining = True
-        if not self._membership.is_member:  # it has no running jobs, and nobody to hand new ones to
+        if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.
             self._admission.closed = True
         self._takeover.rests = self._journal.keeps
         self._calls.go_on(now_ms)
@@ -137,33 +140,33 @@ class Draining:
             self._last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
 
     def visit(self) -> None:
-        """It will leave soon, and others know so from the start."""
+        """Mark this node as a temporary recovery node, which announces from the start that it is leaving."""
         self.is_visitor = self._takeover.rests = True
 
     def on_arrived(self, row: Row) -> None:
-        """A member that does not know that this one leaves. A receipt says so; this one is for no copy."""
+        """Notify a member that this node is leaving. The notice is a `ReplicaAck` that refers to no replica."""
         self._outbox.post(row.life, Received(ShardId("own", self._roster.mine.life, 0), NO_COPY, leaves=True))
 
     def _tell(self, client: Life, now_ms: int) -> None:
-        self._outbox.send(client, Response(TO_ALL, Refused(Refusal.LEAVING, "it is stopping")))
+        self._outbox.send(client, Response(TO_ALL, Refused(Refusal.LEAVING, "the node is stopping")))
         self._lingers_until_ms = now_ms + LINGER_MS
 
     @property
     def is_begun(self) -> bool:
-        """Whether it leaves, and has not left yet."""
+        """Whether the node has started to drain and has not left yet."""
         return bool(self._askers)
 
     def on_slept(self, late_ms: int, now_ms: int) -> None:
-        """This node has slept for so long."""
+        """Extend the deadline after this process was paused for `late_ms`."""
         if self._askers:
             self._until_ms = max(self._until_ms, now_ms + min(late_ms, ASK_MS))
 
     def on_gone(self, life: Life) -> None:
-        """That life is over."""
+        """Forget that a departed member refused a handoff."""
         self._refused_by.pop(life, None)
 
     def deadline_ms(self) -> int | None:
-        """When the time is up."""
+        """Return the next time at which the shutdown can advance, or None if the node is not draining."""
         if not self._askers:
             return None
         until_ms = self._until_ms + ASK_MS if self._rejoin.is_open else self._until_ms
@@ -173,7 +176,10 @@ class Draining:
         return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_heir_until_ms)
 
     def settle(self, now_ms: int) -> None:
-        """Hand over what is left to do, and wait for what runs; a node that is alone works on instead."""
+        """Advance the shutdown: hand shards off, wait for running jobs, and leave when done or at the deadline.
+
+        A node without a successor may keep running jobs instead.
+        """
         if not self._askers:
             return
         if self._last_start_ms is not None and now_ms >= self._last_start_ms:
@@ -188,10 +194,11 @@ class Draining:
             for log in list(self._shards):
                 if log.frozen or (_is_empty(log) and log.name != "delayed"):
                     continue
-                if now_ms < self._until_ms or not self._has_copy(log):  # else it would have two homes
+                # After the deadline a backup takes over, and a handoff as well would create two primaries.
+                if now_ms < self._until_ms or not self._has_copy(log):
                     to = self._backup(log) or heir.life
                     self._transfer.give(log, to, partial(self._on_gift, to), now_ms)
-        else:  # other draining members may need a job from here
+        else:  # Other draining members may need a job from this node.
             self._dispatcher.closed = self._stop_by_ms is not None
             self._dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
@@ -214,13 +221,13 @@ class Draining:
             self._leave(now_ms)
 
     def _takes_jobs(self, heir: Row | None) -> bool:
-        """Whether this node still starts jobs."""
+        """Return whether this node still starts jobs."""
         if self._stop_by_ms is not None:
             return False
         if self._last_start_ms is None and (heir is not None or self._journal.keeps):
             return False
         if self.has_waiting_jobs and not any(row.has_workers and not row.leaves for row in self._roster.others):
-            return True  # otherwise nobody would run the job that it waits for
+            return True  # Otherwise no member would run the job that a running job waits for.
         return heir is None and not self._journal.takes_work
 
     def _leave(self, now_ms: int) -> None:
@@ -231,13 +238,16 @@ class Draining:
         for log in self._shards:
             if self._journal.keeps and not log.frozen:
                 self._requeue_own_runs(log)
-            if _is_empty(log) and not self._journal.failed:  # else it may come back from a journal that lacks the end
+            # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
+            # entries.
+            if _is_empty(log) and not self._journal.failed:
                 self._replication.retire(log)
             else:
                 self._replication.flush(log, now_ms)
-                self._replication.renew(log)  # whoever has a copy takes over
-            # What still ends here is not known to others, and runs again. What the journal had may be another's by now:
-            # in seed 7200242 a node left before it had met anybody, and became the owner of a queue that had another.
+                self._replication.renew(log)  # A backup takes over.
+            # Freeze the shard: the peers would not learn of jobs that finish from now on, and will run them again. A
+            # recovered shard may also have a new primary. In seed 7200242 a node left before it had met any peer, and
+            # became the owner of a delayed shard that already had one.
             log.frozen = log.frozen or bool(self._roster.others)
         self._rejoin.close()
         self._membership.leave()
@@ -255,14 +265,15 @@ class Draining:
             log.append(Orphaned(jobs, []))
 
     def _has_copy(self, log: ShardLog) -> bool:
-        """Whether a member that stays has all of it, or will have read it when it hears the farewell."""
+        """Return whether a staying member has a full replica, or will have one when it receives the leave message."""
         rows = [self._roster.get(life) for life, it in log.followers.items() if it.receipt >= 0]
         return any(row is not None and not row.leaves for row in rows)
 
     def _heir(self) -> Row | None:
-        """Who is to have what this node leaves behind: the oldest that stays.
+        """Return the member that receives this node's shards: the oldest member that stays.
 
-        Where all leave it is the oldest of them, once this node has done what it can; a journal needs none.
+        If all members are leaving, return the oldest of them, but only once this node has run all that it can. A node
+        with a journal needs no successor in that case.
         """
         mine = self._roster.mine
         rows = [row for row in self._roster.peers if row.life not in self._refused_by]
@@ -273,7 +284,10 @@ class Draining:
         return None if is_last or self._journal.keeps or self._has_work() else heir
 
     def _backup(self, log: ShardLog) -> Life | None:
-        """One that stays, and has nearly all of it already. Whoever is to own the delayed queue is the oldest."""
+        """Return a staying backup that already has almost all of the shard, or None.
+
+        The delayed shard always goes to the oldest member, so the result for it is None.
+        """
         if log.name == "delayed":
             return None
         able = [row for row in self._roster.peers if not (row.leaves or row.lagging or row.life in self._refused_by)]
@@ -284,19 +298,19 @@ class Draining:
             self._refused_by[heir] = None
 
     def _can_go_on(self) -> bool:
-        """Whether something that is left here may still end, or find an heir."""
+        """Return whether the node should keep waiting, because a job may still finish or a successor may appear."""
         if self._loans.is_busy or any(life in self._roster for log in self._shards for life in log.shard.lent):
-            return True  # how that ends is to be recorded here
+            return True  # The results of assigned jobs must be recorded here.
         others_leave = any(row.leaves for row in self._roster.peers)
         if others_leave and self._ownership.is_mine:
-            return True  # the owner leaves last: the others' jobs may still enqueue delayed jobs or start flows
+            return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.keeps:
             return self._has_work() and not self._loans.closed
         heir_may_come = others_leave or self._expects_heir_until_ms is not None
         return self._has_work() or (heir_may_come and self._shards.jobs_count > 0)
 
     def _has_work(self) -> bool:
-        """Whether jobs are ready that this node can run. What is due later is nothing to wait for."""
+        """Return whether this node can run any ready job. Jobs that are due later do not count."""
         mine = self._roster.mine
         return mine.has_workers and any(
             task in mine.specs and task not in self._roster.pauses.tasks
@@ -307,6 +321,6 @@ class Draining:
 
 
 def _is_empty(log: ShardLog) -> bool:
-    """Whether nobody would miss it: how jobs ended is asked for later, too."""
+    """Return whether the shard has no jobs, dead letters, schedules or stored results."""
     shard = log.shard
     return not (len(shard) or shard.dead or shard.plans or len(shard.memory))

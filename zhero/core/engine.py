@@ -1,24 +1,30 @@
-"""The one class that the worlds talk to: wires the protocols, routes what comes in, returns what is to be done.
+"""The engine: the interface between the pure core and the runtime that drives it.
 
-Pure: no socket, clock, thread or log. Messages, calls, reports and time go in; effects come out, and a deadline. A
-world (the driver over ZeroMQ, the simulator) owes the engine:
+The engine takes inputs (frames, calls, run reports and the time) and returns effects. It has no socket, clock, thread
+or log. `components.py` builds its parts, `message_router.py` maps messages to their handlers, and this module decides
+in which order the parts work.
 
-- time in whole ms that never runs backwards, passed into each input;
-- `tick` not long after `deadline_ms()` (early or twice does no harm);
-- every effect carried out, in the order given: `Send` may get lost, `Reply` and `Start` not;
-- for each `Probe` one `probed`, and frames to those of `Connect`;
-- for each `Run` of a `Start` one `started` and, later, one `finished`; after `Stop` a `finished` soon, or
-  `cannot_stop`;
-- `time_of_day` whenever the wall clock was set, if tasks run by the calendar;
-- `capacity` whenever the number of jobs that its executor wants to hold has changed;
-- `settle`, or a `tick`, within the same turn after inputs with `more`: calls and reports of the own process, and frames
-  of others, that come in one turn are acted on once, and said to each peer in one frame; an answer that is there does
-  not wait for that.
+The runtime, which is the ZeroMQ driver or the simulator, must:
 
-A job's way: `call(Enqueue)` puts it (`Put`); copies get the entry, and their receipts let the caller be told and the
-job into the line; `settle` lends it (`Lent`), to this node (effect `Start`) or to another (`Grant`); there `started`
-marks it and `finished` reports it; that ends it (`Done`), and when copies know, whoever waits is told (`Reply`).
-Each input ends in `settle`, which asks those who have said that they have something to do (`schema/agenda.py`).
+- pass the time to each input, in whole milliseconds that never decrease;
+- call `tick` soon after `deadline_ms()`; early or repeated calls do no harm;
+- perform all effects in order; a `Send` may be lost, but a `Reply` or a `Start` may not;
+- call `handle_probe_result` once for each `Probe`, and deliver frames to the members named in `Connect`;
+- call `handle_started` and later `handle_finished` for each run in a `Start`;
+- call `handle_finished` soon after a `Stop`, or else `handle_cannot_stop`;
+- call `set_wall_clock_offset` whenever the wall clock is set, if there are cron tasks;
+- call `set_capacity` whenever the number of jobs that the executor wants to hold changes;
+- call `process_pending` or `tick` in the same loop iteration after any input with `more=True`.
+
+`more=True` batches the inputs of one loop iteration: the engine processes them together and sends each peer one frame.
+Answers that are already known are returned at once.
+
+The path of a job:
+
+1. `call(Enqueue)` appends a `Put` entry. When the backups have acknowledged it, the caller gets its answer.
+2. `process_pending` assigns the job to this node (a `Start` effect) or to another (an `AssignJobs` message).
+3. The worker's engine receives `handle_started` and `handle_finished`, and reports both to the primary.
+4. The primary appends `Done`. When that entry is replicated, the callers that wait get the result.
 """
 
 from __future__ import annotations
@@ -106,7 +112,7 @@ _Hear = Callable[[Life, Any, int], None]
 
 
 class Engine:
-    """The protocol of one node."""
+    """The protocol state machine of one node. Each input method returns the effects to perform."""
 
     def __init__(
         self,
@@ -125,11 +131,17 @@ class Engine:
         key_of: KeyOf = key_of_bytes,
         values: Values = NO_VALUES,
     ) -> None:
-        """`journal`: there is one, and nothing begins before `recovered`; `seeds`, `has_elder`: see `Joining.start`.
+        """Create the engine.
 
-        `calendar`: says when tasks with a `cron` run; `matches`: which jobs are paused by their params;
-        `read_param`: by what jobs with limits are counted.
-        `key_of`: by what jobs count as the same. `values`: gives steps of flows the results of others.
+        Args:
+            seeds: The addresses of nodes to join; see `Joining.start`.
+            has_older_local_node: Whether an older node runs on this host; see `Joining.start`.
+            journal: Whether the node has a journal. If so, nothing starts before `restore` is called.
+            calendar: Computes the run times of cron tasks.
+            matches: Decides whether a pause applies to a job's arguments.
+            read_param: Reads the argument by which a limit is partitioned.
+            key_of: Computes the deduplication key of a job.
+            values: Passes the results of workflow steps to later steps.
         """
         self.limits = limits
         outbox = self._outbox = Outbox()
@@ -215,7 +227,7 @@ class Engine:
             lambda: not homes.takeover.coming(),
             self._calls.cancel_now,
         )
-        self.has_more = False  # `settle` is to follow
+        self.has_more = False  # A call of `process_pending` must follow.
         self._noticed_at_ms = -1
         self._reports = Results(
             roster,
@@ -272,75 +284,75 @@ class Engine:
 
     @property
     def me(self) -> Member:
-        """This node; its life changes when others had given it up."""
+        """This node's identity. Its incarnation changes when the node rejoins."""
         return self._roster.mine.member
 
     @property
     def joined(self) -> bool:
-        """False: it still looks for the others, and enqueues wait."""
+        """Whether the node has joined the cluster. Until then, enqueue calls wait."""
         return self._roster.mine.joined > 0
 
     @property
     def is_settled(self) -> bool:
-        """Whether it is a member, and each shard that it knows of has its home."""
+        """Whether the node has joined, and every shard that it knows has a primary."""
         return self.joined and self._has_homes()
 
     @property
     def owner(self) -> Life | None:
-        """Who owns the delayed queue; None: not known at the moment."""
+        """The owner of the delayed shard, or None while it is unknown."""
         return self._ownership.owner
 
     def members(self, now_ms: int) -> list[MemberStatus]:
-        """Who is here, as this node believes."""
+        """Return the status of all members, as this node sees them."""
         return self._membership.statuses(self._ownership.owner, self._replication.degraded(), now_ms)
 
     @property
     def beat_ms(self) -> int:
-        """From one beat to the next."""
+        """The interval between heartbeats."""
         return self._membership.beat_ms
 
     def beat(self, now_ms: int) -> Frame:
-        """What is to be published, every `beat_ms`, with number and age of the last turn put in."""
+        """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
         self._inspection.minutes.notice(now_ms)
         slots = 0 if self._loans.closed else self._roster.mine.slots
         return self._membership.beat(now_ms, slots, self._replicas.full())
 
     @property
     def shards(self) -> Shards:
-        """What this node is home of; for copies (`ShardLog.tap`) and for checks."""
+        """The shards for which this node is the primary; exposed for the simulator and the tests."""
         return self._shards
 
     @property
     def replicas(self) -> Replicas:
-        """What it keeps of others; for checks."""
+        """The replicas that this node keeps of other shards; exposed for the simulator and the tests."""
         return self._replicas
 
     def is_for_other_code(self, call: Enqueue) -> bool:
-        """Whether another member's function accepts the arguments of the caller's jobs, and this node's does not."""
+        """Return whether another member's function accepts the call's arguments, and this node's does not."""
         job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
         found = {row.life: definition_of(row.specs[call.task]) for row in self._roster if call.task in row.specs}
         able = [life for life, it in found.items() if it.has_signature and it.accepts(job)]
         return job.has_signature and bool(able) and self.me.life not in able
 
     def held_up(self) -> list[tuple[NodeId, NodeId]]:
-        """Which members wait for which others before they can go on with a shard of their own, as this node sees it."""
+        """Return pairs of nodes in which the first waits for the second before it can resume one of its shards."""
         return self._placement.held_up()
 
     def phases(self) -> Iterator[tuple[ShardId, Phase]]:
-        """What each shard is to this node, between two turns: see `failover/phases.py`."""
+        """Yield the phase of each known shard (see `failover/phases.py`). Call this only between inputs."""
         return self._placement.phases(recovers=self._recovery.homes_wait)
 
     @property
     def moved(self) -> Container[ShardId]:
-        """Shards that are part of others by now, as far as this node knows."""
+        """The shards that are known to have been merged into other shards."""
         return self._loans.moved
 
     def dropped(self, counts: dict[str, int]) -> None:
-        """Why -> how often the world turned somebody away, or dropped a frame, since its start; for `stats`."""
+        """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""
         self._inspection.dropped = counts
 
     def sees_stacks_by(self, stack_of: Callable[[JobId], str]) -> None:
-        """How the world tells where the code of a run is; empty: it does not run here."""
+        """Set the function that returns the stack trace of a running job, or "" if the job does not run here."""
         self._inspection.stack_of = stack_of
 
     def reads_loop_lags_from(self, lags_ms: Sequence[int]) -> None:
@@ -348,12 +360,12 @@ class Engine:
         self._inspection.loop_lags_ms = lags_ms
 
     def counts_spans_in(self, spans: Mapping[str, Sequence[float]]) -> None:
-        """Where the world counts how long runs take, for `stats`: task -> as in `MemberStats`, but in seconds."""
+        """Set where the runtime keeps its histograms of run durations: as in `MemberStats`, but in seconds."""
         self._inspection.spans = spans
 
     @property
     def listening(self) -> bool:
-        """Whether facts about jobs that go well are made: they cost something, and most of the time nobody listens."""
+        """Whether the engine emits routine job events. They have a cost, and usually there is no subscriber."""
         return self._outbox.listening
 
     @listening.setter
@@ -361,7 +373,7 @@ class Engine:
         self._outbox.listening = listening
 
     def define(self, specs: Iterable[TaskSpec], now_ms: int) -> list[Effect]:
-        """These are the tasks of this node, at start and after a reload. Periodic ones get their schedules."""
+        """Set the tasks of this node, at startup or after a reload. Periodic tasks are scheduled."""
         self._notice(now_ms)
         self._task_tables.define(specs, now_ms)
         for row in self._roster.others:
@@ -369,24 +381,25 @@ class Engine:
         return self._settle_all(now_ms)
 
     def call(self, ref: int, call: Call, now_ms: int, *, more: bool = False) -> list[Effect]:
-        """A call of the own process; a `Reply` with this `ref` follows, now or later. `more`: see the module."""
+        """Handle a call from the node's own process. A `Reply` with this `ref` follows, now or later."""
         self._notice(now_ms)
         if type(call) is Leave:
             self._draining.begin(ref, call, now_ms)
             self._agenda.cluster = True
         else:
             self._calls.take(ref, call, now_ms)
-        # Whoever waits for a round that was just skipped is told before the next call may plan it anew. What became of
-        # one job of a flow is seen in the others before the next call may ask for them.
+        # Two changes cannot wait for the end of the batch. Callers that wait for a skipped occurrence must be answered
+        # before the next call can schedule it again. A change to one step of a workflow must reach the other steps
+        # before the next call can query them.
         is_seen = self._schedule.skipped or (self._agenda.cluster and self._flows.has_news)
         return self._put_off() if more and not is_seen else self.settle(now_ms)
 
     def give_up(self, ref: int) -> None:
-        """The caller does not wait for the reply any more; what it asked for goes on."""
+        """Record that the caller no longer waits for the reply to `ref`. The requested work continues."""
         self._calls.give_up(ref)
 
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
-        """A frame from another process; `more`: see the module. Never raises for what it says."""
+        """Handle a frame from another process. Invalid content never raises."""
         self._notice(now_ms)
         roster, sender = self._roster, frame.sender
         for message in self._membership.receive(frame, now_ms):
@@ -395,20 +408,21 @@ class Engine:
             hear = self._hear.get(type(message), self._hear_nonsense) if sender in roster.rows else self._hear_client
             try:
                 hear(sender, message, now_ms)
-            except Exception as error:  # whatever it says: the others of this frame will not come again
+            except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
                 self._outbox.tell(misbehaved(sender, message, error))
                 self._agenda.cluster = True
         if not self._agenda.cluster:
             return self._put_off() if more else self.settle(now_ms)
         if self._membership.has_farewells:
-            self._placement.transfer.settle(now_ms, waits=False)  # what they leave behind may have come with it
+            # A leaving member's handoff may have arrived in the same frame.
+            self._placement.transfer.settle(now_ms, waits=False)
             self._membership.hear_farewells(now_ms)
-        # The next frame is heard by a node that knows who is here, and has done all that a client has asked before.
+        # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
         may_wait = sender in roster.rows and not (roster.arrived or roster.departed)
         return self._put_off() if more and may_wait else self.settle(now_ms)
 
     def _table(self) -> dict[type[Any], _Hear]:
-        """What members say -> who hears it."""
+        """Build the table of handlers for messages from members, by message type."""
         calls, replicas, loans = self._calls, self._replicas, self._loans
         seldom: dict[type[Any], _Hear] = {
             Follow: replicas.on_follow,
@@ -440,17 +454,18 @@ class Engine:
         }
 
     def _hear_for_all(self, hear: _Hear, sender: Life, message: Message, now_ms: int) -> None:
-        """It may concern anybody, so whoever hears it need not know whom."""
+        """Run the handler with the cluster flag set, so that it need not know which components its message affects."""
         self._agenda.cluster = True
         hear(sender, message, now_ms)
 
     def _hear_nonsense(self, sender: Life, message: Message, now_ms: int) -> None:
-        self._outbox.tell(PeerMisbehaved(sender, f"sent a {type(message).__name__}"))
+        self._outbox.tell(PeerMisbehaved(sender, f"sent an unexpected {type(message).__name__}"))
 
     def _hear_client(self, sender: Life, message: Message, now_ms: int) -> None:
+        """Handle a message from a process that is not a member."""
         if isinstance(message, Request):
             if isinstance(message.call, Leave):
-                self._outbox.tell(PeerMisbehaved(sender, "a client can't make a node leave"))
+                self._outbox.tell(PeerMisbehaved(sender, "sent Leave, which clients are not allowed to send"))
             else:
                 self._draining.on_client(sender, now_ms)
                 self._calls.take((sender, message.ref), message.call, now_ms)
@@ -459,33 +474,33 @@ class Engine:
             self._draining.on_client(sender, now_ms)
         elif isinstance(message, GiveUp):
             self._calls.give_up((sender, message.ref))
-        elif sender not in self._roster.gone:  # else it has left meanwhile
+        elif sender not in self._roster.gone:  # Late messages from a departed member are expected.
             self._hear_nonsense(sender, message, now_ms)
 
     def seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
-        """The addresses of others, as they are known now."""
+        """Update the addresses of the nodes to join."""
         self._notice(now_ms)
         self._membership.on_seeds(endpoints, now_ms)
         return self._settle_all(now_ms)
 
     def peer_lost(self, life: Life, now_ms: int) -> list[Effect]:
-        """A hint: a connection to that member was up and is lost."""
+        """Handle a hint that an established connection to a member was lost."""
         self._notice(now_ms)
         self._membership.on_lost(life, now_ms)
         return self._settle_all(now_ms)
 
     def probed(self, life: Life, found: Listener, now_ms: int) -> list[Effect]:
-        """The end of a `Probe`."""
+        """Handle the result of a `Probe`."""
         self._notice(now_ms)
         self._membership.on_probed(life, found, now_ms)
         return self._settle_all(now_ms)
 
     def visit(self) -> None:
-        """Before it meets anybody: it is here for a moment only, so nobody is to give it anything to keep."""
+        """Make this a temporary recovery node, to which peers give no shards or replicas. Call this before it joins."""
         self._draining.visit()
 
     def recovered(self, found: Found, now_ms: int) -> list[Effect]:
-        """What the journal held at start; before all else, and even if it was empty."""
+        """Restore the contents of the journal. This must be the first input, even if the journal is empty."""
         self._recovery.take(found)
         self._roster.pauses.learn(found.noted.pauses, now_ms)
         self._task_tables.on_changed(now_ms)
@@ -493,19 +508,19 @@ class Engine:
         return self._settle_all(now_ms)
 
     def persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
-        """The journal holds all up to that ticket; `more`: see the module."""
+        """Record that the journal has completed all writes up to `ticket`."""
         self._notice(now_ms)
         self._journal.on_persisted(ticket)
         return self._put_off() if more else self.settle(now_ms)
 
     def persist_failed(self, fault: DiskFault, why: str, now_ms: int) -> list[Effect]:
-        """The journal can't write: it is full, and what waits is tried again; or it is no good any more."""
+        """Handle a failed journal write. After a full disk the write is retried; any other fault is permanent."""
         self._notice(now_ms)
         self._journal.on_fault(fault, why)
         return self._settle_all(now_ms)
 
     def disk_has_room(self, now_ms: int) -> list[Effect]:
-        """The journal can write again."""
+        """Record that the journal can write again after its disk was full."""
         self._notice(now_ms)
         self._journal.on_room()
         return self._settle_all(now_ms)
@@ -516,8 +531,8 @@ class Engine:
         """Set how many unfinished jobs the executor wants to hold.
 
         Args:
-            ahead: how many of them it prefetches because jobs are short.
-            waiting: how many running jobs are waiting for another job's result.
+            ahead: How many of them it prefetches because jobs are short.
+            waiting: How many running jobs are waiting for another job's result.
         """
         self._notice(now_ms)
         self._draining.has_waiting_jobs = waiting > 0
@@ -526,11 +541,12 @@ class Engine:
             self._roster.rematch()
             self._agenda.cluster = True
         mine.slots = count - ahead
-        mine.capacity = mine.slots if self._majority.is_on else count  # what waits there could begin without a licence
+        # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
+        mine.capacity = mine.slots if self._majority.is_on else count
         return self._put_off() if more else self.settle(now_ms)
 
     def started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
-        """The executor has begun these."""
+        """Record that the executor has started these jobs."""
         self._notice(now_ms)
         own = self._loans.on_started(jobs)
         if own:
@@ -538,13 +554,13 @@ class Engine:
         return self._put_off() if more else self.settle(now_ms)
 
     def progressed(self, told: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
-        """So far are these, which have begun. It is for people, and may be left out."""
+        """Record the progress of running jobs. It is only for display, so the runtime may skip updates."""
         self._notice(now_ms)
         self._reports.on_own_progress(self._loans.on_progress(told))
         return self._put_off() if more else self.settle(now_ms)
 
     def finished(self, reports: Sequence[Finished], now_ms: int, *, more: bool = False) -> list[Effect]:
-        """The executor has ended these, one way or another. A report of a run that is over already is ignored."""
+        """Handle the reports of finished runs. A report for a run that is no longer known is ignored."""
         self._notice(now_ms)
         own, unknown = self._loans.on_finished(reports)
         if own:
@@ -554,21 +570,21 @@ class Engine:
         return self._put_off() if more else self.settle(now_ms)
 
     def cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
-        """The run that was to be stopped can't be: it goes on to its end."""
+        """Record that the executor cannot stop this job, which therefore runs to its end."""
         self._notice(now_ms)
         if self._loans.cannot_stop(job):
             self._waiters.on_cannot_cancel(job)
         return self._settle_all(now_ms)
 
     def time_of_day(self, ahead_ms: int, now_ms: int) -> list[Effect]:
-        """The wall clock is so much ahead of the time that this engine is given; at the start they are the same."""
+        """Set the wall clock minus the engine's clock, in milliseconds. The offset is 0 at startup."""
         self._notice(now_ms)
         self._roster.pauses.ahead_ms = ahead_ms
         self._schedule.on_time_of_day(ahead_ms, now_ms)
         return self._settle_all(now_ms)
 
     def tick(self, now_ms: int) -> list[Effect]:
-        """Time has passed."""
+        """Handle all timers that are due."""
         self._notice(now_ms)
         self._membership.tick(now_ms)
         self._replicas.forget(self._roster, now_ms)
@@ -577,7 +593,7 @@ class Engine:
             self._verdicts.on_back(log, self.me.life, self._loans.take_refused(lost), now_ms)
             self._verdicts.on_not_held(log, self.me.life, lost, now_ms)
         if self._outbox.is_empty and not self._is_due(now_ms):
-            return self.settle(now_ms)  # it was for the link, or to see who is silent
+            return self.settle(now_ms)  # Only link or failure detector timers were due.
         self._follow_roster(now_ms)
         for log in self._shards:
             log.shard.memory.forget(now_ms)
@@ -593,20 +609,20 @@ class Engine:
         return not self._admission.draining and self._majority.holds
 
     def deadline_ms(self) -> int | None:
-        """When `tick` is next needed; None: not before something else happens."""
+        """Return when `tick` must be called next, or None if no timer is set."""
         if self.has_more:
             return 0
         return earliest(self._deadline_of_jobs_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
 
     def _is_due(self, now_ms: int) -> bool:
-        """Whether the time has come for anything but membership; of jobs that wait, nobody may have the task."""
+        """Return whether a tick has work besides membership. Ready jobs count, because their task may be missing."""
         if self._agenda.cluster or any(log.shard.has_ready for log in self._shards.logs):
             return True
         deadline_ms = self._deadline_of_jobs_ms()
         return deadline_ms is not None and deadline_ms <= now_ms
 
     def _deadline_of_jobs_ms(self) -> int | None:
-        """The deadline of all but membership."""
+        """Return the earliest deadline of all components except membership and the journal."""
         of_jobs = earliest(
             self._schedule.deadline_ms(rounds=self._makes_rounds),
             *[log.shard.memory.deadline_ms() for log in self._shards],
@@ -627,10 +643,10 @@ class Engine:
         )
 
     def check(self) -> None:
-        """Not while it `has_more`.
+        """Check the invariants of all components. Do not call this while `has_more` is set.
 
         Raises:
-            Bug: an invariant does not hold.
+            Bug: An invariant does not hold.
         """
         for log in self._shards:
             log.shard.check()
@@ -644,12 +660,12 @@ class Engine:
         self._replicas.check()
         self._journal.check()
         if not (self._agenda.cluster or self._is_steady()):
-            raise Bug("members, homes or copies have changed, and nobody has said so")
+            raise Bug("members, primaries or replicas have changed, but the cluster flag is not set")
 
-    # --- settling -------------------------------------------------------------------------------------------------
+    # --- pending work -------------------------------------------------------------------------------------------------
 
     def settle(self, now_ms: int) -> list[Effect]:
-        """Let those act who have something to do, until nothing changes any more."""
+        """Run the components that have pending work until nothing changes, and return the effects."""
         agenda, outbox, link = self._agenda, self._outbox, self._membership.link
         self.has_more = False
         self._dispatcher.now_ms = now_ms
@@ -670,18 +686,18 @@ class Engine:
         return outbox.drain()
 
     def _settle_all(self, now_ms: int) -> list[Effect]:
-        """After an input that may concern anybody."""
+        """Run all components, after an input that may affect any of them."""
         self._agenda.cluster = True
         return self.settle(now_ms)
 
     def _settle_homes(self, now_ms: int) -> None:
-        """Who is here, and who is home of what: before jobs, which go by that."""
+        """Update membership and the primaries of shards. This runs first, because job processing depends on it."""
         agenda = self._agenda
         self._membership.settle(now_ms)
         self._follow_roster(now_ms)
         if self._majority.take_end_of_wait():
             self._calls.go_on(now_ms)
-        self._replicas.settle()  # a takeover may drop a copy of which a receipt is owed
+        self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.settle(now_ms)
         self._placement.settle(now_ms)
         for log, refused in self._dispatcher.refused():
@@ -693,15 +709,15 @@ class Engine:
         agenda.lending = agenda.loans = True
 
     def _settle_jobs(self, now_ms: int) -> None:
-        """Lend, report and copy, until nothing goes on any more."""
+        """Assign jobs, process reports and replicate entries until there is no more progress."""
         agenda, shards, dispatcher = self._agenda, self._shards, self._dispatcher
         is_lone = False
-        if not agenda.cluster:  # else it is not known yet who counts as a copy
+        if not agenda.cluster:  # While the cluster changes, it is not known yet which backups count.
             if shards.own.shard.withheld.lines and not agenda.lending:
                 is_lone = dispatcher.hand_off(now_ms)
             for log in shards.logs:
                 if log.waits or log.shard.withheld.lines:
-                    log.release()  # first: what can be lent by now is lent in one go with the rest
+                    log.release()  # Commit first, so that newly committed jobs are assigned with the rest.
         goes_on = True
         while goes_on:
             goes_on = False
@@ -719,7 +735,7 @@ class Engine:
             for log in shards.logs:
                 if log.shard.endings or log.shard.given:
                     goes_on |= self._reports.settle(log, now_ms)
-                if log.shard.copies_asked != log.copies_chosen:  # a job wants other copies than those before
+                if log.shard.copies_asked != log.copies_chosen:  # A job requests a new number of backups.
                     agenda.cluster = True
             if agenda.cluster:
                 goes_on |= self._replication.settle(now_ms)
@@ -737,7 +753,7 @@ class Engine:
             self._tell_of_skipped()
 
     def _settle_questions(self, now_ms: int) -> None:
-        """What people are told, and whether this node may leave: after jobs, as it follows from where they are."""
+        """Emit warnings, answer queries and advance a shutdown. This runs last, as it depends on the state of jobs."""
         self._replication.warn(now_ms)
         if self._task_tables.may_lack:
             self._task_tables.warn_of_missing()
@@ -746,7 +762,10 @@ class Engine:
         self._agenda.journal = True
 
     def _has_homes(self) -> bool:
-        """Whether each shard has its home, and will keep it; a licence may come and go with any input."""
+        """Return whether every shard has a primary that will keep it.
+
+        This is never true in majority mode, where any input can grant or end the quorum lease.
+        """
         return (
             self._placement.is_at_rest
             and self._recovery.is_at_rest
@@ -754,7 +773,7 @@ class Engine:
         )
 
     def _is_steady(self) -> bool:
-        """Whether jobs can go their way without anybody else having to know."""
+        """Return whether jobs can take the fast path, without involving membership or failover."""
         return (
             self._has_homes()
             and self._membership.is_member
@@ -765,7 +784,7 @@ class Engine:
         )
 
     def _tell_of_skipped(self) -> None:
-        """Whoever waits for a round that will not be is told so, once copies know."""
+        """Answer the callers that wait for a skipped occurrence, once the skip is replicated."""
         skipped, self._schedule.skipped = self._schedule.skipped, []
         delayed = self._shards.delayed
         if delayed is not None:
@@ -773,19 +792,19 @@ class Engine:
                 delayed.when_committed(self.limits.backups, partial(self._waiters.on_skipped, job))
 
     def _put_off(self) -> list[Effect]:
-        """What is to be done at once: the rest follows with `settle`."""
+        """Return the effects that exist already, and leave the remaining work to the next `process_pending`."""
         self.has_more = True
         return self._outbox.drain()
 
     # --- lives ----------------------------------------------------------------------------------------------------
 
     def _on_joined(self, now_ms: int) -> None:
-        """The others are found, or there are none: what has waited for that goes on."""
+        """Resume the work that waited for the node to join a cluster or to form one."""
         self._placement.on_joined(now_ms)
         self._calls.go_on(now_ms)
 
     def _on_reborn(self, before: Life, now_ms: int) -> None:
-        """Others gave this node up: it goes on under its next life, once it knows what is still its own."""
+        """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
         self._placement.be_reborn(before, now_ms)
         self._calls.be_reborn(now_ms)
         for row in self._roster.others:
@@ -794,7 +813,7 @@ class Engine:
         self._outbox.tell(Reborn(self.me.life))
 
     def _follow_roster(self, now_ms: int) -> None:
-        """Members have come or gone."""
+        """Notify the components of the members that have joined or left since the last call."""
         roster = self._roster
         while roster.arrived or roster.departed:
             arrived, roster.arrived = roster.arrived, []
@@ -821,9 +840,10 @@ class Engine:
         self._task_tables.on_changed(now_ms)
 
     def _notice(self, now_ms: int) -> None:
-        """The first thing in each turn: has this node slept?
+        """Check whether this process was paused. Every input calls this first.
 
-        Then nobody has been silent, what was said meanwhile is still to be heard, and another may own the queue.
+        After a pause, the silence of peers proves nothing, their messages are still queued, and the delayed shard may
+        have a new owner.
         """
         if now_ms == self._noticed_at_ms and not self._agenda.cluster:
             return
@@ -843,7 +863,7 @@ class Engine:
         self._calls.routing.ask_owner_again(now_ms)
 
     def _on_given(self, log: ShardLog, now_ms: int) -> None:
-        """A shard of this node has another home."""
+        """Clean up after a local shard has moved to another primary, and forward the calls that waited for its jobs."""
         self._recovery.on_given(log)
         waiters = self._waiters.take_waiters(log)
         if log.name == "own":

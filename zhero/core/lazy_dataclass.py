@@ -1,13 +1,12 @@
-"""Dataclasses that cost little until they are used: there are 200 of them, and each process pays for all at its start.
+"""A replacement for `dataclasses.dataclass` that defers its work, to keep `import zhero` fast.
 
-`dataclasses.dataclass` writes and compiles the source of several methods for each class, which was most of what an
-import of this package took. All but one are the same for all classes, for they go over the fields, whatever they are:
-so they stand here once. `__init__` is compiled when the first instance is made, as a process never needs most of them,
-and the standard library describes the fields when somebody asks for them. Neither waits for the other.
+The standard decorator generates and compiles several methods for each class. With about 200 classes, that took most of
+the import time. This version shares one generic implementation of every method except `__init__`. It compiles
+`__init__` when the first instance is created, and builds the field metadata when it is first requested. A typical
+process never needs either for most classes.
 
-For checkers of types this is `dataclasses.dataclass` itself, and so it is for `fields`, `replace` and `is_dataclass`.
-Like there only a frozen instance has a hash. Not for classes that have a base, `__post_init__`, or fields that are
-not plain parameters of `__init__` (`init=False`, `kw_only`).
+Type checkers see the standard decorator, and `fields`, `replace` and `is_dataclass` work as usual. Only frozen
+instances are hashable. Base classes, `__post_init__`, `init=False` and `kw_only` are not supported.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ else:
     import dataclasses
 
     _FIELDS = "__dataclass_fields__"
-    _UNSET = object()  # the default of a parameter whose value a factory makes
+    _UNSET = object()  # The default of a parameter that has a `default_factory`.
 
     def dataclass(*, slots, frozen=False, repr=True):
-        """Makes a class a dataclass."""
+        """Return a decorator that turns a class into a lazy dataclass with slots."""
         assert slots
 
         def made(kind):
@@ -46,7 +45,7 @@ else:
         return made
 
     class _Later:
-        """What is missing of a dataclass until somebody needs it; it stands in the place of its fields."""
+        """A descriptor that replaces `__dataclass_fields__` until first use, and that provides the lazy `__init__`."""
 
         __slots__ = ("_defaults", "_frozen", "kind")
 
@@ -56,7 +55,7 @@ else:
 
         def __get__(self, instance, owner):
             kind = self.kind
-            # Without a docstring it would be given one, made of its signature at great cost.
+            # Without a docstring, `dataclasses` would generate one from the signature, which is slow.
             body = {"__annotations__": kind.__annotations__, "__module__": kind.__module__, "__doc__": kind.__name__}
             twin = type(kind.__name__, (), {**body, **self._defaults})
             fields = getattr(dataclasses.dataclass(twin, init=False, eq=False, repr=False), _FIELDS)
@@ -71,9 +70,9 @@ else:
             return __init__
 
     def _compile_init(kind, declared, frozen):
-        """The `__init__` of a class; `declared`: name -> its default, or its `field(...)`.
+        """Compile the `__init__` of a class. `declared` maps field names to their defaults or `field(...)` objects.
 
-        Cost: grows with the source, so defaults and annotations are attached afterwards.
+        Compile time grows with the length of the source, so defaults and annotations are attached afterwards.
         """
         scope = {"__name__": kind.__module__, "__unset": _UNSET}
         lines, defaults = [], []
@@ -91,7 +90,7 @@ else:
                 defaults.append(default)
             elif defaults:
                 raise TypeError(f"non-default argument {name!r} follows default argument")
-            if frozen:  # the slot itself does not refuse, and is quicker than `object.__setattr__`
+            if frozen:  # The slot descriptor bypasses the frozen check, and is faster than `object.__setattr__`.
                 scope[f"__set_{name}"] = getattr(kind, name).__set__
                 lines.append(f"__set_{name}(self, {value})")
             else:

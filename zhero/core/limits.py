@@ -1,7 +1,7 @@
-"""Every tunable number, with its unit and its bounds.
+"""Limits and timing parameters, with their units.
 
-`Limits` bounds what an engine may hold: each container of the core names the field here that bounds it, and what
-happens there. What a user sets (`Settings`) is checked against `BOUNDS` with an error that names the setting.
+`Limits` bounds the memory of an engine: every container in the core is bounded by one of its fields or by a constant.
+`Profile` holds the timing of failure detection. `BOUNDS` holds the allowed range of each numeric user setting.
 """
 
 from __future__ import annotations
@@ -10,38 +10,40 @@ from .lazy_dataclass import dataclass
 
 MIB = 1024 * 1024
 SOLO_AFTER_MS = 5_000
-"""A node whose neighbours do not answer works alone after so long, unless told otherwise."""
+"""The default time after which a node works alone if its known peers do not respond."""
 HEIR_WAIT_MS = 20_000
-"""See `Limits.heir_wait_ms`."""
+"""The default of `Limits.successor_wait_ms`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What one engine holds at most.
+    """The resource limits and durability settings of one engine.
 
     Attributes:
-        jobs_max: live jobs; beyond it, or where more than `FULL` percent of it are there, a new one is refused
-            (`QueueFull`). Retries and rounds never are.
-        jobs_max_bytes: bytes of their params; the same.
-        payload_max_bytes: encoded params of one job, and its result.
-        batch_max_count: jobs in one `enqueue_many`.
-        results_max_count: outcomes that each shard keeps for later askers; the oldest makes room.
-        dead_max_count: dead letters of each shard; the oldest makes room, and that is reported.
-        ids_max_count: ids of the callers' own that each shard remembers after the end; the oldest makes room.
-        id_ttl_ms: how long an id of the caller's own is remembered after its job's end.
-        waiters_max_count: callers who wait for results; beyond it the next one is refused.
-        answer_max_bytes: of a list that is sent to a client, per frame.
-        backups: copies of each shard at other members, as far as there are others.
-        accept_timeout_ms: how long an enqueue waits for them.
-        solo_after_ms: a node whose neighbours do not answer works alone after so long.
-        at_once_count: a shard with more jobs and outcomes gets another home or a copy piece by piece, so that no
-            turn is long; `piece_bytes`: about how large such a piece is: some hundred jobs, a few ms of work.
-        journal_wait_ms: how long anything waits for the journal: then it is *late*, and copies alone count until it has
-            caught up; 0: for as long as it takes, and nothing new is taken while its disk is full.
-        heir_wait_ms: how long the last of those that leave waits for a new member, if jobs would be lost: a web server
-            that is reloaded tells its old workers to stop and starts new ones at the same time.
-        majority: only the larger side of a split starts and accepts anything; `quorum`: so many members have to see one
-            another for that; 0: more than half of those that were here.
+        jobs_max: The maximum number of live jobs. New jobs are refused with `QueueFull` if they would exceed it, or if
+            more than `FULL_PERCENT` of it is used. Retries and occurrences are never refused.
+        jobs_max_bytes: The maximum total size of the arguments of live jobs, enforced like `jobs_max`.
+        payload_max_bytes: The maximum size of one job's encoded arguments, and of its result.
+        batch_max_count: The maximum number of jobs in one `enqueue_many` call.
+        results_max_count: How many results each shard stores. The oldest is evicted.
+        dead_max_count: How many dead letters each shard stores. The oldest is evicted, with an event.
+        ids_max_count: How many custom ids of finished jobs each shard remembers. The oldest is evicted.
+        id_ttl_ms: How long a custom id is remembered after its job has finished.
+        waiters_max_count: How many callers may wait for results. Further callers are refused.
+        answer_max_bytes: The maximum size of the part of a listing that one frame carries.
+        backups: How many other members replicate each shard, if that many exist.
+        accept_timeout_ms: How long an enqueue waits for replication.
+        solo_after_ms: How long a node waits for unresponsive peers before it works alone.
+        at_once_count: A shard with more jobs and results than this is transferred in chunks, so that no loop iteration
+            takes long.
+        chunk_bytes: The approximate size of such a chunk: a few hundred jobs, or a few ms of work.
+        journal_wait_ms: How long the node waits for a journal write. After that the journal is late, and only replicas
+            count until it has caught up. With 0 the node waits indefinitely, and refuses new jobs while the disk is
+            full.
+        successor_wait_ms: How long the last member to leave waits for a new member if jobs would be lost. A web server
+            that reloads stops its old workers and starts new ones at the same time.
+        majority: In a network partition, only the larger side accepts and starts jobs.
+        quorum: How many members must be in contact in majority mode; 0 means more than half of the known members.
     """
 
     jobs_max: int = 2_000_000
@@ -67,24 +69,24 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """How fast members notice things; spans in ms. `PROFILES` has one per kind of network.
+    """The timing of failure detection. `PROFILES` has one profile for each kind of network.
 
-    The shape of the rules is SWIM's with Lifeguard's (Das et al. 2002; arXiv 1707.00788), the numbers are near those of
-    memberlist; what is published by everybody to everybody replaces the random probes.
+    The rules follow SWIM (Das et al. 2002) and Lifeguard (arXiv 1707.00788), with values close to those of memberlist.
+    Heartbeats from every member to every other member replace SWIM's random probes.
 
     Attributes:
-        beat_ms: between two beats.
-        silence_ms: nothing heard for so long: the member is asked, directly and through others.
-        ping_ms: no answer for so long: it is suspected.
-        suspicion_ms: a suspect that is not heard is dead after so long, times log10 of the members;
-        suspicion_max: times as much while nobody else has confirmed the suspicion.
-        lag_ms: a loop that has not turned for longer is lagging.
-        pause_ms: an own turn that comes so late makes a node ask whether it is still counted.
-        retry_ms: how often dead members and seeds are tried, more or less.
-        sync_ms: how long two views may differ before they are compared.
-        resend_ms: a numbered message without a receipt is said again after so long.
-        answer_ms: how long a question to all members waits for answers.
-        refused_ms: how long a second opinion on a refused connect is waited for.
+        heartbeat_ms: The interval between heartbeats.
+        silence_ms: A member that sends nothing for this long is pinged, directly and through other members.
+        ping_ms: A member that does not answer a ping within this time is suspected.
+        suspicion_ms: A suspect is declared dead after this time, multiplied by log10 of the member count.
+        suspicion_max: An additional factor that applies while no other member has confirmed the suspicion.
+        lag_ms: A member whose event loop is blocked for longer is lagging.
+        pause_ms: If the node's own loop runs this late, the node asks its peers whether it is still a member.
+        retry_ms: The approximate interval between attempts to contact dead members and seeds.
+        sync_ms: How long two member lists may differ before the members exchange them.
+        resend_ms: A reliable message is retransmitted if it is not acknowledged within this time.
+        answer_ms: How long a cluster-wide query waits for answers.
+        refused_ms: How long the node waits for another member to confirm a refused connection.
     """
 
     beat_ms: int = 500
@@ -112,84 +114,85 @@ PROFILES: dict[str, Profile] = {
 }
 
 FULL = 95
-"""Percent of what a member may hold: a home that has more takes no new jobs; a backup that has more is replaced."""
+"""The storage usage above which a primary refuses new jobs and a backup is replaced."""
 ROOMY = 75
-"""Percent: whoever holds less may replace it."""
+"""The storage usage below which a member may replace a full backup."""
 STUCK_AFTER_MS = 60_000
-"""A loop that has not turned for so long is given up: its heart falls silent."""
+"""A node whose event loop is blocked for this long stops its heartbeats, so that its peers declare it dead."""
 LINK_WINDOW_COUNT = 256
-"""Numbered messages to one member that are under way without a receipt; the rest waits."""
+"""The maximum number of unacknowledged reliable messages to one member. Further messages are queued."""
 LINK_WINDOW_BYTES = 4 * MIB
-"""About how many bytes of them."""
+"""The approximate maximum size of the unacknowledged reliable messages to one member."""
 LINK_FRAME_BYTES = 256 * 1024
-"""About how large a frame between members gets, unless one message is larger."""
+"""The approximate maximum size of a frame between members, unless a single message is larger."""
 MEMBERS_MAX_COUNT = 2_000
-"""Rows of the roster; whoever comes beyond it is not taken in."""
+"""The maximum size of the member list. Further members are not admitted."""
 TOMBSTONE_MS = 24 * 3600 * 1000
-"""How long a dead or departed life is remembered."""
+"""How long an incarnation is remembered after it has died or left."""
 
 FREQUENCY_MIN_MS = 10
-"""A `frequency` of 1 to 9 is refused: it is milliseconds, and whoever writes 5 means seconds."""
+"""The shortest interval of a periodic task. The unit is milliseconds, and a user who writes 5 probably means seconds.
+"""
 PRIORITY_MAX = 100
 BACKUPS_MAX = 2
-"""Copies of a job besides its home's: two survive the death of any two members, and each is paid by every enqueue."""
+"""The maximum number of backups. Two survive the loss of any two members, and each one slows down every enqueue."""
 CRON_MAX_LENGTH = 400
-"""Characters in an expression for the calendar, with its zone."""
+"""The maximum length of a cron expression, including its time zone."""
 SPAN_MAX_MS = 10 * 365 * 24 * 3600 * 1000
-"""Ten years: the longest wait a job or a period may have."""
+"""The longest delay or interval: ten years."""
 VERSION_MAX = 2**31 - 1
-"""Of a definition: dates such as 20260131 and seconds since the epoch are below."""
+"""The highest task version. Dates such as 20260131 and Unix timestamps in seconds fit."""
 RUNNING_MAX_COUNT = 1_000_000
-"""What a limit may allow to run at once."""
+"""The highest value of a concurrency limit."""
 LIMITS_MAX_COUNT = 10
-"""Of one task."""
+"""The maximum number of limits on one task."""
 SENSITIVE_MAX_COUNT = 100
-"""Params of one task whose values are hidden."""
+"""The maximum number of sensitive parameters of one task."""
 UNIQUE_BY_MAX_COUNT = 100
-"""Params by which the jobs of a task are compared."""
+"""The maximum number of parameters that a deduplication rule compares."""
 UNIQUE_DEFAULTS_MAX_BYTES = 110_000
-"""Their defaults, encoded."""
+"""The maximum encoded size of the default values in a deduplication rule."""
 UNIQUE_KEY_MAX_BYTES = 64
 SAVED_MAX_BYTES = 16 * 1024
-"""What a job saves for its next run, encoded."""
+"""The maximum encoded size of a job's checkpoint."""
 PROGRESS_TEXT_MAX_LENGTH = 200
-"""Characters of what a job says of how far it is."""
+"""The maximum length of the text in a progress report."""
 PAUSES_MAX_COUNT = 1_000
-"""Pauses in a cluster, those that were lifted within a day included."""
+"""The maximum number of pauses in a cluster, including those that were lifted within the last day."""
 PAUSE_PARAMS_MAX_BYTES = 1_000
-"""Of the params of a pause."""
+"""The maximum encoded size of the arguments that a pause matches."""
 TASKS_MAX_COUNT = 10_000
-"""Tasks of one member that others take note of."""
+"""The maximum number of tasks that a node accepts from one member's task table."""
 NUMBER_MAX = 2**48 - 1
-"""Of what members count, and of instants in ms: whoever says more is not believed."""
+"""The highest count or timestamp (in ms) that a node accepts from a peer."""
 NAME_MAX_LENGTH = 200
-"""Characters in the name of a task, a node or a cluster."""
+"""The maximum length of the name of a task, a node or a cluster."""
 KEY_MAX_LENGTH = 200
-"""Characters in an id that a caller gives its job; a longer one names the job as well, but is not shown with it."""
+"""The maximum length of a custom job id that is stored. A longer id still identifies its job, but is not displayed."""
 STEPS_MAX_COUNT = 10_000
-"""Steps of a flow; and elements for each of which one of them runs."""
+"""The maximum number of steps in a workflow, and of elements that one step maps over."""
 CARRIED_MAX_BYTES = 4 * 1024
-"""Of all names and values that travel with a job beside its params."""
+"""The maximum total size of the names and values of a job's carried headers."""
 MEMBER_TEXT_MAX_LENGTH = 400
-"""Characters in each text of a member: name, version, endpoints (with names of hosts, which have 253 at most)."""
+"""The maximum length of a member's name, version and endpoints. A host name has at most 253 characters."""
 
 FRAME_MAX_BYTES = 2 * MIB
-"""A larger frame makes libzmq drop the connection."""
+"""The maximum size of a frame. libzmq closes a connection that sends a larger one."""
 MESSAGES_MAX_COUNT = 10_000
-"""Messages in one frame."""
+"""The maximum number of messages in one frame."""
 CLIENTS_MAX_COUNT = 1_024
-"""Client connections that are remembered for answers; the one silent for longest makes room."""
+"""How many client connections a node remembers for its replies. The least recently active one is evicted."""
 DRAIN_TURN_MAX_MS = 5
-"""How long one turn of the driver reads from the inbox before it lets others run."""
+"""How long the driver reads incoming frames before it yields to the event loop."""
 BLOCKED_WARN_MS = 1_000
-"""A loop that has not turned for longer is reported, with the job that holds it."""
+"""If the event loop is blocked for longer, the node logs a warning that names the blocking job."""
 
 CLUSTER_PATTERN = rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_MAX_LENGTH - 1}}}"
-"""Names of clusters: they are file names too."""
+"""The pattern of valid cluster names, which are also used as file names."""
 ENTRY_MAX_BYTES = 64 * 1024
-"""Of one node's file in the runtime directory; a larger one is skipped."""
+"""The maximum size of a node's file in the runtime directory. Larger files are skipped."""
 ENTRIES_MAX_COUNT = 10_000
-"""Files read from the runtime directory of one cluster; the rest is skipped."""
+"""How many files are read from a cluster's runtime directory. The rest are skipped."""
 
 BOUNDS: dict[str, tuple[float, float]] = {
     "workers": (0, 10_000),
@@ -204,4 +207,4 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "id_ttl": (1, 10 * 365 * 24 * 3600),
     "max_payload": (1, FRAME_MAX_BYTES - 64 * 1024),
 }
-"""Least and most of each number that a user sets. Timeouts in seconds; a payload must fit into a frame."""
+"""The minimum and maximum of each numeric setting. Times are in seconds. A payload must fit into a frame."""

@@ -1,18 +1,17 @@
-"""A node with a journal comes back: what the journal had is taken up again, once it is known whose it is by now.
+"""Recovery from the journal after a restart.
 
-Shards are rebuilt, each from the state at its last fold and the entries after it. What this node was home of comes back
-frozen; its copies of others' shards wait for their homes. When it has joined, and all are here that were here when it
-went, or `solo_after` has passed, or somebody would take one over, it asks whose its shards are (`rejoin.py`): if
-nobody's, it goes on with them under its new life; if another took them over, that one gets what is here. What the old
-process was running has died with it. A node that was alone before asks nobody, and goes on at once.
+The node rebuilds each shard from its last compaction and the entries after it. The runs of the old process are lost.
 
-A copy is dropped if its home lives: that one makes a new copy. If its home comes back it asks, and the copy is dropped
-then; if it does not, its backups take over from their copies, as after any death.
+Shards for which the node was the primary start frozen, because another member may have taken them over. The node waits
+until its former peers are back, `solo_after` has passed, or a member is about to take a shard over. It then asks who
+has its shards (`failover/rejoin.py`). It resumes a shard that no member has, and otherwise hands its state to the new
+primary. A node that was alone resumes immediately.
 
-A journal that was damaged is no home's any more: the journal gives it as copies that are not whole (`number` 0), under
-a new identity, so that any copy that another has wins over it.
+A recovered replica is dropped if its primary is alive or comes back, because that primary creates a new replica.
+Otherwise the backups take over from their replicas, as after any death.
 
-State: what waits for those that were here. Bound: one per shelf of the journal.
+A damaged journal yields only out-of-sync replicas (last index 0) under a new node id, so that any replica on another
+member is preferred.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from .schema.values import NodeId, ShardId
 
 
 class Recovery:
-    """Takes up what a journal has found."""
+    """The restoration of shards and replicas from a journal. Its state is bounded by the number of segments."""
 
     def __init__(
         self,
@@ -70,13 +69,13 @@ class Recovery:
         self._routing = routing
         self._limits = limits
         self._outbox = outbox
-        self._waited_for: Sequence[NodeId] = ()  # who was here when this node went
-        self._until_ms: int | None = None  # how long for; None: it has not joined yet
+        self._waited_for: Sequence[NodeId] = ()  # The other members when this node stopped.
+        self._until_ms: int | None = None  # The end of the wait for them; None until this node has joined.
         self._homes_wait = False
         self._copies_wait: list[ShardId] = []
 
     def take(self, found: Found) -> None:
-        """Rebuild all shards; nothing of them is lent or decided yet."""
+        """Rebuild all shards and replicas from the journal. The shards stay frozen, so no job is assigned yet."""
         count = 0
         for shelf in found.shelves:
             shard = rebuilt(shelf, self._limits)
@@ -84,10 +83,10 @@ class Recovery:
                 replica = Replica(shard, shard.last, shelf.behind_ms, True, written=shard.last)
                 self._replicas.put(shelf.shard_id, replica)
                 if shelf.is_damaged:
-                    replica.pieces = list(export_all(shard))  # it is on no shelf yet
+                    replica.pieces = list(export_all(shard))  # The replica is not stored in any segment yet.
                     for source in _parts_of(shelf):
-                        # Seed 900411: forgotten, it was taken over once more, and nobody saw that a job had two homes.
-                        # But some of it may be lost here: a copy of it is to be taken over all the same.
+                        # Seed 900411: without this record, the source was taken over again and a job had two primaries.
+                        # Mark the move as partial, because data may be lost here and other replicas are still needed.
                         self._loans.moved[source], self._loans.moving[source] = shelf.shard_id, None
                 else:
                     self._journal.place(replica, shelf)
@@ -112,22 +111,22 @@ class Recovery:
             is_own = into not in self._replicas
             self._loans.moved[source] = self._rejoin.name_to_be(into) if is_own else into
             if self._replicas.get(source) is not None:
-                self._loans.moving[source] = None  # the node went before all of it had come in
+                self._loans.moving[source] = None  # The node stopped before the import was complete.
         if found.shelves:
             self._outbox.tell(Recovered(count, len(self._copies_wait)))
 
     @property
     def homes_wait(self) -> bool:
-        """Whether this node has not asked yet whose its shards are by now."""
+        """Whether this node has recovered shards and has not yet asked if another member took them over."""
         return self._homes_wait
 
     @property
     def is_at_rest(self) -> bool:
-        """Whether nothing that the journal held waits for anybody."""
+        """Whether recovery is complete: no recovered shard or replica waits for another member."""
         return not self._is_open
 
     def settle(self, now_ms: int) -> None:
-        """Go on as soon as all are here that were, or have had their time."""
+        """Continue recovery once all former peers are back, or the wait for them has timed out."""
         if not self._is_open:
             self._journal.before = None
             return
@@ -139,7 +138,8 @@ class Recovery:
         nodes = {row.life.node for row in self._roster.others}
         over = now_ms >= self._until_ms
         if over or self._rejoin.is_wanted or all(node in nodes for node in self._waited_for):
-            if self._homes_wait and self._majority.holds:  # else others may have them, on the larger side
+            # In a minority, wait: the majority may have taken the shards over.
+            if self._homes_wait and self._majority.holds:
                 self._homes_wait = False
                 self._rejoin.recover(now_ms)
             if over or not self._waited_for:
@@ -152,7 +152,11 @@ class Recovery:
             self._ownership.waits_for_owner = False
 
     def _is_settled(self, shard_id: ShardId, *, over: bool, now_ms: int) -> bool:
-        """Whether it is known what becomes of a copy. `over`: its home has had its time, whoever has copies decides."""
+        """Drop a recovered replica if its primary is alive, or start a takeover if the wait has timed out.
+
+        Returns:
+            Whether the replica no longer has to wait.
+        """
         replica = self._replicas.get(shard_id)
         if replica is None:
             return True
@@ -169,7 +173,7 @@ class Recovery:
         return self._homes_wait or bool(self._copies_wait) or self._ownership.waits_for_owner
 
     def on_given(self, log: ShardLog) -> None:
-        """That one has another home now: so has what it had taken in."""
+        """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
         into = self._loans.moved.get(log.id)
         if into is not None and log.home != self._roster.mine.life:
             name = self._rejoin.name_to_be(log.id)
@@ -177,22 +181,22 @@ class Recovery:
                 self._loans.moved[source] = into
 
     def deadline_ms(self) -> int | None:
-        """When those that were here have had their time."""
+        """Return when the wait for the former peers ends, or None if the node is not waiting."""
         return self._until_ms if self._is_open and self._majority.holds else None
 
 
 def _parts_of(shelf: Shelf) -> list[ShardId]:
-    """Other shards that had become part of that one."""
+    """Return the ids of the shards that were merged into the segment's shard."""
     return [*shelf.taken, *[entry.source for entry in shelf.entries if isinstance(entry, Imported)]]
 
 
 def _frozen_count(shelf: Shelf) -> int:
-    """How many entries are of processes that came back and ended before they knew whose it was: no copy has those."""
+    """Count the entries of earlier restarts that ended while the shard was still frozen. No replica has them."""
     return sum(isinstance(entry, Rehomed) and entry.home > shelf.shard_id.home for entry in shelf.entries)
 
 
 def rebuilt(shelf: Shelf, limits: Limits) -> Shard:
-    """The shard that was on a shelf; of a damaged one, what makes sense of it."""
+    """Rebuild the shard that a segment stores. For a damaged segment, skip the entries that cannot be applied."""
     shard = Shard(shelf.shard_id.name, shelf.home, shelf.epoch, limits)
     shard.take_in(shelf.chunk)
     shard.epoch = shelf.epoch

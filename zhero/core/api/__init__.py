@@ -1,6 +1,10 @@
-"""What callers ask of an engine, and how it is answered.
+"""The handlers of the calls that the node's own process, clients and other members make.
 
-`calls.py` takes each call and sends it on: an enqueue to `admission.py`, which checks limits and puts the job; what is
-about one job or the delayed queue to its home (`routing.py`); what is about the cluster to all (`gather.py`), each of
-whom answers from `inspection.py`. `tasks.py` follows what the members can run.
+`calls.py` receives every call and passes it to a handler: `enqueue_calls.py`, `job_calls.py`, `schedule_calls.py` or
+`cluster_calls.py`. The handlers answer through `replies.py`.
+
+- `admission.py` checks new jobs against the limits and appends them to a shard.
+- `routing.py` forwards a call to the job's primary, or to the owner of the delayed shard.
+- `gather.py` sends a query to all members, each of which answers from `inspection.py`.
+- `tasks.py` reacts to changes in the tasks that the members can run.
 """

@@ -1,17 +1,12 @@
-"""What enters: the one place where a new job is checked against limits, and put.
+"""Admission control: the only place where new jobs are checked against the limits and appended to a shard.
 
-All that can be wrong with an enqueue is found before anything is queued; once accepted a job is never refused again,
-whatever happens to it later. The same id twice is one job, whether the first is live, ended not long ago, or stands in
-the same call; so whoever has lost the answer asks again, and is told "accepted" even when there is no room any more,
-or no such task. That holds as well if another member is home of the first by now: what has been given away is known for
-a while, and what is still coming in already. What is in a shard already is never refused: no retry, round, takeover or
-hand-over; and a backup takes every entry. So where one is nearly full, and no other can take its place, it is its home
-that takes nothing new.
+Every check happens before anything is queued, and an accepted job is never refused later. Retries, occurrences,
+takeovers, handoffs and replicated entries bypass admission. If a backup is nearly full and cannot be replaced, it is
+therefore the primary that refuses new jobs.
 
-A job goes to the home's own shard; what is to run later, has limits or an id of the caller's own, to the delayed one.
-
-State: whether anything is taken; the header of jobs enqueued alike, bound: one per task, priority and announce; shards
-that were given away, bound: `GIVEN_MAX_COUNT` and `TOMB_MS`.
+Enqueueing is idempotent by job id, whether the first job is live, recently finished or part of the same call. A caller
+that lost the answer can repeat the call, and gets `Accepted` even if the queue is now full or the task is gone. This
+also holds for shards that were recently handed off, and for shards that are still being imported.
 """
 
 from __future__ import annotations
@@ -42,7 +37,7 @@ _ID = itemgetter(0)
 
 
 class Admission:
-    """Takes new jobs, or says why not."""
+    """The component that accepts or refuses new jobs."""
 
     def __init__(
         self,
@@ -59,10 +54,13 @@ class Admission:
         may_replace: Callable[[ShardLog], bool] = lambda log: True,
         signatures: Mapping[str, Definition] | None = None,
     ) -> None:
-        """`coming`: shards of which this node is home by now, and that are not all here yet.
+        """Initialize the component.
 
-        `key_of`: by what jobs count as the same; `may_replace`: whether who keeps a copy knows `Replaced`.
-        `signatures`: see `Roster.signatures`.
+        Args:
+            incoming_shards: Returns the shards that this node has taken over but not fully imported yet.
+            key_of: Computes the deduplication key of a job.
+            may_replace: Returns whether all backups of a shard understand the `Replaced` entry.
+            signatures: See `MemberList.signatures`.
         """
         self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
         self._key_of = key_of
@@ -76,28 +74,29 @@ class Admission:
         self._specs = specs
         self._limits = limits
         self._outbox = outbox
+        # Shared headers, one for each combination of task, priority, announce, function and definition.
         self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
-        self._given: deque[tuple[int, Shard]] = deque()  # forget at ms, what had been this node's until then
-        self.draining = False  # the node is stopping, and still accepts jobs from its own process and from members
-        self.closed = False  # the node accepts no more jobs from anybody
+        self._given: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
+        self.draining = False  # The node is stopping, but still accepts jobs from its own process and from members.
+        self.closed = False  # The node accepts no more jobs.
 
     def on_given(self, shard: Shard, now_ms: int) -> None:
-        """Another member is home of all these jobs from now on."""
+        """Remember a shard that was handed off, so that repeated enqueues of its jobs are still recognized."""
         self._given.append((now_ms + TOMB_MS, shard))
         if len(self._given) > GIVEN_MAX_COUNT:
             self._given.popleft()
 
     def forget(self, now_ms: int) -> None:
-        """Whoever asks again does so by then."""
+        """Forget the handed-off shards for which callers can no longer be repeating an enqueue."""
         while self._given and self._given[0][0] <= now_ms:
             self._given.popleft()
 
     def on_tasks(self) -> None:
-        """Definitions have changed."""
+        """Clear the cached headers after the task definitions have changed."""
         self._headers.clear()
 
     def refusal(self, call: Enqueue) -> Refused | None:
-        """What is wrong with the call itself; None: nothing."""
+        """Validate an enqueue call, regardless of free capacity. Return the refusal, or None if the call is valid."""
         limits = self._limits
         fenced = not self._majority.holds
         if (fenced or call.task not in self._specs) and self._unknown(call.jobs):
@@ -105,21 +104,22 @@ class Admission:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if not 0 < len(call.jobs) <= limits.batch_max_count:
-            return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs at once, limit {limits.batch_max_count}")
+            return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs in one call, limit {limits.batch_max_count}")
         if not 0 <= call.delay_ms <= SPAN_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
-            return Refused(Refusal.PARAMS_INVALID, "delay or priority is out of bounds")
+            return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
         most_bytes = limits.payload_max_bytes
         if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
-            return Refused(Refusal.PARAMS_INVALID, "an id names one job, and has a bound")
+            text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
+            return Refused(Refusal.PARAMS_INVALID, text)
         if call.carried and size_of(call.carried) > CARRIED_MAX_BYTES:
             return Refused(Refusal.TOO_LARGE, f"headers of more than {CARRIED_MAX_BYTES} bytes")
         if call.unique is not None and not is_valid_unique(call.unique):
-            return Refused(Refusal.PARAMS_INVALID, "jobs can't be compared like that")
+            return Refused(Refusal.PARAMS_INVALID, "the unique rule is too large, or its durations are out of range")
         for job, params in call.jobs:
             if job == NO_JOB:
-                return Refused(Refusal.PARAMS_INVALID, "0 is no id of a job")
+                return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
             if len(params) > most_bytes:
-                return Refused(Refusal.TOO_LARGE, f"params of {len(params)} bytes, limit {most_bytes}")
+                return Refused(Refusal.TOO_LARGE, f"arguments of {len(params)} bytes, limit {most_bytes}")
         return None
 
     def client_refusal(self, call: Enqueue) -> Refused | None:
@@ -127,23 +127,23 @@ class Admission:
         return self._stopping() if self.draining and self._unknown(call.jobs) else None
 
     def is_new(self, call: Enqueue) -> bool:
-        """Whether this node has seen none of the call's job ids."""
+        """Return whether this node has seen none of the call's job ids."""
         return not self._known(dict(call.jobs))
 
     def _stopping(self) -> Refused:
         return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
 
     def flow_refusal(self, call: Enqueue) -> Refused | None:
-        """What is wrong with the steps of the call; None: nothing, or it is here already."""
+        """Validate the steps of a workflow. Return None if they are valid, or if the call enqueues no new workflow."""
         if not (call.steps or call.task == FLOWS) or not self._unknown(call.jobs):
             return None
         return why_no_flow(call, self._specs, self._limits.payload_max_bytes)
 
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
-        """Put the jobs of a call that nothing is wrong with: all, or none.
+        """Append the jobs of a validated call to the log: either all of them or none.
 
         Returns:
-            The answer, for when copies exist, and how many jobs are new.
+            The answer, which the caller must receive only after replication, and the number of new jobs.
         """
         new = self._unknown(call.jobs)
         if not new:
@@ -151,7 +151,8 @@ class Admission:
         if call.steps:
             return self._put_flow(log, call, now_ms)
         rule = call.unique or self._specs[call.task].unique
-        if rule is not None and not (call.keyed or call.only):  # what has an id of its own is told apart by that
+        # A job with a custom id is deduplicated by that id alone.
+        if rule is not None and not (call.keyed or call.only):
             return self._put_unique(log, call, rule, dict(new), now_ms)
         count, size = len(new), params_bytes(new)
         refused = self.no_room(count, size + (count * size_of(call.carried) if call.carried else 0), log)
@@ -159,7 +160,8 @@ class Admission:
             return refused, 0
         header = self._header(call)
         due_at_ms = after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
-        keyed = call.keyed or header.once  # whoever was away brings it again, maybe much later
+        # A returning primary may bring an at-most-once job back much later, so remember its id.
+        keyed = call.keyed or header.once
         parts = [new] if count == 1 else in_parts(new, size)
         for part in parts:
             log.append(Put(header, part, now_ms, due_at_ms, keyed, part is not parts[-1]))
@@ -169,7 +171,7 @@ class Admission:
         return Accepted([*map(_ID, call.jobs)]), count
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
-        """The flow and all its steps, in one batch: copies have it as a whole or not at all."""
+        """Append a workflow and all its steps as one batch, so that a replica has either all of it or none."""
         refused = self.no_room(len(call.steps) + 1, size_of_params(call), log)
         if refused is not None:
             return refused, 0
@@ -208,30 +210,28 @@ class Admission:
         return merged.answer(call.jobs), len(merged.puts)
 
     def no_room(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
-        """Why so many new jobs with so many bytes of params can't be taken now, into that shard; None: they can."""
+        """Return a refusal if `count` new jobs of `size` bytes cannot be accepted into the shard now, or else None."""
         limits = self._limits
         if not self._majority.holds:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if self.closed:
             return self._stopping()
-        is_steady = not self._outbox.agenda.cluster  # then neither a disk nor a backup is full
+        is_steady = not self._outbox.agenda.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._disk_is_full():
-            return Refused(
-                Refusal.DISK_FULL, f"the disk under the journal of node {self._name} is full, or a quota there"
-            )
+            return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _is_over(self._shards.jobs_count, count, limits.jobs_max):
             return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max} jobs (max_jobs)")
         if _is_over(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
-            return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max_bytes} bytes of params (max_bytes)")
+            return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         backup = "" if is_steady or log is None else self._full_backup(log)
         if backup:
-            text = f"{backup} keeps the copies, no other member has room for them, and it is more than {FULL} % full"
-            return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or the disk under its journal)")
+            text = f"the backup {backup} is more than {FULL} % full and no other member can replace it"
+            return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
         return None
 
     def _unknown(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
-        """Those whose ids are new here, in a list of their own; of twins the first."""
-        if len(jobs) == 1 and not (self._given or self._outbox.agenda.cluster):  # no shard goes or comes
+        """Return a new list of the jobs whose ids this node has not seen. If an id repeats, keep its first job."""
+        if len(jobs) == 1 and not (self._given or self._outbox.agenda.cluster):  # Fast path: no shard is moving.
             for log in self._shards.logs:
                 if jobs[0][0] in log.shard or jobs[0][0] in log.shard.memory:
                     return []
@@ -245,7 +245,7 @@ class Admission:
         return jobs[:] if len(new) == len(jobs) else list(new.items())
 
     def _known(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
-        """Which of these are live, or have been, in what this node is home of, was not long ago, or will be."""
+        """Return the ids that are live or recently finished in a local, handed-off or incoming shard."""
         shards = [*[log.shard for log in self._shards], *[shard for _, shard in self._given], *self._coming()]
         return [job for shard in shards for job in shard.known(jobs)]
 
@@ -256,7 +256,7 @@ class Admission:
         if header is None:
             spec = self._specs[call.task]
             needs = parse_definition(definition)
-            if spec.scope == "all":  # a broadcast is for every member that can run it, whatever its version
+            if spec.scope == "all":  # A broadcast goes to every member that can run it, whatever its version.
                 needs = needs._replace(version=0)
             header = self._headers[alike] = replace(
                 spec.header(),
@@ -278,8 +278,9 @@ class Admission:
 
 
 def _is_over(held: int, more: int, most: int) -> bool:
-    """Whether so much more is too much.
+    """Return whether adding `extra` would exceed the limit, or the usage is already above `FULL_PERCENT`.
 
-    A home is full where its backup would be: so it refuses by its own limit, and not because of others' copies.
+    The primary uses the same threshold as its backups. It thus refuses because of its own limit, before its replicas
+    fill up other members.
     """
     return held + more > most or 100 * held // most > FULL

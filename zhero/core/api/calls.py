@@ -1,13 +1,8 @@
-"""What is asked of a node: its own process, clients and members call, and each call is answered now or later.
+"""The entry point for calls from the node's own process, from clients and from other members.
 
-An enqueue waits until the node has found the others. What is to run now goes to this node's own shard; what is to run
-later, has an id of the caller's own, has limits or is about a schedule goes to the owner of the delayed queue; what is
-about one job to its home (`routing.py`); what is about the cluster to every member (`gather.py`). "Yes" is said when
-copies exist of what it says; an enqueue whose copies take longer than `accept_timeout` hears `NOT_ACCEPTED`, and its
-jobs stay.
-
-State: who enqueued before this node had joined, or while it does not know what is its own; until when an enqueue may
-wait for copies. Bound: one per caller; what waits to be enqueued has the bounds of what is, and one more is refused.
+`Calls` passes each call to its handler. Until the node has joined the cluster and knows which shards it has, calls are
+deferred, except for cluster-wide queries. Deferred calls have the same bounds as queued jobs, and further ones are
+refused.
 """
 
 from __future__ import annotations
@@ -67,18 +62,15 @@ from .routing import Routing
 _CANCELLED = Outcome(Status.CANCELLED)
 _OF_OWNER = (Enqueue, StopTask, StartTask)
 _PLAIN = (Enqueue, AwaitResult)
-"""The calls on the way of a job; any other may concern anybody."""
-_EARLIER = (
-    "the owner of the delayed queue is a node of zhero 0.1.0, which keeps no schedules that are made at runtime: "
-    "upgrade it first"
-)
-_NO_FLOWS = "a node of zhero 0.1.0 is in the cluster, which knows no flows: upgrade it first"
+"""The calls on the fast path of a job. Any other call makes the engine run all components."""
+_EARLIER = "the owner of the delayed queue runs zhero 0.1.0, which cannot store runtime schedules: upgrade it first"
+_NO_FLOWS = "a node in the cluster runs zhero 0.1.0, which does not support workflows: upgrade it first"
 RELAYED_MAX_BYTES = 1024 * 1024
-"""Of the params of one call that another member has to take: it has to fit into a frame."""
+"""The maximum size of a call that is forwarded to another member. The call must fit into a frame."""
 
 
 class Calls:
-    """Takes calls."""
+    """The dispatcher of calls to their handlers."""
 
     def __init__(
         self,
@@ -114,11 +106,12 @@ class Calls:
         self._is_moving = is_moving
         self._on_paused = on_paused
         self._stop = stop
-        self._pausing: dict[Asker, None] = {}  # who waits until all members know
+        self._pausing: dict[Asker, None] = {}  # Callers that wait until all members know of their pause.
         self.routing = Routing(roster, limits, outbox, lambda: ownership.owner, self._here, self._is_here, self.answer)
         self._waiting: list[tuple[Asker, Call]] = []
-        self._waiting_count = self._waiting_bytes = 0  # jobs in them, and their params
-        self._accepting: dict[Asker, tuple[int, Accepted]] = {}  # until when it may wait for copies
+        self._waiting_count = self._waiting_bytes = 0  # The number of deferred jobs, and the size of their arguments.
+        # Enqueues that wait for replication, with their deadlines.
+        self._accepting: dict[Asker, tuple[int, Accepted]] = {}
         self._take: dict[type[Any], Callable[[Asker, Any, int], None]] = {
             Enqueue: self._enqueue,
             Cancel: self._ask_home,
@@ -156,7 +149,7 @@ class Calls:
         }
 
     def take(self, asker: Asker, call: Call, now_ms: int) -> None:
-        """Somebody asks; `Leave` apart, which is the engine's."""
+        """Handle a call from this process or a client, or defer it. The engine handles `Leave` itself."""
         agenda = self._outbox.agenda
         if type(call) not in _PLAIN:
             agenda.cluster = True
@@ -166,9 +159,9 @@ class Calls:
             self._take[type(call)](asker, call, now_ms)
 
     def _has_to_wait(self, call: Call) -> bool:
-        """Whether this node has to find the others first, or what is its own."""
+        """Return whether the call must wait until this node has joined and knows which shards it has."""
         majority = self._membership.majority
-        if self._admission.draining:  # only an enqueue waits, for the handoff of this node's shard
+        if self._admission.draining:  # Only an enqueue waits, for the handoff of this node's shard.
             may_accept = majority.holds and not self._admission.closed
             return isinstance(call, Enqueue) and may_accept and self._shards.own.frozen
         refuses = not majority.holds and isinstance(call, Enqueue)
@@ -176,7 +169,7 @@ class Calls:
         return unsure and not isinstance(call, ASKED_OF_ALL)
 
     def _put_off(self, asker: Asker, call: Call) -> None:
-        """It is taken when the others are found, which may be long after; if there is room for it until then."""
+        """Store a call until the node is ready, which can take long. Refuse it if too many calls are deferred."""
         limits, count, size = self._limits, self._waiting_count, self._waiting_bytes
         if isinstance(call, Enqueue):
             count += len(call.jobs)
@@ -184,13 +177,15 @@ class Calls:
         if len(getattr(call, "task", "")) > NAME_MAX_LENGTH:
             self.answer(asker, Refused(Refusal.UNKNOWN_TASK, getattr(call, "task", "")[:NAME_MAX_LENGTH]))
         elif count > limits.jobs_max or size > limits.jobs_max_bytes or len(self._waiting) >= limits.waiters_max_count:
-            self.answer(asker, Refused(Refusal.QUEUE_FULL, "too much waits until the other members are found"))
+            self.answer(
+                asker, Refused(Refusal.QUEUE_FULL, "too many calls are waiting for this node to join the cluster")
+            )
         else:
             self._waiting.append((asker, call))
             self._waiting_count, self._waiting_bytes = count, size
 
     def on_ask(self, sender: Life, message: Ask, now_ms: int) -> None:
-        """A member asks: answered here, or not at all."""
+        """Answer a call from another member. Such a call is never forwarded again."""
         if type(message.call) not in _PLAIN:
             self._outbox.agenda.cluster = True
         if isinstance(message.call, ListJobs):
@@ -209,7 +204,7 @@ class Calls:
             self._outbox.post(life, Answered(ref, part, more), about_bytes(part))
 
     def on_answered(self, sender: Life, message: Answered, now_ms: int) -> None:
-        """A member answers."""
+        """Pass a member's answer to the forwarded call or the cluster-wide query that waits for it."""
         if not self.routing.on_answered(sender, message, now_ms):
             self._gather.on_answered(sender, message, now_ms)
             self._outbox.agenda.cluster = True
@@ -217,14 +212,16 @@ class Calls:
     def _take_from_member(self, asker: Peer, call: Call, now_ms: int) -> None:
         to_owner = isinstance(call, _OF_OWNER)
         if type(call) not in self._do:
-            self._outbox.answer(asker, Refused(Refusal.PARAMS_INVALID, "that is not asked of a member"))
+            self._outbox.answer(
+                asker, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
+            )
         elif not self._here(asker, call, to_owner, now_ms):
             job = JobId(getattr(call, "job", 0))
             moving = to_owner or self._is_here(job)
             self._outbox.answer(asker, Refused(Refusal.NOT_HOME if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def _here(self, asker: Asker, call: Call, to_owner: bool, now_ms: int) -> bool:
-        """Answer it, if this node is the owner, or the home of that job."""
+        """Handle the call if this node is the owner (`to_owner`) or the job's primary. Return whether it did."""
         if to_owner:
             if not self._ownership.is_mine:
                 return False
@@ -235,16 +232,16 @@ class Calls:
             if (log is not None and log.frozen) or not (knows or self._schedule.next_round(job) is not None):
                 return False
             if isinstance(call, Save) and log is not None and self._replication.has_unknown_backup(log):
-                return False  # the call is repeated shortly; now, the checkpoint could not be replicated
+                return False  # The checkpoint could not be replicated now. The call is repeated shortly.
         self._do[type(call)](asker, call, now_ms)
         return True
 
     def _is_here(self, job: JobId) -> bool:
-        """Whether it is here, or on its way."""
+        """Return whether the job is in a local shard, or is part of a handoff."""
         return self._shards.holding(job) is not None or self._is_moving(job)
 
     def give_up(self, asker: Asker) -> None:
-        """Whoever asked waits no more."""
+        """Drop the state of a caller that no longer waits. A deferred enqueue is still carried out."""
         self._waiting = [it for it in self._waiting if it[0] != asker or isinstance(it[1], Enqueue)]
         self._waiters.give_up(asker)
         self.routing.give_up(asker)
@@ -252,14 +249,14 @@ class Calls:
         self._pausing.pop(asker, None)
 
     def go_on(self, now_ms: int) -> None:
-        """There is nothing to wait for any more: the others are found, or this node leaves."""
+        """Handle the deferred calls again, because the node has become ready or is leaving."""
         waited, self._waiting = self._waiting, []
         self._waiting_count = self._waiting_bytes = 0
         for asker, call in waited:
             self.take(asker, call, now_ms)
 
     def put_again(self, asker: Asker, job: JobId, cancel: bool, now_ms: int) -> None:
-        """Whoever waited here for a job that another is home of now."""
+        """Forward the call of a caller that was waiting here for a job that now has another primary."""
         if isinstance(asker, Peer):
             self._outbox.answer(asker, Refused(Refusal.NOT_HOME, f"{job:032x}"))
         else:
@@ -268,9 +265,14 @@ class Calls:
     # --- copies ---------------------------------------------------------------------------------------------------
 
     def _answer_when_held(self, log: ShardLog, asker: Asker, answer: Answer) -> None:
+        """Send the answer once all current entries of the log are replicated."""
         log.when_committed(self._limits.backups, partial(self.answer, asker, answer))
 
     def _accept(self, log: ShardLog, asker: Asker, answer: Accepted, copies: int, now_ms: int) -> None:
+        """Send `Accepted` once `backups` backups have the jobs, or `NOT_ACCEPTED` after `accept_timeout`.
+
+        The jobs stay in the shard after a timeout.
+        """
         if log.is_committed(copies):
             self.answer(asker, answer)
             return
@@ -284,7 +286,7 @@ class Calls:
             self.answer(asker, answer)
 
     def tick(self, now_ms: int) -> None:
-        """Whoever has waited too long for copies hears so; long lists go on."""
+        """Time out enqueues that wait for replication, and send the next pages of listings."""
         self._lists.tick(now_ms)
         for asker, (until_ms, answer) in list(self._accepting.items()):
             if now_ms >= until_ms:
@@ -297,34 +299,35 @@ class Calls:
 
     @property
     def owes_answers(self) -> bool:
-        """Whether somebody has asked for a change and does not know yet what came of it."""
+        """Whether a call that changes state is still unanswered."""
         return bool(self._accepting or self._waiting) or self.routing.is_changing
 
     def on_gone(self, life: Life, now_ms: int) -> None:
-        """That life is over: it waits for nothing, and answers nothing."""
+        """Drop the calls of a departed member, and stop waiting for its answers."""
         for asker in [it for it in self._accepting if isinstance(it, Peer) and it.life == life]:
             del self._accepting[asker]
         self._waiters.forget_member(life)
         self.routing.on_gone(life, now_ms)
 
     def be_reborn(self, now_ms: int) -> None:
-        """This node goes on under its next life: what others were asked is asked again, or answered without them."""
+        """Repeat the forwarded calls, and complete the open queries without the missing answers."""
         self.routing.be_reborn(now_ms)
         self._gather.be_reborn()
 
     # --- the whole cluster ----------------------------------------------------------------------------------------
 
     def _own_answer(self, call: Call, now_ms: int) -> Answer:
-        """What this node says itself to a question that all are asked."""
+        """Return this node's own answer to a cluster-wide query."""
         return self._own_answers[type(call)](call, now_ms)
 
     def settle(self, now_ms: int) -> None:
-        """Questions that all have answered, or had their time to, are answered."""
+        """Answer the cluster-wide queries that are complete or have timed out."""
         self._gather.settle(now_ms)
         for asker, answer in self._gather.take_complete():
             self._answer_all(asker, answer, now_ms)
 
     def _ask_all(self, asker: Asker, call: Call, now_ms: int) -> None:
+        """Answer a query with the merged answers of all members."""
         if isinstance(call, ListJobs):
             if not (self._gather.is_listing(asker) or self._lists.is_told(asker)):
                 self._list(asker, call, now_ms)
@@ -350,16 +353,25 @@ class Calls:
         self._lists.tell(self._listed(call), say, now_ms)
 
     def _pause(self, asker: Asker, call: PauseJobs, now_ms: int) -> None:
-        """All are told, and then asked something: who answers that has heard it."""
+        """Pause or resume jobs in the whole cluster, and answer once the other members know."""
         pauses = self._roster.pauses
         is_known = call.task in self._roster.specs or any(it.task == call.task for it in pauses.active)
         word = pauses.word(call.task, call.where, call.for_ms, now_ms, lifted=call.lifted)
         if not is_known:
             self.answer(asker, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
         elif not is_valid_pause(word) or not 0 <= call.for_ms <= SPAN_MAX_MS:
-            self.answer(asker, Refused(Refusal.PARAMS_INVALID, "no pause can be like that"))
+            self.answer(
+                asker,
+                Refused(
+                    Refusal.PARAMS_INVALID,
+                    "the pause is invalid: its filter is too large or its duration is out of range",
+                ),
+            )
         elif pauses.is_full(word):
-            self.answer(asker, Refused(Refusal.QUEUE_FULL, f"there are {PAUSES_MAX_COUNT} pauses: lift some"))
+            self.answer(
+                asker,
+                Refused(Refusal.QUEUE_FULL, f"the cluster has {PAUSES_MAX_COUNT} pauses, resume some tasks first"),
+            )
         elif call.lifted and all((it.task, it.where) != (word.task, word.where) for it in pauses.active):
             self.answer(asker, Did(False))
         else:
@@ -368,13 +380,14 @@ class Calls:
             for row in self._roster.others:
                 self._membership.show_tasks(row.life)
             if self._roster.others:
+                # Messages arrive in order, so a member that answers this query has received the pause.
                 self._pausing[asker] = None
                 self._ask_all(asker, CountJobs(), now_ms)
             else:
                 self.answer(asker, Did(True))
 
     def _answer_all(self, asker: Asker, answer: Answer, now_ms: int) -> None:
-        """What the whole cluster says; a long list goes to a client in several parts."""
+        """Send the merged answer to the caller. A client receives a long listing in several pages."""
         if asker in self._pausing and isinstance(answer, Counted):
             del self._pausing[asker]
             answer = Did(True, answer.silent)
@@ -390,7 +403,7 @@ class Calls:
         )
 
     def answer(self, asker: Asker, answer: Answer) -> None:
-        """Tell whoever asked, if it is still there."""
+        """Send an answer to a caller, unless the caller is a member that has left."""
         if type(answer) is Refused:
             answer = self.routing.honest(asker, answer)
         if type(asker) is not Peer or asker.life in self._roster:
@@ -402,6 +415,7 @@ class Calls:
     # --- enqueue --------------------------------------------------------------------------------------------------
 
     def _enqueue(self, asker: Asker, call: Enqueue, now_ms: int) -> None:
+        """Validate an enqueue call, and append its jobs to the local shard or forward it to the owner."""
         refused = self._admission.refusal(call)
         if refused is None and type(asker) is tuple:
             refused = self._admission.client_refusal(call)
@@ -424,17 +438,17 @@ class Calls:
             size = _relayed_bytes(call)
             several = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._ownership.is_mine and size > RELAYED_MAX_BYTES and several:
-                text = f"{size} bytes of params at once for later, limit {RELAYED_MAX_BYTES}"
+                text = f"{size} bytes of arguments in one call for the delayed queue, limit {RELAYED_MAX_BYTES}"
                 self.answer(asker, Refused(Refusal.TOO_LARGE, text))
             else:
                 self._ask_owner(asker, call, now_ms)
         elif self._admission.draining and self._can_relay(call):
-            self._ask_owner(asker, call, now_ms)  # in this node's shard, each job would need a handoff of its own
+            self._ask_owner(asker, call, now_ms)  # In this node's shard, each job would need a handoff of its own.
         else:
             self._put(self._shards.own, asker, call, now_ms)
 
     def _can_relay(self, call: Enqueue) -> bool:
-        """Whether the owner is another member that is not stopping, and the call fits into a frame."""
+        """Return whether the owner is another member that is not stopping, and the call fits into a frame."""
         owner = self._ownership.owner
         row = None if owner is None else self._roster.get(owner)
         if row is None or row is self._roster.mine or row.leaves or row.lagging:
@@ -442,6 +456,7 @@ class Calls:
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
     def _enqueue_at_owner(self, asker: Asker, call: Enqueue, now_ms: int) -> None:
+        """Append the jobs of an enqueue call to the delayed shard. This node must be the owner."""
         log = self._shards.delayed
         assert log is not None
         refused = self._admission.refusal(call) or self._admission.flow_refusal(call)
@@ -460,13 +475,16 @@ class Calls:
             self._put(log, asker, call, now_ms)
 
     def _is_owner_earlier(self) -> bool:
-        """Whether the owner would not know what `Enqueue.only` means."""
+        """Return whether the owner runs zhero 0.1.0, which does not understand `Enqueue.replaces`."""
         owner = self._ownership.owner
         row = None if owner is None else self._roster.get(owner)
         return row is not None and row.protocol == 0
 
     def _put_only(self, log: ShardLog, asker: Asker, call: Enqueue, now_ms: int) -> None:
-        """The schedule of that name is this one from now on, unless one that follows another comes too late."""
+        """Enqueue the job of a runtime schedule, and cancel the previous job of the same name.
+
+        A job that enqueues its successor is refused if it was replaced or cancelled in the meantime.
+        """
         before, (job, _) = log.shard.named(call.key), call.jobs[0]
         if (call.follows and before not in (call.follows, job)) or (
             before is not None and before == call.follows and log.shard.records[before].cancel_asked
@@ -474,12 +492,12 @@ class Calls:
             self.answer(asker, Refused(Refusal.ALREADY_QUEUED, call.key))
         elif self._put(log, asker, call, now_ms) and before is not None:
             if call.follows and log.shard.state(before) in (State.LENT, State.RUNNING):
-                log.append(CancelAsked(before))  # it is about to end, and must not begin again
+                log.append(CancelAsked(before))  # The job is about to finish, and must not start again.
             else:
                 self.cancel_now(log, before, now_ms)
 
     def _put(self, log: ShardLog, asker: Asker, call: Enqueue, now_ms: int) -> bool:
-        """Returns: whether anything is new."""
+        """Append the jobs to the log and answer the caller. Return whether any job is new."""
         answer, count = self._admission.put(log, call, now_ms)
         self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
@@ -493,11 +511,11 @@ class Calls:
         return count > 0
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
-        """A periodic task is not put but scheduled: its next round is the job, with an id of its own."""
+        """Start the schedule of a periodic task. The resulting job is its next occurrence, which has its own id."""
         if len(call.jobs) > 1:
             return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: it can be enqueued only once")
         if call.jobs[0][1] != NO_PARAMS:
-            return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: its rounds have no params")
+            return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: its runs take no arguments")
         refused = self._admission.no_room(0, 0)
         if refused is not None:
             return refused
@@ -510,7 +528,7 @@ class Calls:
         self.routing.ask(asker, call, now_ms, to_owner=False)
 
     def _ask_for_result(self, asker: Asker, call: AwaitResult, now_ms: int) -> None:
-        """Most of the time it is of a job that this process has just enqueued, whose home nobody has to look for."""
+        """Wait for a job's result. In the common case the job was just enqueued here, and needs no routing."""
         job, own = call.job, self._shards.own
         shard = own.shard
         is_fresh = (job in shard.ready or job in shard.claims) and job not in shard.memory
@@ -523,6 +541,7 @@ class Calls:
         self.routing.ask(asker, call, now_ms, to_owner=True)
 
     def _cancel(self, asker: Asker, call: Cancel, now_ms: int) -> None:
+        """Cancel a job of this node, or skip the next occurrence of a schedule."""
         job = call.job
         log = self._shards.holding(job)
         if log is None:
@@ -540,7 +559,7 @@ class Calls:
             self._waiters.wait(asker, job, cancel=True)
 
     def cancel_now(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
-        """Cancel a live job; False: it has been lent, so its verdict decides."""
+        """Cancel a live job. Return False if it is assigned or a broadcast: then the run reports decide."""
         shard = log.shard
         state = shard.state(job)
         if state in (State.READY, State.DELAYED, State.DOUBTFUL):
@@ -559,10 +578,11 @@ class Calls:
         return False
 
     def _await_result(self, asker: Asker, call: AwaitResult, now_ms: int) -> None:
+        """Answer with the job's result, now or when the job finishes."""
         for log in self._shards.logs:
             if log.shard.steps.jobs and log.shard.step_outcome(call.job) is not None:
                 break
-            if log.shard.is_live(call.job) and call.job not in log.shard.memory:  # most of the time
+            if log.shard.is_live(call.job) and call.job not in log.shard.memory:  # The common case.
                 self._waiters.wait(asker, call.job, cancel=False)
                 return
         planned = self._schedule.next_round(call.job) is not None
@@ -575,19 +595,24 @@ class Calls:
         self._waiters.on_await(asker, call.job, planned=planned)
 
     def _save(self, asker: Asker, call: Save, now_ms: int) -> None:
+        """Store a checkpoint, if the caller is the job's current worker."""
         log = self._shards.holding(call.job)
         record = None if log is None else log.shard.record(call.job)
         executor = self._roster.mine.life if isinstance(asker, int) else asker[0]
         if len(call.state) > SAVED_MAX_BYTES:
-            self.answer(asker, Refused(Refusal.TOO_LARGE, f"{len(call.state)} bytes saved, limit {SAVED_MAX_BYTES}"))
+            self.answer(
+                asker, Refused(Refusal.TOO_LARGE, f"a checkpoint of {len(call.state)} bytes, limit {SAVED_MAX_BYTES}")
+            )
         elif log is None or record is None or record.executor != executor:
             self.answer(asker, Did(False))
         else:
-            if self._replication.knows_all(log):  # else it is not kept, as until now
+            # A backup of zhero 0.1.0 cannot apply the entry, so the checkpoint is dropped.
+            if self._replication.knows_all(log):
                 log.append(Saved(call.job, call.state))
             self._answer_when_held(log, asker, Did(True))
 
     def _retry(self, asker: Asker, call: Retry, now_ms: int) -> None:
+        """Run a dead letter again, or release a doubtful job."""
         log = self._shards.holding(call.job)
         if log is not None and log.shard.allows(call.job, Cleared):
             log.append(Cleared([call.job]))
@@ -596,6 +621,7 @@ class Calls:
             self._on_dead(asker, call.job, Revived)
 
     def _discard(self, asker: Asker, call: Discard, now_ms: int) -> None:
+        """Delete a dead letter."""
         self._on_dead(asker, call.job, LetterDropped)
 
     def _on_dead(self, asker: Asker, job: JobId, entry: type[Revived] | type[LetterDropped]) -> None:
@@ -608,11 +634,12 @@ class Calls:
             step = log.shard.dead[job].header.step
             log.append(LetterDropped(job) if entry is LetterDropped else Revived(job, self._new_target(log, job)))
             if step is not None and entry is Revived and job != step.flow:
-                wake(log, step.flow)  # now: the next one who asks for its result waits for that
+                # Do this now, so that the next call for the workflow's result waits for the retry.
+                wake(log, step.flow)
             self._answer_when_held(log, asker, Did(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Life | None:
-        """Who is to run a part whose member is gone; None: that is no such part."""
+        """Choose a new member for a child job whose member is gone. Return None for any other job."""
         dead = log.shard.dead[job]
         if dead.target is None or dead.target in self._roster:
             return None
@@ -620,13 +647,15 @@ class Calls:
         return able[0] if able else self._roster.mine.life
 
     def _stop_task(self, asker: Asker, call: StopTask, now_ms: int) -> None:
+        """Stop a task's schedule."""
         refused = self._not_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None
-        answer = refused or Did(self._schedule.stop(call.task, "somebody stopped it"))
+        answer = refused or Did(self._schedule.stop(call.task, "stopped on request"))
         self._answer_when_held(delayed, asker, answer)
 
     def _start_task(self, asker: Asker, call: StartTask, now_ms: int) -> None:
+        """Restart a task's schedule."""
         refused = self._not_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None

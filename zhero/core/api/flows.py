@@ -1,4 +1,4 @@
-"""How a flow comes in: what is wrong with it, and the entries that put it."""
+"""Validation of a new workflow, and the log entries that enqueue it."""
 
 from __future__ import annotations
 
@@ -14,35 +14,40 @@ from ..schema.values import FLOWS, SOMEDAY_MS, Given, Header, Step, TaskSpec, af
 
 
 def why_no_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
-    """What is wrong with the steps of a call; None: nothing."""
+    """Validate the steps of a workflow. Return the refusal for the first problem, or None if there is none."""
     if not call.steps or call.task != FLOWS or len(call.jobs) != 1:
-        return Refused(Refusal.PARAMS_INVALID, f"{FLOWS} stands for a flow with its steps: make one with zhero.Flow")
+        text = f"the task {FLOWS} is reserved for workflows: create a workflow with zhero.Flow"
+        return Refused(Refusal.PARAMS_INVALID, text)
     if not 0 <= call.gives <= len(call.steps):
-        return Refused(Refusal.PARAMS_INVALID, f"a flow of {len(call.steps)} steps has no result of step {call.gives}")
+        text = f"cannot return the result of step {call.gives}: the workflow has {len(call.steps)} steps"
+        return Refused(Refusal.PARAMS_INVALID, text)
     if len(call.steps) > STEPS_MAX_COUNT:
-        return Refused(Refusal.TOO_LARGE, f"a flow of {len(call.steps)} steps, limit {STEPS_MAX_COUNT}")
+        return Refused(Refusal.TOO_LARGE, f"a workflow of {len(call.steps)} steps, limit {STEPS_MAX_COUNT}")
     for number, new in enumerate(call.steps, 1):
         spec, step = specs.get(new.task), new.step
         if spec is None:
             return Refused(Refusal.UNKNOWN_TASK, new.task)
         if spec.is_periodic or spec.scope == "all" or new.task == FLOWS:
-            what = "runs by itself" if spec.is_periodic else "has no one result"
-            return Refused(Refusal.PARAMS_INVALID, f"{new.task} can't be a step of a flow: it {what}")
+            what = "is periodic" if spec.is_periodic else "has no single result"
+            return Refused(Refusal.PARAMS_INVALID, f"{new.task} cannot be a workflow step: it {what}")
         if step.number != number or step.element or not is_valid_step(step) or abs(new.priority or 0) > PRIORITY_MAX:
-            return Refused(Refusal.PARAMS_INVALID, f"step {number} ({new.task}) can't be like that")
+            return Refused(Refusal.PARAMS_INVALID, f"step {number} ({new.task}) has invalid dependencies or options")
         if len(new.params) > payload_max_bytes:
-            text = f"params of {len(new.params)} bytes for {new.task}, limit {payload_max_bytes}"
+            text = f"arguments of {len(new.params)} bytes for {new.task}, limit {payload_max_bytes}"
             return Refused(Refusal.TOO_LARGE, text)
     return None
 
 
 def size_of_params(call: Enqueue) -> int:
-    """Bytes of all params in it."""
+    """Return the total size of the encoded arguments of the call's jobs and steps, in bytes."""
     return sum([len(params) for _, params in call.jobs]) + sum([len(it.params) for it in call.steps])
 
 
 def puts_of_flow(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
-    """One batch: the flow, which waits for all its steps, and these. What needs no other one may begin."""
+    """Yield one atomic batch of entries: the job that represents the workflow, followed by its steps.
+
+    Steps without dependencies can start. All other jobs are parked.
+    """
     ((flow, params),) = call.jobs
     last = len(call.steps)
     whole = Step(flow, 0, tuple(range(1, last + 1)), (Given("result", (call.gives or last,)),))
@@ -53,7 +58,8 @@ def puts_of_flow(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: 
         step = replace(new.step, flow=flow)
         job = step_id(flow, step.number)
         definition = parse_definition(new.definition)
-        results = tuple([it.name for it in step.given if it.name in definition.optional])  # not among its params yet
+        # Arguments that come from other steps are not in `params` yet, but the job will have them.
+        results = tuple([it.name for it in step.given if it.name in definition.optional])
         definition = definition._replace(required=definition.required + results)
         header = header_of(
             Enqueue(

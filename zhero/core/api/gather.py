@@ -1,12 +1,9 @@
-"""One answer to a question about the whole cluster.
+"""Cluster-wide queries: send a call to all members and merge their answers.
 
-The question goes to every living member over its link, and each answers for what it is home of. When all have
-answered, or `answer_ms` is over, or those that have not are gone, the answers become one, which names who did not
-answer: a member that is lagging may be late, and that is said, not guessed. Whoever asks again while it waits is
-answered by what is said from then on, no later than it would have been.
+Each member answers for the shards of which it is the primary. The answers are merged when every member has answered or
+left, or after `Profile.answer_ms`. The merged answer names the members that did not reply.
 
-State: number of the question -> who has still to answer, and what the others said. Bound: `QUESTIONS_MAX_COUNT`; one
-more is answered by this node alone, with all others named as silent.
+At most `QUERIES_MAX_COUNT` queries are open. Beyond that, this node answers alone and names all others as unreachable.
 """
 
 from __future__ import annotations
@@ -40,7 +37,7 @@ from ..schema.values import JobId, JobInfo, Life, State, earliest
 from .listing import is_wanted
 
 ASKED_OF_ALL = (ListJobs, FindJob, CountJobs, AskStats, AskStatus)
-"""Calls that are about the whole cluster."""
+"""The types of calls that every member answers."""
 QUESTIONS_MAX_COUNT = 10_000
 
 
@@ -49,35 +46,36 @@ class _Question:
     asker: Asker
     call: Call
     until_ms: int
-    open: dict[Life, str]  # who has still to answer -> its name
-    answers: list[Answer]  # but for lists of jobs
+    open: dict[Life, str]  # The names of the members that have not answered yet.
+    answers: list[Answer]  # All answers except job listings, which are merged into `jobs`.
     silent: list[str] = field(default_factory=list[str])
     jobs: dict[JobId, JobInfo] = field(default_factory=dict[JobId, JobInfo])
     total: int = 0
 
     def add(self, answer: Answer, more: bool) -> None:
-        """Somebody says that; `more`: more of it follows. Lists are put together as they come."""
+        """Add a member's answer, or one page of it if `more` is set. Listings are merged as they arrive."""
         if not isinstance(answer, Listed) or not isinstance(self.call, ListJobs):
             self.answers.append(answer)
             return
         before = len(self.jobs)
         self.jobs.update([(info.job, info) for info in answer.jobs])
-        self.total -= len(answer.jobs) - (len(self.jobs) - before)  # one that was on its way is told twice
+        # A job that is moving between shards can be listed twice.
+        self.total -= len(answer.jobs) - (len(self.jobs) - before)
         if not more:
             self.total += answer.total
 
     def listed(self, call: ListJobs) -> Listed:
-        """The list of all."""
+        """Return the merged listing of all members."""
         jobs = list(self.jobs.values())
         if call.limit:
-            after = call.after  # members of the first release heed neither this nor what is wanted
+            after = call.after  # Members of zhero 0.1.0 apply neither this cursor nor the filters.
             jobs = [it for it in jobs if (after is None or it.place > after) and is_wanted(it, call)]
             jobs.sort(key=attrgetter("place"))
         return Listed(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.silent))
 
 
 class Gather:
-    """Asks all members and puts their answers together."""
+    """The open cluster-wide queries of this node."""
 
     def __init__(self, roster: Roster, profile: Profile, outbox: Outbox) -> None:
         self._roster = roster
@@ -88,14 +86,14 @@ class Gather:
         self._complete: list[tuple[Asker, Answer]] = []
 
     def ask(self, asker: Asker, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
-        """Put it to every other member.
+        """Send a query to every other member.
 
         Args:
-            own: what this node says itself.
-            more: that is the first part of it; the others are heard as those of members are.
+            own: This node's own answer.
+            more: `own` is only the first page. The remaining pages arrive through `handle_response`.
 
         Returns:
-            The number of the question.
+            The ref of the query, or 0 if it is already complete.
         """
         others = {row.life: row.member.name for row in self._roster.others}
         question = _Question(asker, call, now_ms + self._profile.answer_ms, others.copy(), [])
@@ -104,7 +102,8 @@ class Gather:
             mine = self._roster.mine
             question.open[mine.life] = mine.member.name
         for ref in [ref for ref, it in self._questions.items() if it.asker == asker]:
-            # Seed 7000368: it was asked again, and what had been said before the job was accepted answered it.
+            # A repeated query replaces the earlier one, but keeps its deadline. In seed 7000368, answers from before a
+            # job was accepted were returned for a query made after it.
             question.until_ms = min(question.until_ms, self._questions.pop(ref).until_ms)
         if not question.open or len(self._questions) >= QUESTIONS_MAX_COUNT:
             question.silent += question.open.values()
@@ -117,7 +116,7 @@ class Gather:
         return self._ref
 
     def is_listing(self, asker: Asker) -> bool:
-        """Whether this node is still looking through its own jobs for that one, who may have asked again meanwhile."""
+        """Return whether this node is still scanning its own jobs for a query of this caller."""
         mine = self._roster.mine.life
         return any(it.asker == asker and mine in it.open for it in self._questions.values())
 
@@ -127,18 +126,19 @@ class Gather:
             return
         question.add(message.answer, message.more)
         if message.more:
-            question.until_ms = max(question.until_ms, now_ms + self._profile.answer_ms)  # it is at it
+            # The member is making progress.
+            question.until_ms = max(question.until_ms, now_ms + self._profile.answer_ms)
         else:
             del question.open[sender]
 
     def be_reborn(self) -> None:
-        """All links begin anew: nobody will answer what was asked before."""
+        """Stop waiting for answers, because the links to all members were reset."""
         for question in self._questions.values():
             question.silent += question.open.values()
             question.open.clear()
 
     def settle(self, now_ms: int) -> None:
-        """End what has all its answers, or all that it will get."""
+        """Complete the queries that have all their answers, or have timed out."""
         for ref, question in list(self._questions.items()):
             for life in [life for life in question.open if life not in self._roster]:
                 question.silent.append(question.open.pop(life))
@@ -151,7 +151,7 @@ class Gather:
         self._complete.append((question.asker, _merged(question)))
 
     def take_complete(self) -> list[tuple[Asker, Answer]]:
-        """Who is to be answered, and what."""
+        """Remove and return the merged answers of completed queries, each with its caller."""
         complete, self._complete = self._complete, []
         return complete
 
@@ -181,7 +181,7 @@ def _merged(question: _Question) -> Answer:
 
 
 def _merge_found(lists: list[Listed], silent: list[str]) -> Listed:
-    """Each job once: as who is home of it says, and not as one that remembers its end."""
+    """Merge the jobs that members found. A live job takes precedence over the stored result of the same id."""
     found: dict[JobId, JobInfo] = {}
     for info in [info for listed in lists for info in listed.jobs]:
         if info.job not in found or info.state is not State.ABSENT:
@@ -208,7 +208,7 @@ def _merge_stats(stats: list[Stats], silent: list[str]) -> Stats:
 
 
 def _merge_status(statuses: list[ClusterStatus], silent: list[str]) -> ClusterStatus:
-    """The first is this node's own, and says who the members are; what each says of itself is nearer the truth."""
+    """Merge status answers. The first is this node's own and lists the members; each member's own figures win."""
     own = statuses[0]
     of_itself = {it.member.life: it for status in statuses for it in status.members if it.mine}
     plans: dict[str, PlanInfo] = {}

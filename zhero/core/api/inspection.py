@@ -1,8 +1,8 @@
-"""What people ask: lists, counts, results. Answers are built from roster and shards at the moment of the question.
+"""This node's answers to queries about jobs, counts and statistics, built from the current state of its shards.
 
-A job is counted in exactly one queue: global (ready), local (taken by a node, not started), delayed (with retry waits
-and the next round of each schedule) or processing (started). An "all" job that has been spread is in none, its parts
-are. Jobs whose home is gone are counted by whoever is to take them over.
+Each job is counted in exactly one queue: global (ready), local (assigned but not started), delayed (including retry
+waits and the next occurrence of each schedule) or processing (started). A broadcast job that has been split is in no
+queue, but its child jobs are. The jobs of a dead primary are counted by the member that is to take them over.
 """
 
 from __future__ import annotations
@@ -44,7 +44,14 @@ from .minutes import Minutes
 
 
 class Inspection:
-    """Answers questions about jobs and members."""
+    """The read-only view of this node's jobs and counters.
+
+    Attributes:
+        dropped: The number of rejected connections and dropped frames, by reason. The runtime sets it, from a fixed set
+            of reasons.
+        stack_of: Returns the stack trace of a job that runs on this node. The runtime sets it.
+        durations: Histograms as in `MemberStats`, but in seconds. The runtime updates them.
+    """
 
     def __init__(
         self,
@@ -54,31 +61,33 @@ class Inspection:
         now_ms: int,
         homeless: Callable[[], Iterable[Shard]] = tuple,
     ) -> None:
-        """`counters`: task -> name -> count, since `now_ms`.
+        """Initialize the view.
 
-        `homeless`: shards without a home that this node speaks for.
+        Args:
+            counters: The counts of each task by counter name, starting at `now_ms`.
+            orphaned_shards: Returns the shards without a primary for which this node answers.
         """
         self._roster = roster
         self._shards = shards
         self._counters = counters
         self._since_ms = now_ms
         self._homeless = homeless
-        self.dropped: dict[str, int] = {}  # why -> count, as the world tells; bound: reasons that stand in its code
-        self.stack_of: Callable[[JobId], str] = lambda job: ""  # the world knows it, of what runs here
+        self.dropped: dict[str, int] = {}
+        self.stack_of: Callable[[JobId], str] = lambda job: ""
         self.waits: Mapping[str, Sequence[int]] = {}
         self.loop_lags_ms: Sequence[int] = ()
         self.minutes = Minutes(counters, now_ms)
-        self.spans: Mapping[str, Sequence[float]] = {}  # as in `MemberStats`, but in s; the world adds to them
+        self.spans: Mapping[str, Sequence[float]] = {}
 
     # --- lists ----------------------------------------------------------------------------------------------------
 
     def find(self, call: FindJob, planned: JobInfo | None) -> Listed | Refused:
-        """One job. `planned`: the next round of a schedule, if that is what was asked for."""
+        """Look up one job. `upcoming` is the next occurrence of a schedule, if that is the requested job."""
         info = planned or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
             return Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}")
-        jobs = [] if info is None else [info]  # it may run here, and have another home
+        jobs = [] if info is None else [info]  # The job may run on this node but have another primary.
         return Listed(jobs, len(jobs), stack=stack)
 
     def _find(self, job: JobId) -> JobInfo | None:
@@ -89,7 +98,7 @@ class Inspection:
         return next((info for shard in self._homeless() if (info := shard.info(job)) is not None), None)
 
     def find_own(self, key: str) -> Listed | Refused:
-        """The jobs to which callers gave that id, one per task at most; of those that have ended, that they have."""
+        """Find the jobs with this custom id, at most one per task. Finished jobs have the state `JobState.ABSENT`."""
         found: dict[JobId, JobInfo] = {}
         shards = [log.shard for log in self._shards]
         for task in {
@@ -110,23 +119,23 @@ class Inspection:
         return Listed(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
     def listed(self, call: ListJobs, planned: list[JobInfo], part_bytes: int) -> Parts:
-        """Live jobs or dead letters, each once: a part at a time, see `listing`."""
-        # What comes in meanwhile is told twice, and not left out.
+        """Return the pages of a listing of live jobs or dead letters; see `listing.py`."""
+        # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
         return listed(call, [*self._homeless(), *[log.shard for log in self._shards]], planned, part_bytes)
 
     def _all(self) -> list[Shard]:
-        """What this node is home of, or speaks for."""
+        """Return the local shards and the orphaned shards for which this node answers."""
         return [*[log.shard for log in self._shards], *self._homeless()]
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
     def count(self, planned_count: int) -> Counted:
-        """Queue -> jobs; `planned_count`: schedules between rounds, shown as delayed."""
+        """Count the jobs in each queue. `upcoming_count` next occurrences of schedules are counted as delayed."""
         queues = {queue.value: 0 for queue in Queue}
         for shard in self._all():
             for state, queue in QUEUE_OF.items():
                 queues[queue.value] += shard.count(state)
-            queues[Queue.DELAYED.value] -= len(shard.steps.kept)  # they have ended
+            queues[Queue.DELAYED.value] -= len(shard.steps.kept)  # Completed workflow steps count as finished.
         queues[Queue.DELAYED.value] += planned_count
         return Counted(queues)
 
@@ -172,20 +181,20 @@ class Inspection:
         )
 
     def orphaned(self) -> int:
-        """Accepted jobs that have not ended and that nobody else has; an "all" job is one, whatever parts it has."""
+        """Count the unfinished jobs that would be lost if this node left. A broadcast counts as one job."""
         alone = [log.shard for log in self._shards if not any(map(self._keeps, log.followers.items()))]
         return sum(
             len(shard) - sum(len(parts.open) for parts in shard.parts.values()) - shard.over_count() for shard in alone
         )
 
     def _keeps(self, follower: tuple[Life, Follower]) -> bool:
-        """Whether that one has a whole copy, and stays, or is the last to leave."""
+        """Return whether the backup has an in-sync replica, and either stays or leaves after this node."""
         row, mine = self._roster.get(follower[0]), self._roster.mine
         is_later = row is not None and (not row.leaves or (row.joined, row.life) < (mine.joined, mine.life))
         return is_later and follower[1].receipt >= 0
 
     def missing(self) -> dict[str, int]:
-        """Tasks that no member has and that ready jobs wait for -> how many jobs, at most."""
+        """Return an upper bound of the number of ready jobs for each task that no member has."""
         missing: dict[str, int] = {}
         for log in self._shards:
             for (task, _), count in log.shard.waiting_tasks().items():
@@ -195,7 +204,7 @@ class Inspection:
 
 
 def _ended(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
-    """What is left of a job that has ended."""
+    """Describe a finished job, of which only the id and the outcome remain."""
     outcome = shard.memory.outcome(job)
     return JobInfo(
         job=job,

@@ -1,9 +1,7 @@
-"""Lists of jobs, made a part at a time: a node is a guest in its program, which goes on while a million are listed.
+"""Job listings, built in pages so that a long list does not block the application's event loop.
 
-`listed` yields parts of the answer and costs a bounded time for each. `PartByPart` has the next one made and told with
-each tick, so that everybody else has a turn in between. What happens to jobs meanwhile may or may not be in the list.
-
-State: answers of which parts are left. Bound: one for each question that was asked.
+`list_pages` yields the pages of an answer and takes a bounded time for each. `PagedAnswers` builds and sends one page
+per tick. A listing is not a snapshot: changes to jobs while it is built may or may not appear in it.
 """
 
 from __future__ import annotations
@@ -18,25 +16,25 @@ from ..schema.requests import Listed, ListJobs, about_bytes_of
 from ..schema.values import QUEUE_OF, JobId, JobInfo, State
 
 STEP_COUNT = 2_000
-"""Jobs that are looked at for one part."""
+"""How many jobs are examined for one page."""
 QUICK_STEP_COUNT = 8_000
-"""The same where there are as many as are asked for, and most others need no second look."""
+"""How many jobs are examined for one page once the limit is reached, when most jobs can be rejected cheaply."""
 
 Parts = Iterator[tuple[Listed, bool]]
-"""Parts of an answer, each with whether more follows."""
+"""The pages of an answer, each with a flag that is true if more pages follow."""
 Say = Callable[[Listed, bool, int], None]
-"""Tells a part, and whether more follows; with the time, in ms."""
+"""A callback that sends a page. Its arguments are the page, whether more pages follow, and the time in ms."""
 
 
 class PartByPart:
-    """Long answers under way."""
+    """The answers that still have pages to send; at most one for each query."""
 
     def __init__(self) -> None:
         self._open: list[tuple[Parts, Say, Asker | None]] = []
         self._at_ms = 0
 
     def tell(self, parts: Parts, say: Say, now_ms: int, to: Asker | None = None) -> None:
-        """Tell the first part now, and the others in the next ticks. `to`: who is told."""
+        """Send the first page now, and the remaining pages on later ticks. `caller` is the receiver, if known."""
         part, more = next(parts)
         if more:
             self._open.append((parts, say, to))
@@ -44,7 +42,7 @@ class PartByPart:
         say(part, more, now_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Tell the next part of each, if it is time."""
+        """Send the next page of each answer, if it is due."""
         if now_ms < self._at_ms:
             return
         told, self._open = self._open, []
@@ -52,20 +50,20 @@ class PartByPart:
             self.tell(parts, say, now_ms, to)
 
     def is_told(self, asker: Asker) -> bool:
-        """Whether that one hears an answer now; parts of another would come in between."""
+        """Return whether pages are being sent to this caller. A second answer would be interleaved with them."""
         return any(to == asker for _, _, to in self._open)
 
     def deadline_ms(self) -> int | None:
-        """In the next ms, if there is more to be told."""
+        """Return when the next page is due, or None if there is none."""
         return self._at_ms if self._open else None
 
 
 def listed(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_bytes: int) -> Parts:
-    """The answer in parts; the last one has the total.
+    """Yield the pages of a listing. Only the last page has the total.
 
     Args:
-        planned: the next rounds of schedules.
-        part_bytes: about how large a part gets at most.
+        upcoming: The next occurrence of each schedule.
+        page_bytes: The approximate maximum size of a page.
     """
     if call.limit:
         yield from _first(call, shards, planned, part_bytes)
@@ -74,7 +72,7 @@ def listed(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part
 
 
 def in_parts(jobs: Sequence[JobInfo], part_bytes: int) -> Iterator[tuple[list[JobInfo], bool]]:
-    """Jobs cut into what fits into frames, each part with whether more follows."""
+    """Split jobs into pages that fit into a frame. Yield each page with whether more pages follow."""
     part: list[JobInfo] = []
     size = 0
     for info in jobs:
@@ -88,6 +86,7 @@ def in_parts(jobs: Sequence[JobInfo], part_bytes: int) -> Iterator[tuple[list[Jo
 
 
 def _all(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_bytes: int) -> Parts:
+    """Yield all matching jobs, in no particular order."""
     part = [info for info in planned if _counts(info, call)]
     total, size, looks = len(part), 0, 0
     for shard in shards:
@@ -100,7 +99,7 @@ def _all(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_b
             looks += len(some)
             if call.text:
                 some = shard.having(some, call.text)
-            if call.task is not None:  # a tenth of the work, where the jobs are those of other tasks
+            if call.task is not None:  # Filtering first takes a tenth of the time if most jobs belong to other tasks.
                 some = [job for _, job in shard.places(some, call.task)[1]]
             for job in some:
                 info = shard.info(job)
@@ -115,6 +114,7 @@ def _all(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_b
 
 
 def _first(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_bytes: int) -> Parts:
+    """Yield the first `call.limit` matching jobs in sort order. Empty pages are yielded during the scan."""
     after, limit = call.after, call.limit
     rounds = {info.job: info for info in planned if _counts(info, call)}
     first = nsmallest(limit, [(*it.place, -1) for it in rounds.values() if after is None or it.place > after])
@@ -131,32 +131,33 @@ def _first(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part
             looks += len(some)
             if call.text:
                 some = shard.having(some, call.text)
-            again = {it[1] for it in first}.intersection(some)  # it has moved from one shard to the other meanwhile
+            again = {it[1] for it in first}.intersection(some)  # These jobs moved between shards during the scan.
             if again:
                 first = [it for it in first if it[1] not in again]
             last = first[-1][:2] if len(first) == limit else None
             count, places = shard.places(some, call.task, last)
             total += count
             nearer = [(*it, number) for it in places if after is None or it > after]
-            if nearer:  # mostly there are none: jobs are kept about in this order
+            if nearer:  # This is rare, because jobs are stored roughly in sort order.
                 first = nsmallest(limit, [*first, *nearer])
     found: list[JobInfo] = []
     for _, job, number in sorted(first)[:limit]:
         info = rounds[job] if number < 0 else shards[number].info(job)
-        if info is not None and _counts(info, call):  # else it has ended, or moved on, since
+        if info is not None and _counts(info, call):  # The job may have finished or moved since the scan.
             found.append(info)
     for part, more in in_parts(found, part_bytes):
         yield Listed(part, 0 if more else total), more
 
 
 def _counts(info: JobInfo, call: ListJobs) -> bool:
-    dead = info.state is State.DEAD  # it may have died, or live again, since its id was taken
+    # The job may have become a dead letter, or been retried, since its id was collected.
+    dead = info.state is State.DEAD
     is_asked_for = dead is call.dead and info.state is not State.SPREAD and call.task in (None, info.task)
     return is_asked_for and is_wanted(info, call)
 
 
 def is_wanted(info: JobInfo, call: ListJobs) -> bool:
-    """Whether it is in the queue that is asked for, and has the text."""
+    """Return whether the job matches the call's `queue` and `text` filters."""
     is_there = not call.queue or info.state in _states_of(call.queue)
     return is_there and (not call.text or has_text(info, call.text))
 
@@ -168,5 +169,5 @@ def _states_of(queue: str) -> list[State]:
 def _looked_at(call: ListJobs, shard: Shard) -> list[JobId]:
     asked = call.queue and not call.dead
     jobs = shard.in_states(_states_of(call.queue)) if asked else shard.every(dead=call.dead)
-    kept = shard.steps.kept  # steps of flows that have succeeded: they have ended
+    kept = shard.steps.kept  # Completed workflow steps are still stored, but count as finished.
     return [job for job in jobs if job not in kept] if kept else jobs

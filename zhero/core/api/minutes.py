@@ -1,9 +1,7 @@
-"""How many jobs have ended lately, by task and minute: what a chart of the last hour is drawn from.
+"""Per-minute counts of finished jobs, for the chart of the last hour.
 
-Nothing is counted twice: at the end of each minute the counters of the tasks are compared with what they were.
-
-State: minute -> task -> how many have succeeded, and failed for good, in it. Bound: `MINUTES_COUNT`, and in each the
-tasks of which any job has ended.
+Jobs are not counted a second time here. At the end of each minute, the task counters are compared with their previous
+values. The history holds `MINUTES_COUNT` minutes, each with only the tasks whose counters changed.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ _Ended = dict[str, tuple[int, int]]
 
 
 class Minutes:
-    """Follows counters: task -> name -> count."""
+    """The per-minute history of `counters`, which maps task names to counts by counter name."""
 
     def __init__(self, counters: Mapping[str, Mapping[str, int]], now_ms: int) -> None:
         self._counters = counters
@@ -27,7 +25,7 @@ class Minutes:
         self._over: deque[_Ended] = deque(maxlen=MINUTES_COUNT - 1)
 
     def notice(self, now_ms: int) -> None:
-        """Time has passed. To be called now and then, at least once a minute where anything happens."""
+        """Close the minutes that have passed. Call this at least once a minute while jobs are finishing."""
         passed = now_ms // MINUTE_MS - self._minute
         if passed <= 0:
             return
@@ -37,7 +35,10 @@ class Minutes:
         self._before = self._all()
 
     def listed(self, task: str, now_ms: int) -> list[int]:
-        """Succeeded and failed in this minute, then in the one before, and so on. `task`: empty: all together."""
+        """Return the succeeded and failed counts of each minute as one flat list, current minute first.
+
+        An empty `task` sums the counts of all tasks.
+        """
         self.notice(now_ms)
         told: list[int] = []
         for ended in (self._ended(), *reversed(self._over)):
@@ -49,7 +50,7 @@ class Minutes:
         return {task: (counts["succeeded"], counts["dead"]) for task, counts in self._counters.items()}
 
     def _ended(self) -> _Ended:
-        """Since the end of the last minute."""
+        """Return the succeeded and failed counts of each task since the start of the current minute."""
         before = self._before
         changed = [(task, now, before.get(task, (0, 0))) for task, now in self._all().items()]
         return {task: (now[0] - was[0], now[1] - was[1]) for task, now, was in changed if now != was}

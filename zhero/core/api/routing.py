@@ -1,17 +1,13 @@
-"""Calls that another member has to answer: it owns the delayed queue, or is home of the job.
+"""Forwarding of calls to the member that can answer them.
 
-What is about the queue goes to its owner; what is about a job goes to everybody, for nobody keeps a table of homes, and
-all but its home say that they do not know it. Where the one that is to answer dies, or hands on what was asked for, the
-question is put again, under a new number, to whoever has taken over; what was to run later is then due after what is
-left of its span. That a job is unknown is believed at once if nobody has come or gone lately. Else its home may be
-changing, or not be known here yet: only what has been said for `PATIENCE_MS`, or for `NEWS_MS`, counts. What was said
-before that is too old; and whoever waits for a result does not wait meanwhile for a member that is late: the question
-is put again.
+A call about the delayed shard goes to the owner. A call about a job goes to all members, because there is no index of
+which primary has which job; all but the primary reply that they do not know it. If the member that should answer dies
+or hands its shard off, the call is sent again under a new ref.
 
-An owner that was asked to take jobs, and has not answered, may have taken them, or may do so when it wakes. So if the
-next one refuses them, that is no refusal: whoever asked hears `NOT_ACCEPTED`, for they may run.
+"Unknown job" is final at once in a stable cluster. Shortly after a member has joined or left, the job may be moving
+between primaries, so the call is repeated for a while.
 
-State: number of the question -> who asked it, what, and of whom. Bound: one per caller that waits.
+There is one pending request for each waiting caller.
 """
 
 from __future__ import annotations
@@ -40,24 +36,26 @@ from ..schema.requests import (
 from ..schema.values import JobId, Life, Standing, job_from_text, size_of
 
 PATIENCE_MS = 6_000
+"""How long after a member's departure an "unknown job" answer is not trusted."""
 AGAIN_MS = 250
 NEWS_MS = 1_000
-"""After some members have come others may be on their way here for so long, and have jobs."""
+"""How long after a member has joined more members, with more jobs, are expected to join."""
 FIRST_REF = 1 << 48
-"""Numbers from here on are not those of `gather.py`."""
+"""The first ref that this module uses. Lower refs belong to `gather.py`."""
 _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_HOME, Refusal.LEAVING)
 """Refusals that concern the member, not the request. An owner that is stopping will soon have a successor."""
 
 
 @dataclass(slots=True)
 class _Errand:
-    """What is asked, and for whom.
+    """A forwarded call that has no answer yet.
 
     Attributes:
-        open: who has still to answer.
-        put_at_ms: when these were asked.
-        again_at_ms: when it is put again, if nobody has.
-        may_run: an owner was asked that has not answered.
+        awaiting: The members that have not answered yet.
+        sent_at_ms: When the call was last sent.
+        retry_at_ms: When to send the call again if there is no answer by then.
+        unsure_since_ms: Since when the job may have been moving between primaries.
+        may_run: An earlier owner received the call and did not answer.
     """
 
     asker: Asker
@@ -71,22 +69,25 @@ class _Errand:
     may_run: bool = False
 
     def honest(self, answer: Answer) -> Answer:
-        """That answer, in the light of who else was asked."""
+        """Turn the refusal of an enqueue into `NOT_ACCEPTED` if an earlier owner may have accepted the jobs.
+
+        That owner may have stored the jobs, or may do so when it wakes up, so they can still run.
+        """
         if not self.may_run or not isinstance(self.call, Enqueue) or not isinstance(answer, Refused):
             return answer
         if answer.why is Refusal.ALREADY_QUEUED and job_from_text(answer.detail) is None:
-            return answer  # a periodic task has one schedule, whoever made it
+            return answer  # A periodic task has only one schedule, no matter which owner created it.
         return Refused(Refusal.NOT_ACCEPTED, f"{self.call.jobs[0][0]:032x}")
 
 
 class Routing:
-    """Has calls answered by others.
+    """The router that gets each call answered by the owner or by the job's primary.
 
     Args:
-        owner: who owns the delayed queue; None: not known.
-        here: answers a call here if that can be done; False: it can't.
-        is_here: whether this node has that job, though it may not know yet whose it is.
-        answer: tells whoever asked.
+        owner: Returns the owner of the delayed shard, or None if it is unknown.
+        try_locally: Handles a call on this node if possible, and returns whether it did.
+        has_job: Returns whether this node has a job, even if the job's primary is not decided yet.
+        reply: Sends an answer to a caller.
     """
 
     def __init__(
@@ -113,14 +114,15 @@ class Routing:
         self._trying_here: _Errand | None = None
 
     def ask(self, asker: Asker, call: Call, now_ms: int, *, to_owner: bool) -> None:
-        """Have it answered: by the owner, or by whoever is home of the job."""
-        if not isinstance(asker, int):  # a client may repeat itself
+        """Handle the call locally, or forward it to the owner (`to_owner`) or to the job's primary."""
+        if not isinstance(asker, int):  # A client may repeat a request.
             self.give_up(asker)
         self._put(_Errand(asker, call, to_owner, now_ms), now_ms)
 
     def _put(self, errand: _Errand, now_ms: int) -> None:
         errand.put_at_ms, errand.again_at_ms = now_ms, None
         call = errand.call
+        # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > errand.since_ms:
             call = replace(call, delay_ms=max(1, call.delay_ms - (now_ms - errand.since_ms)))
         self._trying_here = errand
@@ -132,7 +134,7 @@ class Routing:
         self._errands[self._ref] = errand
         if errand.to_owner:
             owner = self._owner()
-            # This node may be said to be the owner while it hands the queue over: then it is soon another.
+            # This node may still count as the owner while it hands the shard off. Another owner follows soon.
             is_other = owner is not None and owner in self._roster and owner != self._roster.mine.life
             errand.open = [owner] if owner is not None and is_other else []
         else:
@@ -144,12 +146,12 @@ class Routing:
             self._not_known(self._ref, errand, now_ms)
 
     def honest(self, asker: Asker, answer: Answer) -> Answer:
-        """What this node itself says now to a call that others were asked before."""
+        """Correct a local answer to a call that was forwarded before; see `_PendingRequest.correct_refusal`."""
         errand = self._trying_here
         return answer if errand is None or errand.asker != asker else errand.honest(answer)
 
     def on_answered(self, sender: Life, message: Answered, now_ms: int) -> bool:
-        """Returns: whether that was an answer to a question of here."""
+        """Handle a member's answer. Return False if the ref does not belong to this module."""
         if message.ref < FIRST_REF:
             return False
         errand = self._errands.get(message.ref)
@@ -164,7 +166,7 @@ class Routing:
                     self._outbox.post(life, GiveUp(message.ref))
             return True
         errand.open.remove(sender)
-        if answer.why is Refusal.NOT_HOME:  # somebody has it, and does not know yet whose it is
+        if answer.why is Refusal.NOT_HOME:  # The member has the job, but its primary is not decided yet.
             self._doubt(errand, now_ms, now_ms)
         elif errand.doubt_since_ms is not None:
             self._doubt(errand, errand.doubt_since_ms, now_ms)
@@ -173,25 +175,27 @@ class Routing:
         return True
 
     def _doubt(self, errand: _Errand, since_ms: int, now_ms: int) -> None:
-        """What it asks for may have another home since then, which may have said that it does not know it.
+        """Record that the job may have moved since `since_ms`, possibly to a member that has already denied having it.
 
-        A result may be asked for twice. What changes a job may not: the second answer would be about the first.
+        A call for a result or a checkpoint is safe to repeat, so it is sent again without waiting for slow members.
+        Other calls are not, because the second answer would reflect the effect of the first call.
         """
         errand.doubt_since_ms = since_ms
         if isinstance(errand.call, AwaitResult | Save) and now_ms - since_ms < PATIENCE_MS:
             errand.again_at_ms = now_ms + AGAIN_MS
 
     def _not_known(self, ref: int, errand: _Errand, now_ms: int) -> None:
-        """Nobody has it: say so, or ask again."""
+        """Handle a request that no member could answer: schedule a retry, or refuse it."""
         if errand.to_owner:
             if now_ms - errand.since_ms < self._limits.accept_timeout_ms:
                 errand.again_at_ms = now_ms + AGAIN_MS
                 return
-            refused = Refused(Refusal.NOT_ACCEPTED, "the owner of the delayed queue is not known, or does not answer")
+            refused = Refused(Refusal.NOT_ACCEPTED, "the owner of the delayed queue is unknown or does not respond")
         else:
             lately = self._gone_at_ms is not None and now_ms - self._gone_at_ms < PATIENCE_MS
             if errand.doubt_since_ms is None and lately:
                 errand.doubt_since_ms = now_ms
+            # Compare with the time of sending: an answer to a request that was sent too early may be outdated.
             news = self._came_at_ms is not None and errand.put_at_ms - self._came_at_ms < NEWS_MS
             doubted = errand.doubt_since_ms is not None and errand.put_at_ms - errand.doubt_since_ms < PATIENCE_MS
             job = JobId(getattr(errand.call, "job", 0))
@@ -207,26 +211,26 @@ class Routing:
         self._answer(errand.asker, refused)
 
     def give_up(self, asker: Asker) -> None:
-        """Whoever asked waits no more."""
+        """Drop the pending requests of a caller that no longer waits."""
         for ref in [ref for ref, it in self._errands.items() if it.asker == asker]:
             self._forget(ref)
 
     def _forget(self, ref: int) -> _Errand:
-        """Nobody waits for an answer under that number any more."""
+        """Remove and return a pending request. If members wait for a result on its behalf, ask them to stop."""
         errand = self._errands.pop(ref)
         if isinstance(errand.call, AwaitResult):
             for life in errand.open:
                 self._outbox.post(life, GiveUp(ref))
         return errand
 
-    # --- lives ----------------------------------------------------------------------------------------------------
+    # --- membership changes -------------------------------------------------------------------------------------------
 
     def on_arrived(self, now_ms: int) -> None:
-        """A member has come, or this node has met others: there may be more than it knows."""
+        """Record that a member has joined. More members that this node does not know yet may follow."""
         self._came_at_ms = now_ms
 
     def on_gone(self, life: Life, now_ms: int) -> None:
-        """It answers nothing any more, and its own questions matter to nobody."""
+        """Stop waiting for a departed member's answers, and drop the requests that it made."""
         self._gone_at_ms = now_ms
         for ref, errand in list(self._errands.items()):
             if isinstance(errand.asker, Peer) and errand.asker.life == life:
@@ -240,24 +244,25 @@ class Routing:
 
     @property
     def is_changing(self) -> bool:
-        """Whether anything is asked that is to change something; who asks must not be left without an answer."""
+        """Whether any pending request changes state. The node must not leave before such a request is answered."""
         return any(not isinstance(errand.call, AwaitResult) for errand in self._errands.values())
 
     def doubt(self, now_ms: int) -> None:
-        """Somebody who was here may come back: that a job is not known now may change."""
+        """Retry "unknown job" answers for a while, because a former member may be coming back."""
         self._gone_at_ms = now_ms
 
     def ask_owner_again(self, now_ms: int) -> None:
-        """There is another owner: what was asked of the last one is put to it."""
+        """Send the requests that wait for the previous owner to the new owner."""
         for ref, errand in list(self._errands.items()):
             asked = self._roster.get(errand.open[0]) if errand.open else None
-            if errand.to_owner and (asked is None or asked.lagging):  # else that one says what has become of it
+            # A responsive previous owner will still answer, so its requests are not repeated.
+            if errand.to_owner and (asked is None or asked.lagging):
                 del self._errands[ref]
                 errand.may_run = errand.may_run or bool(errand.open)
                 self._put(errand, now_ms)
 
     def be_reborn(self, now_ms: int) -> None:
-        """All links begin anew."""
+        """Schedule all pending requests to be sent again, because the links to all members were reset."""
         self._gone_at_ms = now_ms
         for errand in self._errands.values():
             errand.may_run = errand.may_run or bool(errand.open)
@@ -268,6 +273,7 @@ class Routing:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def settle(self, now_ms: int) -> None:
+        """Repeat the requests whose retry is due, and time out requests to the owner."""
         for ref, errand in list(self._errands.items()):
             if errand.again_at_ms is not None and now_ms >= errand.again_at_ms:
                 if self._has_home(errand):
@@ -283,7 +289,10 @@ class Routing:
                 self._not_known(ref, errand, now_ms)
 
     def _has_home(self, errand: _Errand) -> bool:
-        """Whether somebody still has to answer who would have if it were not its home: it waits for the end, too."""
+        """Return whether a responsive member has not answered yet, which means that it is the primary.
+
+        Any other member would have refused at once. The primary answers when the job finishes.
+        """
         rows = (self._roster.get(life) for life in errand.open)
         return any(row is not None and not row.lagging and row.standing is Standing.ALIVE for row in rows)
 

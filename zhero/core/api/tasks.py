@@ -1,15 +1,13 @@
-"""What the members can run: who follows when that changes, and what people should know of it.
+"""Reactions to changes in the members' task tables and pauses.
 
-`Roster.specs` is made anew when a member shows its tasks, changes them or is gone. Then enqueues are checked against
-the new definitions, and whoever owns the delayed queue plans its rounds by them.
+`MemberList.specs` is rebuilt when a member advertises its tasks, changes them or leaves. New jobs are then checked
+against the new definitions, and the owner updates its schedules.
 
-A task that members define differently is told of once, and so is one that jobs have come to wait for and that no member
-has: again only when it has been in order meanwhile, or definitions have changed.
+Pauses travel with the task tables. The jobs that a pause matches are not started, and occurrences that fall due during
+a pause are skipped.
 
-What is paused (`pauses.py`) comes with the tasks of members. Then nobody runs these, or jobs with such params are held
-back here, and rounds that would have been due meanwhile are left out.
-
-State: the tasks and pauses that were told of. Bound: the tasks of all members, and of all ready jobs.
+A task that members define differently is reported once, and so is a task that has waiting jobs but that no member has.
+It is reported again only if the problem went away in between, or if the definitions have changed.
 """
 
 from __future__ import annotations
@@ -27,11 +25,11 @@ from .admission import Admission
 from .inspection import Inspection
 
 REMIND_MS = 3600 * 1000
-"""How often people are told of a pause: one that was forgotten is a known accident."""
+"""The interval between reminders of an active pause. Forgotten pauses are a common cause of incidents."""
 
 
 class TaskTables:
-    """Follows the task tables of the members."""
+    """The component that applies changes of task tables and pauses, and reports missing or conflicting tasks."""
 
     def __init__(
         self,
@@ -50,19 +48,19 @@ class TaskTables:
         self._inspection = inspection
         self._outbox = outbox
         self._mixed: set[str] = set()
-        self._paused: dict[tuple[str, bytes], Pause] = {}  # as people know it
+        self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
         self._shards = shards
-        self._remind_at_ms: int | None = None  # None: nothing is paused
-        self.may_lack = False  # jobs may have come to wait for a task that no member has
+        self._remind_at_ms: int | None = None  # None while nothing is paused.
+        self.may_lack = False  # Jobs may be waiting for a task that no member has.
 
     def define(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
-        """These are the tasks of this node."""
+        """Set the tasks of this node."""
         self._follow(self._roster.define(specs), now_ms)
         self._warn_of_mixed()
 
     def on_changed(self, now_ms: int) -> None:
-        """Another member has said what it can run, or is gone."""
+        """Merge the task tables again, after a member has sent its table or has left."""
         before = self._roster.gather_specs()
         if before != self._roster.specs:
             self._follow(before, now_ms)
@@ -70,10 +68,10 @@ class TaskTables:
         if self._roster.pauses.has_changed:
             self._follow_pauses(now_ms)
 
-    # --- what is paused -------------------------------------------------------------------------------------------
+    # --- pauses -------------------------------------------------------------------------------------------------------
 
     def _follow_pauses(self, now_ms: int) -> None:
-        """Jobs are not started any more, or are again."""
+        """Apply the current pauses to the shards and schedules, and emit an event for each change."""
         roster, pauses = self._roster, self._roster.pauses
         pauses.has_changed = False
         roster.rehash()
@@ -96,7 +94,7 @@ class TaskTables:
         self._outbox.tell(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, lifted))
 
     def tick(self, now_ms: int) -> None:
-        """Pauses end by themselves; of those that do not the owner reminds people now and then."""
+        """Expire pauses. On the owner, also emit periodic reminders of the pauses that remain."""
         self._roster.pauses.tick(now_ms)
         if self._roster.pauses.has_changed:
             self._follow_pauses(now_ms)
@@ -106,10 +104,10 @@ class TaskTables:
                 self._tell_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
-        """When a pause ends, or people are reminded of one."""
+        """Return when the next pause expires or the next reminder is due."""
         return earliest(self._remind_at_ms, self._roster.pauses.deadline_ms())
 
-    # --- what is missing or mixed ---------------------------------------------------------------------------------
+    # --- missing and conflicting tasks --------------------------------------------------------------------------------
 
     def _follow(self, before: dict[str, TaskSpec], now_ms: int) -> None:
         self._admission.on_tasks()
@@ -120,7 +118,7 @@ class TaskTables:
         self.may_lack = True
 
     def _warn_of_mixed(self) -> None:
-        """Tell of each task, once, that members define differently."""
+        """Emit one event for each task that members have newly come to define differently."""
         for task, others in self._roster.mixed.items():
             if task not in self._mixed:
                 found = {row.specs[task].function for row in self._roster if task in row.specs} - {""}
@@ -128,7 +126,7 @@ class TaskTables:
         self._mixed = set(self._roster.mixed)
 
     def warn_of_missing(self) -> None:
-        """Tell of each task, once, that jobs have come to wait for and that no member has."""
+        """Emit one event for each task that newly has waiting jobs and that no member has."""
         self.may_lack = False
         missing = self._inspection.missing()
         for task, count in missing.items():

@@ -1,11 +1,11 @@
-"""What becomes of a new job where there is one already that counts as the same (`UniqueRule`).
+"""Deduplication: the handling of a new job that duplicates an existing one under its task's `UniqueRule`.
 
-The owner of the delayed queue is home of all such jobs, so it alone judges, and nobody races. It compares what the
-params say, not their bytes: the engine is given the function that reads them. Jobs that are asked for once more, as
-their answer was lost, are told by their ids before they are compared.
+The owner of the delayed shard is the primary of all such jobs, so one member decides and there is no race. It compares
+the values of the arguments, not their encoded bytes, with a key function that is passed to the engine. A repeated
+enqueue is recognized by its job id before any comparison.
 
-Members of zhero 0.1.0 do not know `Replaced`: while one of them keeps a copy, a new job is put beside the one that
-waits. Where one of them is the owner, no jobs are compared.
+Members of zhero 0.1.0 do not understand `Replaced`. While such a member is a backup, a duplicate is enqueued beside the
+waiting job. While it is the owner, jobs are not deduplicated.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from ..schema.requests import Accepted, Refusal, Refused
 from ..schema.values import Header, JobId, State, UniqueKey, UniqueRule, after, job_text
 
 KeyOf = Callable[[str, bytes, UniqueRule], bytes]
-"""Task, encoded params of a job and the rule -> its `UniqueKey.key`."""
+"""A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""
 
 
 def none(task: str, params: bytes, rule: UniqueRule) -> bytes:
-    """Of an engine that can't read params: only equal bytes are the same."""
+    """Return a key for an engine that cannot decode arguments: only identical bytes are duplicates."""
     return task.encode() + b"\0" + params
 
 
 class Merged(NamedTuple):
-    """What is to be done about some new jobs.
+    """The result of deduplicating a batch of new jobs.
 
     Attributes:
-        jobs: which one each of them is, in their order.
-        puts: those that are new, with their headers.
-        replaced: those that were there, and get other params.
+        jobs: For each requested job, in order, the id of the job that represents it.
+        puts: The jobs that are not duplicates, with their headers.
+        replaced: The entries that give existing jobs new arguments.
     """
 
     jobs: list[JobId]
@@ -42,7 +42,7 @@ class Merged(NamedTuple):
     replaced: list[Replaced]
 
     def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
-        """The new ones are there together, or not at all."""
+        """Return the log entries to append. The new jobs form one atomic batch."""
         last = len(self.puts) - 1
         puts = [
             Put(header, [(job, params)], now_ms, due_at_ms, keyed, number < last)
@@ -51,7 +51,7 @@ class Merged(NamedTuple):
         return [*self.replaced, *puts]
 
     def answer(self, asked: list[tuple[JobId, bytes]]) -> Accepted:
-        """What whoever asked for these is told when there are copies."""
+        """Return the answer for the caller that requested these jobs."""
         return Accepted(self.jobs, any(job != given for job, (given, _) in zip(self.jobs, asked, strict=True)))
 
 
@@ -67,16 +67,17 @@ def merge(
     *,
     may_replace: bool,
 ) -> Merged | Refused:
-    """Decide what becomes of these jobs; nothing has happened yet.
+    """Decide which jobs are new and which are duplicates, without changing the shard.
 
     Args:
-        header: of them all, without a key.
-        new: those of them whose ids nobody knows.
-        may_replace: all members know `Replaced`.
+        header: The header of all the jobs, without a deduplication key.
+        new: The jobs whose ids the node has not seen before.
+        may_replace: Whether all backups understand `Replaced`.
     """
-    alike = {it.name: getattr(header, it.name) for it in fields(header)}  # `replace` would do this for each job
+    # Read the fields once; `replace` would do it for each job.
+    alike = {it.name: getattr(header, it.name) for it in fields(header)}
     alike["result_ttl_ms"] = max(header.result_ttl_ms, rule.per_ms)
-    of_batch: dict[bytes, JobId] = {}  # key -> the new job that has it
+    of_batch: dict[bytes, JobId] = {}  # The new job that has each key.
     puts: dict[JobId, tuple[Header, bytes]] = {}
     replaced: dict[JobId, Replaced] = {}
     meant: list[JobId] = []
@@ -104,14 +105,17 @@ def merge(
 
 
 def _there(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, may_replace: bool) -> JobId | None:
-    """The job that a new one counts as."""
+    """Return the existing job that a new job with this key would duplicate, or None."""
     if rule.then in ("keep", "raise"):
         return shard.unique.first(key) or shard.memory.same(key, now_ms)
     return shard.unique.waiting(key) if may_replace else None
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:
-    """When a job runs that is replaced now: as the new one would, but not before a wait after a failed run is over."""
+    """Return the due time of a replaced job.
+
+    It is the new job's due time, capped by `max_wait_ms`, but never before the end of a retry delay.
+    """
     record = shard.record_of(job)
     due_at_ms = after(now_ms, delay_ms) if delay_ms else 0
     if rule.max_wait_ms:

@@ -1,6 +1,6 @@
-"""What an engine writes, so that a restart finds it.
+"""The journal protocol: what the engine writes to disk so that a restart can restore its shards.
 
-The journal is one more follower of each shard: `writer.py` gives it the entries, and `compaction.py` replaces them
-from time to time by the state of the jobs that they were about. What is on a disk is decided here, so the simulator
-tries it, too.
+The journal acts as an additional backup of each shard. `writer.py` sends it the log entries, and `compaction.py`
+periodically replaces the entries with the state of the jobs that they changed. The core decides what is stored, so the
+simulator tests that too.
 """

@@ -1,17 +1,12 @@
-"""What a fold writes: the state of all jobs that have changed since the last one, in portions.
+"""Compaction: the chunks that hold the state of all jobs that changed since the last compaction.
 
-The journal keeps the portions of a shard in their order, and of a job the latest one that names it counts. So nothing
-there is ever looked for or changed: a job that has moved on is named again, one that is not there any more as gone. And
-the great mass of a backlog, jobs to which nothing has happened since they were put, is written by thousands at a time.
+Chunks are append-only. The newest chunk that mentions a job is authoritative, so a changed job is simply written again,
+and a finished job is listed as removed. Queued jobs, which make up most of a backlog, are written by the thousand.
 
-In time much of what the portions say is out of date. When that is more than what is live, all that is live is written
-once more, a share with each fold; then those from before are dropped. The share is measured by what has happened since
-the last fold, so no fold takes long, and the journal has at most some three times what is live. Those that were put
-last are written first: most of the others end before it is their turn. A process that ends meanwhile loses nothing but
-that work.
-
-State: what was touched since the last fold; what is still to be written once more. Bound: the live jobs of the shard,
-and what `JournalWriter` lets come together.
+Old chunks accumulate outdated state. When that exceeds the live data, a rewrite begins: each compaction also writes a
+share of all live jobs, and at the end the older chunks are deleted. The share is proportional to the activity since the
+last compaction, so no compaction takes long, and the journal holds at most about three times the live data. If the
+process stops during a rewrite, only the progress of the rewrite is lost.
 """
 
 from __future__ import annotations
@@ -52,32 +47,32 @@ from ..schema.records import HEAD, Chunk, Record, SpreadOut
 from ..schema.values import JobId, State, params_bytes, part_id
 
 PORTION_BYTES = 1024 * 1024
-"""About the size of a portion."""
+"""The approximate size of a chunk."""
 SLACK_BYTES = 8 * 1024 * 1024
-"""So much that is out of date is suffered however little is live."""
+"""The amount of outdated data that never triggers a rewrite, however little is live."""
 AGAIN_FACTOR = 2
-"""What is written once more with a fold, next to all else that it writes, and to the entries since the last one."""
+"""The size of a compaction's share of a rewrite, relative to its other output or to the entries that it replaces."""
 STEP_COUNT = 100
-"""Queued jobs that are looked up at once, and stand in one portion however large they are."""
+"""How many queued jobs are looked up together. They go into one chunk, however large they are."""
 QUEUED_BYTES = HEAD + 20
-"""About what a queued job takes besides its params."""
+"""The approximate size of a queued job without its arguments."""
 RECORD_BYTES = 500
-"""The same for one that has been claimed, or is a dead letter; with a traceback it is more."""
+"""The approximate size of a job record or a dead letter without its arguments and traceback."""
 
 
 _OF_SEVERAL = (Lent, Due, Returned, Cleared, Orphaned, Adopted, Moved)
 
 
 class Compaction:
-    """What is to be written of one shard at its next fold.
+    """The changes of one shard that its next compaction must write.
 
     Args:
-        number: of the next portion.
-        size: about how many bytes those before it have.
+        next_chunk: The number of the next chunk.
+        size: The approximate total size of the existing chunks, in bytes.
 
     Attributes:
-        bytes: about how many the entries since the last fold have.
-        needed: number of the first portion that is still needed.
+        bytes: The approximate size of the entries since the last compaction.
+        first_needed_chunk: The number of the first chunk that is still needed.
     """
 
     def __init__(self, number: int = 1, size: int = 0) -> None:
@@ -85,22 +80,22 @@ class Compaction:
         self.needed = 0
         self.bytes = 0
         self._size = size
-        self._ready: list[JobId] = []  # put since the last fold, and not touched before that
+        self._ready: list[JobId] = []  # Jobs enqueued since the last compaction that had not changed before.
         self._delayed: list[JobId] = []
-        self._changed: dict[JobId, None] = {}  # all others that were touched, and of those what was touched again
-        self._again: list[JobId] = []  # still to be written once more, the last one first
-        self._since = 0  # the first portion since that began; 0: it has not
-        self._size_before = 0  # of those before it
+        self._changed: dict[JobId, None] = {}  # All other changed jobs, and new jobs that changed again.
+        self._again: list[JobId] = []  # The jobs left to rewrite; taken from the end.
+        self._since = 0  # The first chunk of the current rewrite; 0 if there is none.
+        self._size_before = 0  # The size of the chunks from before the rewrite.
 
     @property
     def count(self) -> int:
-        """About how many jobs were touched."""
+        """The approximate number of changed jobs."""
         return max(len(self._ready) + len(self._delayed), len(self._changed))
 
-    # --- touching -------------------------------------------------------------------------------------------------
+    # --- tracking changes ---------------------------------------------------------------------------------------------
 
     def touch(self, entry: Entry, shard: Shard) -> None:
-        """Note which jobs an entry is about, and about how large it is."""
+        """Mark the jobs of an entry as changed, and add the entry's approximate size."""
         changed = self._changed
         self.bytes += 100
         if isinstance(entry, Put):
@@ -128,22 +123,23 @@ class Compaction:
         elif isinstance(entry, Rehomed | Rejoined):
             changed.update(dict.fromkeys([*shard.records, *shard.dead]))
         else:
-            assert_type(entry, Planned | PlanStopped)  # about no job; checkers find a new kind of entry here
+            # These change no job. The type checker reports any new entry type here.
+            assert_type(entry, Planned | PlanStopped)
 
     def touch_piece(self, piece: Chunk) -> None:
-        """The same for a piece of a snapshot."""
+        """Mark the jobs of a snapshot chunk as changed."""
         self._change_all(piece)
         self._put([job for job, _ in piece.ready], is_delayed=False)
         self._put([job for job, _ in piece.delayed], is_delayed=True)
 
     def _put(self, jobs: list[JobId], *, is_delayed: bool) -> None:
-        """No portion names them, but those that have been here before under the same id."""
+        """Track new jobs, except those whose id is already marked as changed and may appear in an earlier chunk."""
         if self._changed and not self._changed.keys().isdisjoint(jobs):
             jobs = [job for job in jobs if job not in self._changed]
         (self._delayed if is_delayed else self._ready).extend(jobs)
 
     def _change_all(self, chunk: Chunk) -> None:
-        """All but what is queued."""
+        """Mark all jobs of a chunk as changed, except the queued ones."""
         for record in (*chunk.records, *chunk.dead):
             self._changed[record.job] = None
             self.bytes += 200 + record.size
@@ -154,7 +150,7 @@ class Compaction:
         self.bytes += sum([25 + len(held) for _, held in (*chunk.ready, *chunk.delayed)])
 
     def forget_gone(self, shard: Shard) -> None:
-        """Leave out jobs that came and went since the last fold, where that is long ago: no portion names them."""
+        """Stop tracking jobs that were enqueued and have expired since the last compaction. No chunk mentions them."""
         came = {*self._ready, *self._delayed}
         gone = {job for job in came if job not in shard and job not in shard.memory}
         self._ready = [job for job in self._ready if job not in gone]
@@ -163,13 +159,13 @@ class Compaction:
             self._changed.pop(job, None)
         self.bytes = RECORD_BYTES * self.count
 
-    # --- folding --------------------------------------------------------------------------------------------------
+    # --- compacting ---------------------------------------------------------------------------------------------------
 
     def fold(self, shard: Shard) -> tuple[list[Portion], Chunk]:
-        """Begin anew.
+        """Build the chunks for all tracked changes, and reset the tracking.
 
         Returns:
-            The next portions; and how jobs have ended since the last fold.
+            The new chunks, and the results of the jobs that finished since the last compaction.
         """
         changed, ended = self._changed, Chunk()
         pages = _Pages(shard)
@@ -192,7 +188,7 @@ class Compaction:
         self._ready, self._delayed, self._changed, self.bytes = [], [], {}, 0
         self._size += pages.size
         self.number += len(pages.portions)
-        if not len(shard) and not shard.dead:  # so none of them is needed
+        if not len(shard) and not shard.dead:  # The shard is empty, so no chunk is needed.
             self._again, self._since, self._size, self.needed = [], 0, 0, self.number
             return [], ended
         if self._since and not self._again:
@@ -201,16 +197,17 @@ class Compaction:
         return pages.portions, ended
 
     def _write_again(self, shard: Shard, pages: _Pages) -> None:
-        """If it is time for that, a share of all that is live."""
+        """Start a rewrite if there is too much outdated data, and add the next share of live jobs."""
         queued = len(shard.ready) + len(shard.delayed)
         live = shard.bytes + QUEUED_BYTES * queued + RECORD_BYTES * (len(shard) - queued + len(shard.dead))
         if not self._since and self._size > 2 * live + SLACK_BYTES:
             self._again = [*shard.dead, *shard.live()]
             self._since, self._size_before = self.number, self._size
         if self._again:
-            pages.turn()  # it may name what this fold has named
+            pages.turn()  # A separate chunk, because the rewrite may repeat jobs of this compaction.
             most = pages.size + AGAIN_FACTOR * max(pages.size, self.bytes)
             while self._again and pages.size <= most:
+                # Take the newest jobs first: most of the older ones finish before the rewrite reaches them.
                 some = self._again[-STEP_COUNT:]
                 del self._again[-STEP_COUNT:]
                 for job in pages.add_queued(shard.delayed, pages.add_queued(shard.ready, some)):
@@ -218,7 +215,7 @@ class Compaction:
 
 
 class _Pages:
-    """Portions that are being filled. `size`: about how many bytes all of them have."""
+    """A builder that distributes jobs over chunks. `size` is the approximate total size of the chunks, in bytes."""
 
     def __init__(self, shard: Shard) -> None:
         self.portions: list[Portion] = []
@@ -229,7 +226,7 @@ class _Pages:
         self._gone: list[JobId] = []
 
     def turn(self) -> None:
-        """The next one begins."""
+        """Start a new chunk."""
         portion = Portion(Chunk(), [])
         self.portions.append(portion)
         self._chunk, self._gone = portion.chunk, portion.gone
@@ -241,7 +238,7 @@ class _Pages:
         self.size += size
 
     def add_queued(self, queue: dict[JobId, bytes], jobs: list[JobId]) -> list[JobId]:
-        """Those of these that are in that queue. Returns: the others."""
+        """Add those of the jobs that are in `queue`, and return the others."""
         found = [(job, held) for job, held in zip(jobs, map(queue.get, jobs), strict=True) if held is not None]
         if found:
             self._grow(sum([len(held) for _, held in found]) + 20 * len(found))
@@ -251,7 +248,7 @@ class _Pages:
         return [] if len(found) == len(jobs) else [job for job in jobs if job not in queue]
 
     def add(self, job: JobId) -> None:
-        """The state of a job, if it is there; an "all" job on its way comes by itself."""
+        """Add the state of a job if it is in the shard. Broadcasts and child jobs are left to `add_broadcast`."""
         shard = self._shard
         held, is_ready = shard.ready.get(job), True
         if held is None:
@@ -263,7 +260,8 @@ class _Pages:
             if record.parent or record.state is State.SPREAD:
                 return
             self._grow(RECORD_BYTES + record.size)
-            self._chunk.records.append(record if job in shard.claims else _still(record))  # that of a claim is new
+            # The record of a job in an in-flight batch is already a new object.
+            self._chunk.records.append(record if job in shard.claims else _still(record))
         elif (dead := shard.dead.get(job)) is not None:
             self._grow(RECORD_BYTES + dead.size)
             self._chunk.dead.append(replace(dead))
@@ -274,7 +272,7 @@ class _Pages:
             self._chunk.keyed.append(job)
 
     def add_spread(self, job: JobId) -> None:
-        """An "all" job on its way, with all its open parts: in one portion, as none of it has a meaning by itself."""
+        """Add a broadcast job and its unfinished child jobs to one chunk, because they are valid only together."""
         shard, parts = self._shard, self._shard.parts[job]
         records = [_still(shard.records[one]) for one in (job, *parts.open)]
         self._grow(sum([RECORD_BYTES + record.size for record in records]))
@@ -284,13 +282,13 @@ class _Pages:
             self._chunk.keyed.append(job)
 
     def add_gone(self, jobs: list[JobId]) -> None:
-        """They are not there any more."""
+        """List jobs as removed from the shard."""
         self._grow(17 * len(jobs))
         self._gone += jobs
 
 
 def _still(record: Record) -> Record:
-    """As it is now; that it has begun is no entry, and not kept."""
+    """Copy a record for storage. No entry records a start, so a running job is stored as assigned."""
     if record.state is State.RUNNING:
         return replace(record, state=State.LENT, started_at_ms=0)
     return replace(record)

@@ -1,21 +1,18 @@
-"""What has to survive the end of the process: the journal, as one more follower of each shard.
+"""The writer that sends the entries of all local shards and replicas to the journal.
 
-Whatever this node is home of or has a copy of has a shelf in the journal, if there is one (`journal.py`). Entries are
-collected where they are applied, and at the end of each input all of them leave as one `Persist` with a ticket. When
-the world says that the ticket is written, each shard learns how far the journal has it: `ShardLog.held` then counts the
-journal as a follower that nobody can do without, and a copy's receipt says no more than what its journal has.
+Each shard and each replica has one segment in the journal (see `schema/journal.py`). At the end of each input, all new
+entries leave as one `Persist` effect with a ticket. When the runtime confirms the ticket, each shard learns how far it
+is journaled. An entry is committed only once the journal has it, and a backup acknowledges only journaled entries.
 
-An entry is small, but there is one for each thing that happens; so from time to time a shard is *folded*: the state of
-all jobs that were touched since the last fold takes the place of the entries (`compaction.py`). A job that came and
-went in between is never written but as an entry and as an outcome. What comes as a snapshot is folded at once, piece by
-piece.
+Every change adds an entry, so the writer periodically compacts a segment: it replaces the entries with the state of the
+jobs that changed (`compaction.py`). Snapshot chunks are compacted as soon as they arrive.
 
-Where nobody has asked for a journal it may be *late* (`Limits.journal_wait_ms`): its disk is full, or something waits
-for longer than that. Nothing waits for it then, and nothing is written, only what was touched is remembered. Once it
-has all that it was given, and there is room, a fold of each shelf brings it up to date, and counts from then on.
+A journal that the user did not configure may fall behind (`Limits.journal_wait_ms`), because its disk is full or slow.
+The journal is then late: the node neither waits for it nor writes to it, and only tracks which jobs change. When the
+outstanding writes are done and the disk has space, a compaction of every segment brings the journal up to date.
 
-State: a shelf per shard, and for each what was touched since its last fold. Bound: twice `FOLD_COUNT` jobs, or what one
-input brings; `FOLD_BYTES` of entries. Where it is late: twice what is live and remembered.
+Per segment, the writer tracks at most twice `COMPACT_AFTER_COUNT` jobs (or those of one input) and
+`COMPACT_AFTER_BYTES` of entries. While the journal is late, the bound is twice the number of live jobs and results.
 """
 
 from __future__ import annotations
@@ -39,13 +36,13 @@ from ..schema.values import Pause, ShardId
 from .compaction import Compaction
 
 FOLD_COUNT = 20_000
-"""So many jobs are touched before a shard is folded: most of them have ended by then. It takes some 20 ms."""
+"""The number of changed jobs that triggers a compaction, which takes about 20 ms. Most have finished by then."""
 FOLD_BYTES = 8 * 1024 * 1024
-"""About so many bytes of entries, or a quarter of the shard's params."""
+"""The size of entries that triggers a compaction, or a quarter of the shard's arguments if that is larger."""
 NEXT = 0
-"""Stands for the ticket that is to come."""
+"""A placeholder for the ticket of the next write."""
 TAKEN_MAX_COUNT = 1_000
-"""Shards that a shard remembers to have taken in; the oldest makes room."""
+"""How many ids of imported shards a segment stores. The oldest is evicted."""
 
 
 @dataclass(slots=True)
@@ -56,16 +53,16 @@ class _Shelf:
     folding: Compaction = field(default_factory=Compaction)
     headers: int = 0
     taken: dict[ShardId, None] = field(default_factory=dict[ShardId, None])
-    looked_count: int = 0  # jobs that were touched, when those that have gone were last left out
+    looked_count: int = 0  # The number of changed jobs after the last pruning.
 
 
 class JournalWriter:
-    """Hands to the journal what happens, and learns what is written.
+    """The component that turns changes of shards and replicas into journal writes, and tracks their completion.
 
     Args:
-        parts_of: which other shards are part of one by now, as far as is known.
-        wait_ms: how long anything waits for the journal; 0: for as long as it takes.
-        is_on: whether there is a journal.
+        sources_of: Returns the shards that are known to have been merged into a shard.
+        wait_ms: How long to wait for a write before the journal counts as late; 0 means indefinitely.
+        is_enabled: Whether the node has a journal.
     """
 
     def __init__(
@@ -85,34 +82,36 @@ class JournalWriter:
         self._outbox = outbox
         self._parts_of = parts_of
         self.is_on = is_on
-        self.failed = False  # nothing is written any more
-        self._shelves: dict[int, _Shelf] = {}  # id of the shard or copy -> its shelf
+        self.failed = False  # A write has failed, and nothing is written any more.
+        self._shelves: dict[int, _Shelf] = {}  # Keyed by the `id()` of the shard log or replica.
         self._next = 1
         self._ticket = 0
-        self._under_way: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()  # ticket, since, what
+        # Unconfirmed writes: the ticket, the start time, and the last index written of each log.
+        self._under_way: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
         self._wait_ms = wait_ms
-        self._look_at_ms: int | None = None  # whether something waits for long
+        self._look_at_ms: int | None = None  # When to check for an overdue write.
         self._is_late = self._lacks_room = False
-        self._put_off: list[Step] = []  # what has happened to shelves meanwhile
-        self._has_all_with: int | None = None  # the ticket with which it has caught up
+        self._put_off: list[Step] = []  # Segment operations deferred while the journal is late.
+        self._has_all_with: int | None = None  # The ticket of the write that brings a late journal up to date.
         self._noted: tuple[int, ShardId | None, bool, list[Pause]] | None = None
-        self.before: Noted | None = None  # it counts as well until this process knows who is still there
+        # The metadata from before the restart. It is kept until this process knows which members still exist.
+        self.before: Noted | None = None
         if is_on:
             shards.keep_entries()
             replicas.keeps_entries = True
 
     @property
     def keeps(self) -> bool:
-        """Whether there is a journal, and all that is decided gets there."""
+        """Whether the node has a working journal that receives every entry."""
         return self.is_on and not self.failed and not self._is_late
 
     @property
     def takes_work(self) -> bool:
-        """Whether a node that is about to end leaves to it what it could still run, as another will be started."""
+        """Whether a stopping node may leave ready jobs in the journal, because the user configured it for restarts."""
         return self.keeps and not self._wait_ms
 
     def place(self, log: ShardLog | Replica, found: Shelf) -> None:
-        """That shard is on a shelf already: it was recovered from there."""
+        """Associate a recovered shard or replica with the segment that it was read from."""
         taken = dict.fromkeys(found.taken)
         folding = Compaction(found.portion, found.portions_bytes)
         shelf = _Shelf(found.shelf, log, found.shard_id, folding, len(found.chunk.headers), taken)
@@ -124,7 +123,7 @@ class JournalWriter:
     # --- writing --------------------------------------------------------------------------------------------------
 
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
-        """All that has happened since the last time goes to the journal. `delayed`: the delayed queue, as known."""
+        """Write all changes since the last flush. `delayed` is the id of the delayed shard, if known."""
         self._outbox.agenda.journal = False
         if not self.is_on or self.failed:
             return
@@ -166,11 +165,14 @@ class JournalWriter:
         return [*[(log, log.id) for log in self._shards], *[(replica, name) for name, replica in self._replicas]]
 
     def _with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
-        """While the cluster is steady each has its shelf, and nothing but entries happens to it."""
+        """Return the logs that have new entries. In a steady cluster, all have a segment and nothing else changes."""
         return [(shelf.log, shelf.name) for shelf in self._shelves.values() if shelf.log.kept_entries]
 
     def _clear(self, steps: list[Step]) -> None:
-        """Shards that are not here any more. A shelf holds its shard, so no other has the same `id`."""
+        """Delete the segments of shards that are no longer on this node.
+
+        A segment keeps its log alive, so no other object can have the same `id()`.
+        """
         here = {id(log) for log, _ in self._all()}
         for key in [key for key in self._shelves if key not in here]:
             steps.append(Cleared(self._shelves.pop(key).number))
@@ -183,6 +185,7 @@ class JournalWriter:
         return shelf
 
     def _note(self, delayed: ShardId | None, steps: list[Step]) -> None:
+        """Write the cluster metadata if it has changed."""
         pauses = self._roster.pauses.known
         known = (self._roster.view, delayed, self.before is None, pauses)
         if not self._roster.mine.joined or self._noted == known:
@@ -195,9 +198,10 @@ class JournalWriter:
         steps.append(Noted([*nodes], delayed, pauses))
 
     def _add(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[Step], now_ms: int) -> int | None:
-        """What is new of one shard. Returns: how far the journal will have it; None: as far as it had."""
+        """Write the new entries of one shard. Return the last index written, or None if it is unchanged."""
         if isinstance(log, Replica) and log.pieces:
-            return self._bring_up(shelf, log, steps, now_ms)  # entries that came with them have been applied
+            # Entries that arrived with the chunks are already applied, so the compaction includes them.
+            return self._bring_up(shelf, log, steps, now_ms)
         entries = log.kept_entries
         if not entries:
             return None
@@ -212,7 +216,7 @@ class JournalWriter:
         return log.shard.last
 
     def _bring_up(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[Step], now_ms: int) -> int | None:
-        """The same: all that has changed is written as it is now."""
+        """Write the current state of all changed jobs. Return the last index written, or None if not in sync."""
         _take_note(shelf, log)
         steps.append(self._fold(shelf, log, now_ms))
         batch = log.shard.batch
@@ -225,7 +229,7 @@ class JournalWriter:
         return log.shard.last
 
     def _remember(self, shelf: _Shelf, log: ShardLog | Replica) -> None:
-        """What has changed is written later."""
+        """Record which jobs have changed while the journal is late, so that a later compaction writes them."""
         _take_note(shelf, log)
         if shelf.folding.count > 2 * max(FOLD_COUNT, shelf.looked_count) and not log.shard.batch:
             shelf.folding.forget_gone(log.shard)
@@ -242,7 +246,8 @@ class JournalWriter:
         portions, ended = shelf.folding.fold(shard)
         first, headers = shelf.headers, shard.headers.from_number(shelf.headers)
         shelf.headers += len(headers)
-        shelf.taken.update(dict.fromkeys(self._parts_of(shelf.name)))  # a snapshot does not say what it is made of
+        # A snapshot does not list the shards that were merged into it.
+        shelf.taken.update(dict.fromkeys(self._parts_of(shelf.name)))
         is_whole = not isinstance(of, Replica) or of.is_whole
         forget_at_ms = max(
             [it.at_ms + it.ttl_ms for it in ended.ended] + [at_ms for _, at_ms in (*ended.ids, *ended.tombs)],
@@ -267,10 +272,10 @@ class JournalWriter:
             now_ms,
         )
 
-    # --- written --------------------------------------------------------------------------------------------------
+    # --- completed writes ---------------------------------------------------------------------------------------------
 
     def on_persisted(self, ticket: int) -> None:
-        """The journal has all up to that ticket."""
+        """Record that the journal has completed all writes up to `ticket`."""
         while self._under_way and self._under_way[0][0] <= ticket:
             for log, number in self._under_way.popleft()[2]:
                 if isinstance(log, Replica):
@@ -284,7 +289,7 @@ class JournalWriter:
             self._catch_up()
 
     def on_fault(self, fault: DiskFault, why: str) -> None:
-        """The journal can't write: it is no good any more, or it is full."""
+        """Handle a failed write: the journal is either broken or its disk is full."""
         if fault is DiskFault.FAILED:
             if self._wait_ms:
                 self._do_without(why)
@@ -299,21 +304,21 @@ class JournalWriter:
             self._outbox.tell(DiskFull(is_over=False))
 
     def on_room(self) -> None:
-        """It can write again."""
+        """Resume writing, because the disk has space again."""
         self._lacks_room = False
         self._catch_up()
         if self._replicas.disk_is_full:
             self._replicas.disk_is_full = False
             self._outbox.tell(DiskFull(is_over=True))
 
-    # --- late -----------------------------------------------------------------------------------------------------
+    # --- late journal -------------------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int | None:
-        """When to see whether something has waited for too long."""
+        """Return when to check for an overdue write."""
         return self._look_at_ms
 
     def tick(self, now_ms: int) -> None:
-        """See whether something has waited for too long: then nothing waits any more."""
+        """Mark the journal as late if a write has been outstanding for too long."""
         if self._look_at_ms is None or now_ms < self._look_at_ms:
             return
         self._look_at_ms = None
@@ -333,7 +338,7 @@ class JournalWriter:
             self._outbox.tell(JournalLate(is_over=not is_late))
 
     def _catch_up(self) -> None:
-        """Write again, if the journal has all that it was given."""
+        """Schedule the write that brings a late journal up to date, if it has no outstanding writes and has space."""
         if self._is_late and self._has_all_with is None and not (self._under_way or self._lacks_room):
             self._has_all_with = NEXT
             self._outbox.agenda.journal = True
@@ -347,25 +352,27 @@ class JournalWriter:
         self._outbox.tell(JournalLost(why))
 
     def taken(self) -> Iterator[tuple[ShardId, ShardId]]:
-        """Shards that are part of one that is on a shelf, each with that one."""
+        """Yield (source, destination) for every shard that was merged into a journaled shard."""
         for shelf in self._shelves.values():
             for source in shelf.taken:
                 yield source, shelf.name
 
     def check(self) -> None:
-        """Raises:
-        Bug: something is to be written, and would not be.
+        """Check that no change is left unwritten.
+
+        Raises:
+            Bug: Entries or shard changes were not flushed.
         """
         if not self.keeps or not self._shelves:
             return
         if any(log.kept_entries for log, _ in self._all()):
-            raise Bug("entries are left unwritten")
+            raise Bug("entries were not flushed to the journal")
         if {id(log): name for log, name in self._all()} != {key: it.name for key, it in self._shelves.items()}:
-            raise Bug("shards have come or gone, and the journal does not know")
+            raise Bug("the journal's segments do not match the local shards and replicas")
 
 
 def _take_note(shelf: _Shelf, log: ShardLog | Replica) -> None:
-    """What is new of a shard is written with its next fold."""
+    """Mark the jobs in a log's unwritten entries and chunks as changed, so that the next compaction writes them."""
     if isinstance(log, Replica):
         pieces, log.pieces = log.pieces, []
         for piece in pieces:

@@ -56,14 +56,14 @@ class Probe:
 
 @dataclass(slots=True)
 class Start:
-    """Start these runs. The runtime must call `Engine.started` and then `Engine.finished` for each."""
+    """Start these runs. The runtime must call `Engine.handle_started` and then `Engine.handle_finished` for each."""
 
     runs: list[Run]
 
 
 @dataclass(slots=True)
 class Stop:
-    """Stop a run if possible. The runtime must still call `Engine.finished` for it.
+    """Stop a run if possible. The runtime must still call `Engine.handle_finished` for it.
 
     Attributes:
         requeue: The job is not cancelled. The node is shutting down, and the report must be an `interrupted_report`.
@@ -85,7 +85,7 @@ class Reply:
 class Persist:
     """Write these operations to the journal atomically, in ticket order.
 
-    The runtime must then call `Engine.persisted` or `Engine.persist_failed`.
+    The runtime must then call `Engine.handle_persisted` or `Engine.handle_persist_failed`.
     """
 
     ticket: int
