@@ -1,1 +1,1 @@
-"""What a task is, and its jobs."""
+"""Task definitions, job handles, and the code that turns an enqueue into a request to the cluster."""

@@ -1,8 +1,9 @@
-"""The forms of definition besides the class: the decorator, and the origin's object or dict.
+"""The `@zhero.task` decorator, and `task_from`, which also accepts tasks defined as dicts or plain objects.
 
-The overloads say what a checker gets to know of a decorated function. Its form (`signature`) is told by the names of
-its parameters, here as there; a coroutine function's result is what it returns when awaited; with scope "all" a job
-results in the `Outcomes` of all members. In the origin's forms params are whatever the caller says.
+The overloads give type checkers the parameter and result types of a decorated function. Like `Signature`, they
+recognize a calling convention by the names of the first parameters. The result of a coroutine function is its awaited
+value, and the result with `scope="all"` is an `Outcomes`. The arguments of a function that takes one `params` dict are
+not type checked.
 """
 
 from __future__ import annotations
@@ -30,35 +31,35 @@ R = TypeVar("R")
 C_co = TypeVar("C_co", covariant=True)
 
 ORIGIN_FIELDS = ("name", "description", "scope", "frequency", "run")
-"""What a definition in the origin's form has to have."""
+"""The required fields of a task that is defined as a dict or a plain object."""
 
 
 class ParamsFunction(Protocol[C_co]):
-    """Takes the params as one dict."""
+    """A function that takes all arguments as one dict."""
 
     def __call__(self, params: dict[str, Any]) -> C_co: ...
 
 
 class OriginFunction(Protocol[C_co]):
-    """Takes the node, and the params as one dict."""
+    """A function that takes the node, and then all arguments as one dict."""
 
     def __call__(self, api: Never, params: dict[str, Any]) -> C_co: ...
 
 
 class ApiFunction(Protocol[P, C_co]):
-    """Takes the node, then its params one by one."""
+    """A function that takes the node, and then named parameters."""
 
     def __call__(self, api: Never, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
 
 
 class MethodFunction(Protocol[P, C_co]):
-    """Takes the object that it is called on, then its params one by one."""
+    """A method that takes `self`, and then named parameters."""
 
     def __call__(_protocol, self: Any, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
 
 
 class TaskOptions(TypedDict, total=False):
-    """The options of the decorator but `scope`, which decides on a type; `Task` says what they mean."""
+    """The decorator's options, which `Task` documents. `scope` is separate, because it changes the result type."""
 
     name: str
     description: str
@@ -92,7 +93,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class _Options:
-    """What was said so far; the same object is the decorator."""
+    """The base of the decorator objects. It holds the options collected so far."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         self._given = given
@@ -101,13 +102,15 @@ class _Options:
         is_of_class = isinstance(given, classmethod)
         function = cast("Any", given)
         if isinstance(function, type):
-            raise TaskInvalid(f"class {function.__qualname__}: a task in class form derives from zhero.Task instead")
+            raise TaskInvalid(
+                f"class {function.__qualname__}: @zhero.task cannot decorate a class; subclass zhero.Task"
+            )
         if isinstance(function, Task):
-            raise TaskInvalid(f"task {function.name}: it is a task already")
+            raise TaskInvalid(f"task {function.name}: already a task; apply @zhero.task only once")
         if isinstance(given, staticmethod):
             function = function.__func__
         if not callable(function) and not is_of_class:
-            raise TaskInvalid(f"zhero.task decorates a function, not {function!r}; options are given by name")
+            raise TaskInvalid(f"zhero.task decorates a function, not {function!r}; pass options as keyword arguments")
         named = getattr(function, "__name__", "<function>")
         place = f"task {self._given.get('name', named)}"
         fields = _respelt(self._given, options.NAMES, place)
@@ -121,7 +124,7 @@ class _Options:
 
 
 class TaskDecoratorOnAll(_Options):
-    """`@zhero.task(scope="all", ...)`"""
+    """The type of `zhero.task(scope="all", ...)`, whose tasks have an `Outcomes` as their result."""
 
     @overload
     def __call__(self, function: OriginFunction[Async[R]], /) -> FunctionTask[..., ..., Async[R], Outcomes[R]]: ...
@@ -152,12 +155,22 @@ class TaskDecoratorOnAll(_Options):
 
 
 class TaskDecorator(_Options):
-    """`@zhero.task` or `@zhero.task(retries=5, ...)`: make a function a task; it stays callable as it was.
+    """Turn a function into a task. The function can still be called directly.
 
-    Options are those of `Task`; the name is the function's, if none is given.
+    Use the decorator with or without options. `zhero.Task` documents the options. The task's name defaults to the
+    function's name.
+
+    Example:
+        ```python
+        @zhero.task(retries=5, timeout=30)
+        async def send_email(to: str, subject: str = "hi") -> None: ...
+
+        job = await send_email.enqueue("ann@example.com")
+        ```
 
     Raises:
-        TaskInvalid: naming the task and the field; an unknown option with the nearest known one.
+        TaskInvalid: An option is unknown or invalid, or the function cannot be a task. The message names the task and
+            the option, and suggests a correction for a misspelled option.
     """
 
     @overload
@@ -188,7 +201,7 @@ class TaskDecorator(_Options):
         if not given and len(function) == 1:
             return self._decorate(function[0])
         if function:
-            raise TaskInvalid("zhero.task takes a function, or options by name, and not both")
+            raise TaskInvalid("zhero.task takes either a function or keyword options, not both")
         return TaskDecorator({**self._given, **given})
 
 
@@ -196,17 +209,17 @@ task = TaskDecorator({})
 
 
 def task_from(definition: object) -> Task:
-    """A task from whatever form it is defined in.
+    """Return the `Task` for a definition in any supported form.
 
     Args:
-        definition: a task, a class of tasks, or, as the origin had it, a dict or an object with `name`, `description`,
-            `scope`, `frequency` and `run`.
+        definition: A task, a subclass of `Task`, or a dict or object with the fields `name`, `description`, `scope`,
+            `frequency` and `run`. A dict or object may also have any other option of `Task`.
 
     Raises:
-        TaskInvalid: naming the task and the field that is missing, unknown or wrong.
+        TaskInvalid: A field is missing, unknown or invalid. The message names the task and the field.
     """
     if isinstance(definition, MethodType):
-        # Since Python 3.13 a classmethod above its task gives this, and not the task of the class.
+        # Since Python 3.13, `@classmethod` above `@zhero.task` yields a bound method instead of the task.
         function: Any = definition.__func__
         if issubclass(type(function), MethodTask):
             return cast("Task", function.__get__(definition.__self__))
@@ -215,19 +228,21 @@ def task_from(definition: object) -> Task:
     if isinstance(definition, type):
         if issubclass(definition, Task):
             return _made(definition)
-        raise TaskInvalid(f"class {definition.__qualname__}: a task in class form derives from zhero.Task")
+        raise TaskInvalid(f"class {definition.__qualname__}: a task class must subclass zhero.Task")
     if isinstance(definition, Mapping):
         return _from_fields(cast("Mapping[str, Any]", definition))
     if callable(definition) and not hasattr(definition, "run"):
-        raise TaskInvalid(f"{definition!r} is no task; decorate it with @zhero.task")
+        raise TaskInvalid(f"{definition!r} is not a task; decorate it with @zhero.task")
     return _from_fields(_fields_of(definition))
 
 
 def _made(definition: type[Task]) -> Task:
     try:
         return definition()
-    except TypeError as error:  # its own __init__ needs to be told something
-        raise TaskInvalid(f"class {definition.__qualname__}: can't be made without arguments: {error}") from error
+    except TypeError as error:  # the class's own __init__ requires arguments
+        raise TaskInvalid(
+            f"class {definition.__qualname__}: cannot be instantiated without arguments: {error}"
+        ) from error
 
 
 def _from_fields(given: Mapping[str, Any]) -> Task:
@@ -238,13 +253,13 @@ def _from_fields(given: Mapping[str, Any]) -> Task:
         raise TaskInvalid(f"{place}: {missing} is missing")
     function = fields.pop("run")
     if not callable(function):
-        raise TaskInvalid(f"{place}: run={function!r}: give a function")
+        raise TaskInvalid(f"{place}: run={function!r}: expected a function")
     made: FunctionTask[..., ..., Any, Any] = FunctionTask(function, fields, place)
     return made
 
 
 def _fields_of(definition: object) -> dict[str, Any]:
-    """The options among an object's attributes; it may have others, if none looks like a misspelt option."""
+    """Return the task options among an object's attributes. Ignore others, unless they look like typos of options."""
     fields: dict[str, Any] = {}
     for word in dir(definition):
         if word.startswith("_"):

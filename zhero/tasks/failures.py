@@ -1,7 +1,7 @@
-"""What becomes of a job whose task raised something: `retry_on` and `discard_on`.
+"""The `retry_on` and `discard_on` options, which decide whether a failed job may run again.
 
-The exception is judged where it was raised, be it on the loop, in a thread or in a child process, for only its text
-goes further. What a task raises to say it itself (`Retry`, `Snooze`, `Discard`) counts whatever the options say.
+An exception is classified where it is raised (on the event loop, in a thread or in a child process), because only its
+text is passed on from there.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ Call = Callable[[dict[str, Any]], Any]
 
 
 def judged(call: Call, definition: Definition) -> Call:
-    """The same call, which raises `Final` where the job is not to run again."""
+    """Wrap `call` so that it raises `Final` for exceptions after which the job must not run again."""
     retry_on, discard_on = definition.retry_on, definition.discard_on
     if retry_on is None and not discard_on:
         return call
 
     def judge(error: Exception) -> BaseException:
+        # `Retry`, `Snooze` and `Discard` are explicit decisions of the task, so they override the options.
         if isinstance(error, Signal):
             return error
         if isinstance(error, discard_on):

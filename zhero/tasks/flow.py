@@ -1,16 +1,11 @@
-"""Workflows: jobs that need the results of others, enqueued as a whole.
+"""Workflows: graphs of jobs in which some jobs depend on the results of others.
 
-    flow = zhero.Flow("invoice 17")
-    pages = flow.add(split, "17.pdf")          # stands for what split returns
-    texts = flow.map(read_page, pages)         # one job for each page; stands for the list of what they return
-    flow.add(store, texts, retries=3)
-    job = await flow.enqueue()
+A `Flow` collects steps in memory and sends them all in one call. The cluster accepts all steps or none; see
+`core/dispatch/flows.py` for how it runs them.
 
-What is passed on is the graph: no names have to match. To checkers `add` returns what the task does, so a param takes
-it if it takes that result; at runtime it is a `FlowStep`. A task that returns nothing has no result to pass on, so
-there checkers see the `FlowStep`, and its `then`.
-
-Nothing is sent before `enqueue`. The cluster takes all of it or nothing, see `core/dispatch/flows.py`.
+For type checkers, `Flow.add` returns the task's result type, so that passing the result to another step is type
+checked. At runtime it returns a `FlowStep`. A task that returns None has no result to pass on, so for such a task type
+checkers see the `FlowStep` and its `then` method.
 """
 
 from __future__ import annotations
@@ -38,12 +33,12 @@ RunOn = Literal["succeeded", "ended"]
 
 
 class FlowStep:
-    """A step of a flow, and in the params of others its result.
+    """A step of a workflow. Pass it as an argument to another step, where it is replaced by this step's result.
 
     Attributes:
-        flow: of which it is.
-        place: of all its steps, in the order in which they were added, from 0.
-        task: name of its task.
+        flow: The workflow that contains the step.
+        place: The zero-based position of the step, in the order in which the steps were added.
+        task: The name of the step's task.
     """
 
     __slots__ = ("flow", "place", "task")
@@ -57,17 +52,32 @@ class FlowStep:
         return f"<step {self.place + 1} of {self.flow!r}: {self.task}>"
 
     def __iter__(self) -> NoReturn:
-        raise TypeError(f"{self!r} has no result yet: `flow.map(task, it)` runs a task for each element")
+        raise TypeError(f"{self!r} has no result yet: use `flow.map(task, step)` to run a task for each element")
 
     def then(self, *steps: Any) -> None:
-        """Have these begin only after this one, though they need nothing of it."""
+        """Make the given steps start only after this step, without passing them its result.
+
+        Args:
+            *steps: Values returned by `add` or `map` of the same workflow.
+        """
         for step in steps:
             self.flow.then(self, step)
 
 
 @dataclass(slots=True)
 class _Made:
-    """A step as it was added. `given`: param -> the steps whose results it is, and whether they are a list."""
+    """A step that has been added to a workflow but not yet encoded.
+
+    Attributes:
+        task: The name of the task.
+        local_task: The task object, or None if the task was given by name.
+        params: The arguments that are plain values.
+        inputs: For each argument that comes from other steps, their indexes and whether they form a list.
+        after: The indexes of the steps that must finish first.
+        each: For a step from `Flow.map`, the parameter that receives each element. Otherwise empty.
+        always: Whether the step runs even if an earlier step fails.
+        retries: Overrides the task's `retries`.
+    """
 
     task: str
     found: Task | None
@@ -80,16 +90,32 @@ class _Made:
 
 
 class Flow:
-    """A workflow.
+    """A workflow: a set of jobs that depend on one another and are enqueued together.
+
+    Passing the return value of `add` or `map` as an argument to another step creates a dependency. Nothing is sent to
+    the cluster before `enqueue`.
+
+    Example:
+        ```python
+        flow = zhero.Flow("invoice 17")
+        pages = flow.add(split, "17.pdf")   # placeholder for the result of split
+        texts = flow.map(read_page, pages)  # one job for each page
+        flow.add(store, texts, retries=3)
+        job = await flow.enqueue()
+        ```
 
     Args:
-        name: for people.
-        id: the application's own name for the job that stands for the flow: the same twice is one flow.
+        name: A display name.
+        id: An idempotency key that becomes the id of the workflow's job. Enqueueing twice with the same id creates one
+            workflow.
+
+    Raises:
+        ParamsInvalid: `name` or `id` is empty or is not a string.
     """
 
     def __init__(self, name: str, *, id: str | None = None) -> None:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise ParamsInvalid(f"Flow({name!r}): give it a name, which people are shown")
+            raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name
         self._options = NO_OPTIONS.given(id=id)
         self._steps: list[_Made] = []
@@ -99,7 +125,7 @@ class Flow:
         return f"<Flow {self.name!r}>"
 
     def on(self, node: Channel) -> Self:
-        """The flow, to be enqueued through that node or client."""
+        """Return a copy of the workflow that is enqueued through the given node or client. Both share their steps."""
         twin = object.__new__(type(self))
         twin.__dict__.update(self.__dict__)
         twin._hub = node
@@ -124,21 +150,28 @@ class Flow:
     @overload
     def add(self, task: str, **kwargs: Any) -> Any: ...
     def add(self, task: Any, *args: Any, **kwargs: Any) -> Any:
-        """A job, with what it needs of others.
+        """Add a step that runs one job.
+
+        Two keyword arguments configure the step instead of being passed to the task:
+
+        - `retries` overrides the task's number of retries.
+        - `run_on` is "succeeded" (the default) to run the step only if its dependencies succeed, or "ended" to run it
+          in any case. After a failure, an "ended" step runs after all other steps and receives None for each missing
+          result.
 
         Args:
-            task: or its name. What `Task.options` said holds for the job, but `id`, `run_at` and `unique`.
-            args, kwargs: the params, as the function takes them. What `add` and `map` have returned stands for a
-                result, also in a list of such.
-            retries: how many runs may follow a failed first one, in place of what the task says.
-            run_on: "succeeded": it runs when what it needs has succeeded; "ended": whatever has become of that. Where
-                something has failed it runs after all else, and is given None for a result that there is not.
+            task: A task or its name. Options set with `Task.options` apply to the job, but `id`, `run_at` and `unique`
+                are not allowed.
+            *args: Positional arguments for the task. A value returned by `add` or `map`, or a list of such values, is
+                replaced by the corresponding results.
+            **kwargs: Keyword arguments for the task, with the same replacement.
 
         Returns:
-            What stands for the result of the job.
+            A placeholder (`FlowStep`) for the result of the job.
 
         Raises:
-            ParamsInvalid: the params do not fit the function, or can't be sent.
+            ParamsInvalid: The arguments do not match the task or cannot be encoded.
+            TaskInvalid: `task` is neither a task nor a name.
         """
         retries, run_on = kwargs.pop("retries", None), kwargs.pop("run_on", "succeeded")
         return self._add(task, args, kwargs, "", retries, run_on)
@@ -148,20 +181,21 @@ class Flow:
     @overload
     def map(self, task: Task | str, *items: Any, **kwargs: Any) -> Any: ...
     def map(self, task: Task | str, *items: Any, retries: int | None = None, **kwargs: Any) -> Any:
-        """A job for each element of a result that is a list.
+        """Add a step that runs one job for each element of a list that earlier steps produce.
 
         Args:
-            task: or its name.
-            items: what stands for the list, or a list of what stands for its elements; each job gets an element as its
-                first param. Of a task that is given by its name, name the param: `flow.map("read_page", page=pages)`.
-            retries: as that of `add`.
-            kwargs: other params, the same for each job.
+            task: A task or its name.
+            *items: The placeholder of a list, or a list of placeholders. Each job receives one element as its first
+                argument. If the task is given by name, pass the list as a keyword argument instead:
+                `flow.map("read_page", page=pages)`.
+            retries: Overrides the task's number of retries.
+            **kwargs: Other arguments, which every job receives.
 
         Returns:
-            What stands for the list of their results, in the order of the elements.
+            A placeholder for the list of results, in the order of the elements.
 
         Raises:
-            ParamsInvalid: as `add`.
+            ParamsInvalid: There is not exactly one list, or the arguments do not match the task.
         """
         name = task if isinstance(task, str) else task.name
         results = {key: value for key, value in kwargs.items() if _results(value)}
@@ -170,21 +204,29 @@ class Flow:
         elif not items and len(results) == 1:
             (each,) = results
         else:
-            raise ParamsInvalid(f"task {name}: flow.map takes one list: its job runs for each element of that")
+            raise ParamsInvalid(f"task {name}: flow.map takes exactly one list, and runs a job for each element")
         if items and not _results(items[0]):
             raise ParamsInvalid(
-                f"task {name}: flow.map takes what flow.add has returned; for a list that is there already: "
-                f"[flow.add({name}, it) for it in items], which stands for the list of results"
+                f"task {name}: flow.map takes a value returned by flow.add; for an existing list, write "
+                f"[flow.add({name}, item) for item in items], which other steps receive as a list of results"
             )
         return self._add(task, items, kwargs, each, retries, "succeeded")
 
     def then(self, first: Any, second: Any) -> None:
-        """Have one step begin only after another one, though it needs nothing of it."""
+        """Make one step start only after another, without passing it the result.
+
+        Args:
+            first: The step that must finish first, as returned by `add` or `map`.
+            second: The step that waits.
+
+        Raises:
+            ParamsInvalid: An argument is not a step of this workflow.
+        """
         self._steps[self._place_of(second)].after.add(self._place_of(first))
 
     def _place_of(self, step: object) -> int:
         if not isinstance(step, FlowStep) or step.flow._steps is not self._steps:
-            raise ParamsInvalid(f"{step!r} is no step of {self!r}: give what its add() or map() has returned")
+            raise ParamsInvalid(f"{step!r} is not a step of {self!r}: pass a value returned by its add() or map()")
         return step.place
 
     def _add(
@@ -197,15 +239,15 @@ class Flow:
         run_on: RunOn,
     ) -> FlowStep:
         if not isinstance(task, Task | str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise TaskInvalid(f"{task!r} is no task: give one, or its name")
+            raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
         name = task if isinstance(task, str) else task.name
         if run_on not in ("succeeded", "ended"):
-            raise ParamsInvalid(f'task {name}: run_on={run_on!r}: "succeeded" or "ended"')
+            raise ParamsInvalid(f'task {name}: run_on={run_on!r}: expected "succeeded" or "ended"')
         if retries is not None:
             retries = options.read("retries", retries, f"step {name} of {self!r}")
         if isinstance(task, str):
             if args:
-                raise ParamsInvalid(f"task {name}: by its name its params are given by name, too")
+                raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
             given = {key: found for key, value in kwargs.items() if (found := _results(value))}
             params: Mapping[str, Any] = {key: value for key, value in kwargs.items() if key not in given}
         else:
@@ -215,7 +257,7 @@ class Flow:
             _check_options(task)
         strange = next((it for steps, _ in given.values() for it in steps if it.flow._steps is not self._steps), None)
         if strange is not None:
-            raise ParamsInvalid(f"task {name}: {strange!r} is of another flow")
+            raise ParamsInvalid(f"task {name}: {strange!r} belongs to another flow")
         places = {key: ([it.place for it in steps], is_list) for key, (steps, is_list) in given.items()}
         needs = {place for steps, _ in places.values() for place in steps}
         known = None if isinstance(task, str) else task
@@ -225,23 +267,28 @@ class Flow:
     # --- enqueue --------------------------------------------------------------------------------------------------
 
     async def enqueue(self) -> Job[Any]:
-        """Hand all of it to the cluster; it is accepted when this returns, as a whole or not at all.
+        """Enqueue the workflow and wait until the cluster has accepted it. Either all steps are accepted or none is.
 
         Returns:
-            The job that stands for the flow. Its result is that of the last step that was added, those that run on
-            "ended" apart. It fails when a step has failed for good, and names that; others that do not need it go on.
+            A handle to the job that represents the workflow. Its result is the result of the last step added, not
+            counting steps with `run_on="ended"`. If a step fails permanently, the job fails and names that step; steps
+            that do not depend on the failed step still run.
 
         Raises:
-            ParamsInvalid: steps wait for one another, there are too many, or one can't be like that.
-            TaskNotFound: nobody has a task of such a name.
-            NotBound, QueueFull, NotRunning, NotAccepted: as `Task.enqueue`.
+            ParamsInvalid: The workflow is empty, has a dependency cycle, has too many steps, or has an invalid step.
+            TaskNotFound: No node has the task of a step.
+            ZheroError: Any other error that `Task.enqueue` raises.
         """
         node = self._hub or node_for(repr(self), "flow.on(node).enqueue()")
         call = self._call(node)
         return self._typed(Job.accepted(node, call, await ask_to_enqueue(node, call)))
 
     def enqueue_soon(self) -> Job[Any]:
-        """The same from any thread, without waiting; `Job.wait_accepted` says how that went."""
+        """Enqueue the workflow without waiting for the cluster to accept it. Safe to call from any thread.
+
+        Returns:
+            A handle to the job that represents the workflow. Its `wait_accepted` raises any later refusal.
+        """
         node = self._hub or node_for(repr(self), "flow.on(node).enqueue()")
         call = self._call(node)
         with enqueuing(call, node.around) if node.around else nullcontext():
@@ -257,15 +304,15 @@ class Flow:
         return job
 
     def _last(self) -> int:
-        """The step whose result is that of the flow."""
+        """Return the index of the step whose result is the result of the workflow."""
         places = [place for place, it in enumerate(self._steps) if not it.always]
         return places[-1] if places else len(self._steps) - 1
 
     def _call(self, node: Channel) -> Enqueue:
         if not self._steps:
-            raise ParamsInvalid(f"{self!r} has no steps: flow.add(task, ...) adds one")
+            raise ParamsInvalid(f"{self!r} has no steps: add one with flow.add(task, ...)")
         if len(self._steps) > STEPS_MAX_COUNT:
-            raise ParamsInvalid(f"{self!r} has {len(self._steps)} steps, {STEPS_MAX_COUNT} are allowed")
+            raise ParamsInvalid(f"{self!r} has {len(self._steps)} steps, but the maximum is {STEPS_MAX_COUNT}")
         order = list(self._in_order())
         number_of = {place: number for number, place in enumerate(order, 1)}
         key = self._options.key
@@ -280,10 +327,10 @@ class Flow:
         )
 
     def _in_order(self) -> Iterator[int]:
-        """Each step after those that it needs; else as they were added.
+        """Yield the step indexes so that each follows its dependencies, and otherwise in the order of addition.
 
         Raises:
-            ParamsInvalid: some wait for one another.
+            ParamsInvalid: The dependencies form a cycle.
         """
         needs = [set(it.after) for it in self._steps]
         needed: dict[int, list[int]] = {}
@@ -303,11 +350,11 @@ class Flow:
                     heappush(ready, waiting)
         if left:
             names = ", ".join([f"{self._steps[place].task} (step {place + 1})" for place in sorted(left)[:5]])
-            raise ParamsInvalid(f"{self!r}: these would wait for one another: {names}")
+            raise ParamsInvalid(f"{self!r}: a dependency cycle blocks these steps: {names}")
 
 
 def _results(value: object) -> tuple[list[FlowStep], bool] | None:
-    """The steps whose results a param is, and whether it is a list of them; None: it is a value."""
+    """Return the steps that an argument refers to and whether they form a list, or None for a plain value."""
     if isinstance(value, FlowStep):
         return [value], False
     if not isinstance(value, list | tuple):
@@ -315,19 +362,17 @@ def _results(value: object) -> tuple[list[FlowStep], bool] | None:
     several = cast("Sequence[object]", value)
     steps = [it for it in several if isinstance(it, FlowStep)]
     if steps and len(steps) < len(several):
-        raise ParamsInvalid(f"{steps[0]!r} stands in a list with values: a list is one of results alone, or of values")
+        raise ParamsInvalid(f"{steps[0]!r} is in a list with plain values: a list must hold only steps or only values")
     return (steps, True) if steps else None
 
 
 def _check_options(task: Task) -> None:
-    """Raises:
-    ParamsInvalid: an option makes no sense for a step.
-    """
+    """Raise `ParamsInvalid` if the task has a job option that a workflow step does not support."""
     given = internals(task).job_options
     said = {"id": given.key, "run_at": given.run_at_ms, "unique": given.unique}
     wrong = next((name for name, value in said.items() if value is not None), None)
     if wrong is not None:
-        raise ParamsInvalid(f"task {task.name}: a step of a flow runs when others have ended: leave {wrong} out")
+        raise ParamsInvalid(f"task {task.name}: a step of a flow does not support the option {wrong}: remove it")
 
 
 def _new(node: Channel, made: _Made, number: int, number_of: Mapping[int, int]) -> NewStep:

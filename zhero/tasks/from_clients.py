@@ -1,6 +1,7 @@
-"""Calls with params that another process has made: they are checked against the tasks here before anything is queued.
+"""Validation of calls from clients against the tasks of this node, before anything is queued.
 
-What somebody has typed in a shell becomes what the annotations of the task say.
+A client may know a task only by name, so it cannot check the arguments itself. Arguments from the command line are also
+parsed here, according to the task's annotations.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from .task import Task, internals
 
 
 def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
-    """The call as it is to be carried out. Of a task that is not here only its members can say more.
+    """Validate a client's call, and return it with its command-line arguments parsed.
+
+    Arguments for a task that this node does not have cannot be checked here, and pass through unchanged.
 
     Raises:
-        ParamsInvalid: the params do not fit the task.
+        ParamsInvalid: The arguments do not match the task.
     """
     task = tasks.get(call.task)
     for new in call.steps if isinstance(call, Enqueue) else ():
@@ -70,5 +73,5 @@ def _jobs(call: Enqueue, task: Task | None) -> Enqueue:
 def _table_of(encoded: bytes) -> dict[str, Any]:
     params = decode(encoded)
     if not isinstance(params, dict):
-        raise ParamsInvalid("params must be a table of names")
+        raise ParamsInvalid("the arguments must be a mapping of names to values")
     return cast("dict[str, Any]", params)

@@ -20,13 +20,13 @@ from ..core.limits import NAME_MAX_LENGTH
 from ..errors import ConfigError
 
 MAINS = ("__main__", "__mp_main__")
-"""The program itself, also as child processes of `multiprocessing` have it."""
+"""The names of the main module, in the program itself and in child processes of `multiprocessing`."""
 LOADED = "zhero_tasks_"
-"""What names begin with that the loader gives to files which the program has no name for."""
+"""The prefix of the module names that the loader generates for files that have no importable name."""
 
 
 def function_name(function: object) -> str:
-    """Module and name of a function or class."""
+    """Return "module:qualified_name" for a function or class."""
     module = getattr(function, "__module__", None) or type(function).__module__
     name = getattr(function, "__qualname__", None) or type(function).__qualname__
     if module in MAINS or module.startswith(LOADED):

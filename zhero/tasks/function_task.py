@@ -1,18 +1,22 @@
-"""Tasks that are made of a function, which stays in every respect what it was.
+"""Tasks that are created from a function or a method.
 
-`send_email("ann")` is a call as ever. Whoever asks (`inspect`, `unittest.mock`, a framework that awaits coroutine
-functions and calls others in a thread) is told what the function would tell. It is pickled by its name, as functions
-are, so it can be given to a pool of processes.
+Such a task still behaves like its function. It can be called directly, and `inspect`, `unittest.mock` and frameworks
+that detect coroutine functions see the function's attributes. It is pickled by name, so it can be passed to a process
+pool.
 
-A function that was written in a class and takes `self` is a method: on an object it is a task of that object, and its
-params are those after `self`. Each process makes such objects of its own, and gives their tasks to its node:
+A decorated method becomes a task when it is accessed on an object, and its parameters are those after `self`. Each
+process creates its own object and passes the bound task to its node:
 
-    class Mailer:                                         mailer = Mailer("smtp.example.com")
-        @zhero.task                                       async with zhero.Node(tasks=[mailer.send]):
-        async def send(self, to: str) -> None: ...            await mailer.send.enqueue("ann@example.com")
+    class Mailer:
+        @zhero.task
+        async def send(self, to: str) -> None: ...
 
-Types: `FunctionTask` has the parameters of the call (Q) and those of the params (P), what the function returns (C) and
-what a job of it results in (R).
+    mailer = Mailer("smtp.example.com")
+    async with zhero.Node(tasks=[mailer.send]):
+        await mailer.send.enqueue("ann@example.com")
+
+The type parameters of `FunctionTask` are the parameters of a direct call (Q), the parameters of `enqueue` (P), the
+function's return type (C) and the job's result type (R).
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class _OfFunction:
-    """An attribute that the function has, if it has it."""
+    """A descriptor that reads the attribute of the same name from the wrapped function."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -51,15 +55,15 @@ class _OfFunction:
 
 
 class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
-    """A task made of a function, which can be called as before.
+    """A task created from a function. Calling the task calls the function.
 
     Args:
-        function: what it does.
-        fields: its options, in our spelling.
-        place: what errors call it.
+        function: The function that jobs run.
+        fields: The task's options, under their snake_case names.
+        label: How error messages refer to the task.
     """
 
-    # By these `inspect` knows a function.
+    # `inspect` treats an object with these attributes as a function.
     __code__ = _OfFunction()
     __defaults__ = _OfFunction()
     __kwdefaults__ = _OfFunction()
@@ -71,25 +75,25 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
     __wrapped__: Callable[..., Any]
 
     _original: Self | None = None
-    """Of a twin that `options` or `on` made: the task that the module has."""
+    """The task from which `options` or `on` made this copy, or None if this is not a copy."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         return object.__new__(cls)
 
     def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], place: str) -> None:
         definition = options.define(fields, place)
-        self.__name__ = definition.spec.name  # of a partial, which has none
+        self.__name__ = definition.spec.name  # a `partial` has no name of its own
         functools.update_wrapper(self, function)
         for field, value in fields.items():
             setattr(self, field, value)
         self._set_up(definition, function, function, place)
 
     def __call__(self, *args: Q.args, **kwargs: Q.kwargs) -> C_co:
-        """Call the function, as if it were no task."""
+        """Call the function directly, without creating a job."""
         return cast("C_co", self._function(*args, **kwargs))
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """By name, as functions are pickled. What `on` chose stays behind: a node can't leave its process."""
+        """Pickle the task by name, like a function. The node chosen with `on` is dropped: it cannot be pickled."""
         if self._original is not None:
             return self._with_job_options, (self._original, replace(self._job_options, around=()))
         if inspect.ismethod(self._function):
@@ -97,16 +101,20 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return self.__qualname__
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
-        """Run it inline: here and now, on a round-tripped copy of the params, with the node where it takes one.
+        """Run the task inline, without a queue, and return what the function returns.
+
+        The arguments are encoded and decoded first, so the function receives what it would receive in a queued job. If
+        the function takes `api`, it receives the node.
 
         Raises:
-            ParamsInvalid: the params do not fit the function, or can't be sent.
-            NotBound: it takes the node, and there is none or more than one; choose with `on`.
+            ParamsInvalid: The arguments do not match the function or cannot be encoded.
+            NotBound: The function takes `api`, but no node is running or several are. Choose one with `on`.
         """
         return cast("C_co", self._inline(*args, **kwargs))
 
     if TYPE_CHECKING:
-        # The base reads the types off `run`, here they are parameters of the class: checkers can't see it is the same.
+        # The base class infers these types from `run`, whereas this class has them as type parameters. Type checkers
+        # cannot see that the two are equivalent.
         async def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
         async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]: ...
         def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
@@ -124,10 +132,10 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
 
 
 class MethodTask(FunctionTask[Q, P, C_co, R_co]):
-    """A method in its class, which has no object yet: as an attribute of one it is a `FunctionTask`.
+    """A decorated method that is not bound to an object. Accessing it on an object returns a `FunctionTask`.
 
     Args:
-        function: a function whose first parameter is the object, or a `classmethod`.
+        function: A function whose first parameter is the object, or a `classmethod`.
     """
 
     def __init__(self, function: Any, fields: Mapping[str, Any], place: str) -> None:
@@ -150,14 +158,14 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
         return task
 
     def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
-        # Any object will do to see what a bound method takes.
+        # Bind to an arbitrary object, to obtain the signature of the bound method.
         super()._set_up(definition, MethodType(function, self), home, place)
         self._function = function
         self._signature_of_object, self._signature = self._signature, _NoObject(self.name, function.__qualname__)
 
 
 class _NoObject(Signature):
-    """That of a method without an object: nothing fits."""
+    """The signature of an unbound method task. Every use raises `TaskInvalid` with instructions."""
 
     __slots__ = ("_why",)
 
@@ -165,8 +173,8 @@ class _NoObject(Signature):
         self.takes_api = self.takes_dict = False
         owner, _, name = method.rpartition(".")
         self._why = (
-            f"task {task}: {method} is a method, and needs an object: make one, as in `it = {owner}(...)`, "
-            f"and use `it.{name}`, also in the tasks of a node (of a classmethod: put @zhero.task above @classmethod)"
+            f"task {task}: {method} is a method and needs an object: create one, as in `obj = {owner}(...)`, and use "
+            f"`obj.{name}`, also in the node's tasks (for a classmethod, put @zhero.task above @classmethod)"
         )
 
     def check(self, task: str, params: Mapping[str, Any]) -> NoReturn:

@@ -1,17 +1,17 @@
-"""What can be told of a function without calling it: whether it is a coroutine function, and what it takes.
+"""Introspection of task functions: whether they are coroutine functions, and which parameters they take.
 
-Other decorators may stand between `@zhero.task` and the function. Most of them take `*args, **kwargs` and pass them on,
-so what has to be given is what the function takes. But some give it an argument of their own, a database session for
-example, and some take one away. Python does not say so anywhere, and the params of a job are checked before it is
-queued. So the code of such a decorator is read for the few forms in which this is written:
+Other decorators may be applied between `@zhero.task` and the function. Most of them forward `*args, **kwargs`
+unchanged. But some inject an argument, such as a database session, and some consume one. Python does not expose this,
+yet the arguments of a job must be checked before it is queued. This module therefore searches the decorator's source
+code for these patterns:
 
-    function(session, *args, **kwargs)              the first argument is given, and can't be passed
-    function(*args, session=session, **kwargs)      `session` is given, and can't be passed
-    kwargs["session"] = ...                         `session` is given, and may be passed
-    kwargs.pop("tenant")                            `tenant` may be passed, whatever the function takes
-    args[0]                                         it needs arguments by position, where they can be given so
+    function(session, *args, **kwargs)          injects the first argument; callers cannot pass it
+    function(*args, session=session, **kwargs)  injects `session`; callers cannot pass it
+    kwargs["session"] = ...                     supplies `session`; callers may also pass it
+    kwargs.pop("tenant")                        consumes `tenant`; callers may pass it
+    args[0]                                     needs arguments to be passed by position where possible
 
-A decorator whose source is not at hand, or that does it in another way, is taken for one that passes all on as it is.
+A decorator that has no source code, or uses another pattern, is assumed to forward all arguments unchanged.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from ..core.lazy_dataclass import dataclass
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _RECEIVERS = frozenset({"self", "cls", "_self", "_cls", "this", "_"})
-"""How the first parameter of a method is called."""
+"""Names that identify the first parameter of a method as its receiver."""
 
 AnyFunction = Callable[..., Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """What a function takes, decorators included.
+    """The parameters that a function accepts, taking its decorators into account.
 
     Attributes:
-        parameters: what can be given, in the order of the positions.
-        by_position: whether arguments have to be given by position where they can be.
+        parameters: The parameters that a caller can pass, in positional order.
+        by_position: Whether arguments must be passed by position where possible.
     """
 
     parameters: list[Parameter]
@@ -49,10 +49,10 @@ class Form:
 
 
 def form_of(function: AnyFunction) -> Form:
-    """What a function takes.
+    """Return the parameters that a function accepts, taking its decorators into account.
 
     Raises:
-        TypeError, ValueError: Python can't say.
+        TypeError, ValueError: `inspect` cannot determine the signature.
     """
     if inspect.ismethod(function):
         form = form_of(function.__func__)
@@ -62,7 +62,7 @@ def form_of(function: AnyFunction) -> Form:
         return Form(list(inspect.signature(function).parameters.values()))
     try:
         own = list(inspect.signature(function, follow_wrapped=False).parameters.values())
-    except ValueError:  # one that is written in C, as that of functools.cache
+    except ValueError:  # a wrapper written in C, such as that of functools.cache
         return form_of(inner)
     if not {it.kind for it in own} & {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}:
         return Form(own)
@@ -70,30 +70,30 @@ def form_of(function: AnyFunction) -> Form:
 
 
 def is_coroutine_function(function: AnyFunction) -> bool:
-    """Whether a call of it returns an awaitable, as far as it says so itself."""
-    called = getattr(function, "__call__", None)  # noqa: B004  # of an object that is used as a function
+    """Return whether the outermost callable is declared or marked as a coroutine function."""
+    called = getattr(function, "__call__", None)  # noqa: B004  # for callable objects
     return _is_marked(function) or _is_marked(called)
 
 
 def wraps_coroutine_function(function: AnyFunction) -> bool:
-    """Whether there is a coroutine function below its decorators, so that it may return an awaitable, too."""
+    """Return whether the function, or any function that it wraps, is a coroutine function."""
     return any(is_coroutine_function(it) for it in _chain(function))
 
 
 def is_generator_function(function: AnyFunction) -> bool:
-    """Whether a call of it does nothing but make an iterator."""
+    """Return whether the callable is a generator function or an async generator function."""
     called = getattr(function, "__call__", None)  # noqa: B004
     kinds = (inspect.isgeneratorfunction, inspect.isasyncgenfunction)
     return any(kind(it) for kind in kinds for it in (function, called))
 
 
 def summary_of(function: AnyFunction) -> str:
-    """The first line of its docstring; a partial has that of its function."""
+    """Return the first line of the docstring. For a `partial`, use the docstring of its function."""
     return (inspect.getdoc(_without_partial(function)) or "").partition("\n")[0]
 
 
 def code_of(function: AnyFunction) -> AnyFunction:
-    """What holds the code that a call runs: of a partial its function, of an object its `__call__`."""
+    """Return the function whose code a call runs: the function of a `partial`, or the `__call__` of an object."""
     function = _without_partial(function)
     if not hasattr(function, "__code__"):
         return type(function).__call__
@@ -101,7 +101,7 @@ def code_of(function: AnyFunction) -> AnyFunction:
 
 
 def is_method(function: AnyFunction) -> bool:
-    """Whether it was written in a class, and its first parameter is the object it is called on."""
+    """Return whether the function is an unbound method: defined in a class, with a receiver as its first parameter."""
     place = getattr(function, "__qualname__", "").rpartition(".")[0]
     if not place or place.endswith("<locals>") or inspect.ismethod(function):
         return False
@@ -116,13 +116,13 @@ def _without_partial(function: AnyFunction) -> AnyFunction:
 
 
 def _is_marked(function: Any) -> bool:
-    if sys.version_info < (3, 12):  # there a mark of asyncio's says what `inspect.markcoroutinefunction` does now
+    if sys.version_info < (3, 12):  # before `inspect.markcoroutinefunction`, only asyncio recognized marked functions
         return asyncio.iscoroutinefunction(function)  # pyright: ignore[reportDeprecated]  # since 3.14
     return inspect.iscoroutinefunction(function)
 
 
 def _chain(function: AnyFunction) -> Iterator[AnyFunction]:
-    """The function, what it wraps, and so on."""
+    """Yield the function, then the function that it wraps, and so on."""
     seen: set[int] = set()
     following: Any = function
     while following is not None and id(following) not in seen:
@@ -135,19 +135,19 @@ def _takes_positions(parameters: list[Parameter]) -> bool:
     return bool(parameters) and parameters[0].kind in _POSITIONAL
 
 
-# --- decorators that pass arguments on ----------------------------------------------------------------------------
+# --- decorators that forward arguments --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class _Decorator:
-    """What a decorator does with the arguments that it passes on.
+    """The effect of a decorator on the arguments that it forwards.
 
     Attributes:
-        first_count: how many first arguments it gives itself.
-        fixed: names of arguments that it always gives itself.
-        offered: names of arguments that it may give itself.
-        taken: names of arguments that it looks at.
-        by_position: whether it looks at arguments by their position.
+        injected_count: The number of leading positional arguments that the decorator supplies.
+        injected: Keyword arguments that the decorator always supplies.
+        defaulted: Keyword arguments that the decorator may supply.
+        consumed: Keyword arguments that the decorator reads.
+        by_position: Whether the decorator reads arguments by position.
     """
 
     first_count: int = 0
@@ -158,7 +158,7 @@ class _Decorator:
 
     @classmethod
     def read(cls, function: AnyFunction, inner: AnyFunction) -> _Decorator:
-        """Read the code of a decorator's function, which wraps `inner`."""
+        """Analyze the source code of `function`, a decorator's wrapper around `inner`."""
         holder = code_of(function)
         code = getattr(holder, "__code__", None)
         if not isinstance(code, CodeType):
@@ -166,7 +166,8 @@ class _Decorator:
         try:
             source = inspect.getsource(code)
             tree = ast.parse(f"if True:\n{source}" if source[:1].isspace() else source)
-        except (OSError, SyntaxError, ValueError):  # a shell has no source; of a lambda there is part of a line
+        # interactive code has no source, and a lambda's source may not parse
+        except (OSError, SyntaxError, ValueError):
             return cls()
         found = next((it for it in ast.walk(tree) if isinstance(it, ast.FunctionDef | ast.AsyncFunctionDef)), None)
         if found is None:
@@ -175,7 +176,7 @@ class _Decorator:
 
 
 class _Reader:
-    """Reads the function that a decorator puts in the place of another."""
+    """An analyzer of the syntax tree of a decorator's wrapper function."""
 
     def __init__(
         self,
@@ -219,7 +220,7 @@ class _Reader:
     def _is_inner(self, called: ast.expr) -> bool:
         if isinstance(called, ast.Name):
             return self._names.get(called.id) is self._inner
-        # A decorator that is a class keeps the function in an attribute.
+        # A class-based decorator stores the function in an attribute.
         return isinstance(called, ast.Attribute) and getattr(self._function, called.attr, None) is self._inner
 
 
@@ -232,7 +233,7 @@ def _texts(nodes: list[ast.expr]) -> set[str]:
 
 
 def _through(own: list[Parameter], decorator: _Decorator, inner: Form) -> Form:
-    """What can be given to a decorator that takes `own`, and passes the rest on to what takes `inner`."""
+    """Return the parameters that callers can pass to a wrapper that forwards its other arguments to `inner`."""
     kinds = {it.kind for it in own}
     named = [it for it in own if it.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)]
     names = {it.name for it in named}

@@ -1,14 +1,8 @@
-"""Handles of jobs, and how a call for a job is made.
+"""Job handles, per-job options, and the functions that enqueue jobs.
 
-A *channel* is what takes the calls: a node, or a client of one. Here params become bytes (once, a snapshot of that
-moment), units become whole milliseconds, a refusal becomes the error that it means, and an outcome a value or the
-exception that ended the job.
-
-`run_at` becomes a span at this door, on this process's clock: spans travel, instants do not. Every rounding is upward,
-so nothing is early.
-
-A job has ended for its caller when `result()` returns or raises; the job itself never notices who waits. Waiting inside
-another job gives that one's slot back meanwhile (`Channel.waiting`), so `workers=1` can't deadlock.
+A *channel* is a node or a client: an object that accepts calls and returns their replies. This module encodes a job's
+arguments once, at the time of the call, and sends the enqueue through a channel. It turns a refusal into an exception,
+and the outcome of a job into a return value or an exception.
 """
 
 from __future__ import annotations
@@ -57,91 +51,97 @@ R_co = TypeVar("R_co", covariant=True)
 
 BATCH_MAX_COUNT = Limits().batch_max_count
 FOLLOW_S = 0.3
-"""So often it is looked how a job is that somebody follows."""
+"""The interval at which `Job.follow` polls the job."""
 
 
 class Channel(ABC):
-    """What takes the calls of this process: a node, or a client. `zhero.hub` is the rest of both."""
+    """The interface through which this process sends calls to the cluster. `Node` and `Client` implement it."""
 
     payload_max_bytes: int = Limits().payload_max_bytes
-    """The largest encoded params of one job."""
+    """The maximum size of one job's encoded arguments."""
     around: tuple[Middleware, ...] = ()
-    """What is around each enqueue, whatever its task."""
+    """The middleware that wraps every enqueue through this channel."""
     ids: Iterator[JobId]
-    """For new jobs; from any thread, never the same twice."""
+    """A thread-safe source of unique ids for new jobs."""
 
     def __init__(self) -> None:
         self.renew_ids()
 
     @abstractmethod
     async def ask(self, call: Call) -> Answer:
-        """Put a call, and wait for its answer.
+        """Send a call and wait for its reply.
 
         Raises:
-            NotRunning, NotReached: there is nobody to answer.
+            NotRunning: The node is not running, or the client is not open.
+            NotReached: No node replied.
         """
         ...
 
     @abstractmethod
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """The same from any thread, without waiting."""
+        """Send a call from any thread, and return a future of its reply."""
         ...
 
     def renew_ids(self) -> None:
-        """Make ids of jobs from a new random origin: what a process had before it was forked, its children have too."""
+        """Restart `ids` at a random value, so that a forked child does not repeat the ids of its parent."""
         first = IdSource(int.from_bytes(os.urandom(8))).take()
-        self.ids = cast("Iterator[JobId]", itertools.count(first))  # a step of it is atomic, so it needs no lock
+        self.ids = cast("Iterator[JobId]", itertools.count(first))  # `next` on a count is atomic, so no lock is needed.
 
     def take_ids(self, count: int) -> list[JobId]:
-        """So many of `ids`."""
+        """Return `count` new job ids."""
         return [*itertools.islice(self.ids, count)]
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
-        """Around a wait for another job: the slot of the job that waits is another's meanwhile."""
+        """Return a context manager that frees the current job's slot while the job waits for another job.
+
+        Without this, a node with `workers=1` would deadlock.
+        """
         return nullcontext()
 
     def waiting_sync(self) -> AbstractContextManager[None]:
-        """The same for a job in a thread."""
+        """Return a context manager that frees the current job's slot while its thread waits for another job."""
         return nullcontext()
 
     def wait(self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
-        """Block this thread until that has a result."""
+        """Block the calling thread until the future completes, and return its result."""
         return future.result(timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, R]) -> R:
-        """Block this thread, in which no loop runs, until a coroutine about this channel has ended."""
-        loop = asyncio.new_event_loop()  # not `asyncio.run`, which takes away the loop that the thread may have set
+        """Run a coroutine that uses this channel, and return its result. Call this in a thread with no event loop."""
+        loop = asyncio.new_event_loop()  # `asyncio.run` would unset a loop that the thread may have set
         try:
             return loop.run_until_complete(question)
         finally:
             loop.close()
 
     def wall_ms(self) -> float:
-        """Ms since the epoch, by the clock that spans are counted on."""
+        """Return the time, in milliseconds since the Unix epoch, against which `run_at` is converted to a delay."""
         return time.time_ns() / 1_000_000
 
     def time_of_day_ms(self) -> int:
-        """The same for schedules: a test may have moved it along."""
+        """Return the time that schedules use, in milliseconds since the Unix epoch. A `TestNode` can advance it."""
         return int(self.wall_ms())
 
 
-# --- options of one job -------------------------------------------------------------------------------------------
+# --- per-job options --------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class JobOptions:
-    """When and how a job is to run; None: not said.
+    """The options of one job. None means that an option is not set.
 
     Attributes:
-        run_in_ms: a span from its enqueueing.
-        run_at_ms: an instant, ms since the epoch; not together with `run_in_ms`.
-        key: an id of the caller's own.
-        function: what is meant by the name of the task; empty: any function that has it.
-        typed: name -> text of params that were typed in a shell.
-        job: its id, if that was taken before (`Channel.take_ids`).
-        unique: which others count as the same; None: as its task says.
-        around: what the task has around each enqueue.
-        definition: the caller's version of the task, see `Enqueue.definition`.
+        run_in_ms: The delay after the enqueue.
+        run_at_ms: The earliest start, in milliseconds since the Unix epoch. Cannot be combined with `run_in_ms`.
+        priority: Overrides the task's priority.
+        key: The id chosen by the caller.
+        announce: Overrides the task's `announce` option.
+        function: The function that the caller means by the task name. If empty, any task with that name matches.
+        typed: The raw text of arguments that came from the command line, by name.
+        job: The job id, if it was reserved earlier with `Channel.take_ids`.
+        unique: Overrides the task's deduplication rule.
+        around: The task's enqueue middleware.
+        definition: The caller's version of the task; see `Enqueue.definition`.
     """
 
     run_in_ms: int | None = None
@@ -158,7 +158,7 @@ class JobOptions:
 
     @property
     def of_task(self) -> JobOptions:
-        """What holds for each job of the task, whatever `options` said."""
+        """The options that apply to every job of the task, without those set by `Task.options`."""
         said = (
             self.run_in_ms,
             self.run_at_ms,
@@ -182,21 +182,14 @@ class JobOptions:
         id: str | None = None,
         announce: bool | None = None,
     ) -> JobOptions:
-        """These options with others in place of what is said anew.
-
-        Args:
-            run_in: seconds or a timedelta from now.
-            run_at: ms since the Unix epoch or an aware datetime; past: now.
-            priority: -100..100; higher runs first.
-            id: the caller's own name for the job: the same twice is one job.
-            announce: whether its start and end are logged.
+        """Return these options, overridden by the arguments that are not None. `Task.options` describes them.
 
         Raises:
-            ParamsInvalid: naming the option.
+            ParamsInvalid: An option is invalid. The message names it.
         """
         if run_in is None and run_at is None and priority is None and id is None and announce is None:
             return self
-        made = JobOptions(  # not `replace`, which would cost as much as the rest of an enqueue
+        made = JobOptions(  # `replace` would cost as much as the rest of an enqueue
             self.run_in_ms if run_in is None else _read("run_in", options.wait_ms, run_in),
             self.run_at_ms if run_at is None else _read("run_at", options.instant_ms, run_at),
             self.priority if priority is None else _read("priority", options.priority, priority),
@@ -205,14 +198,17 @@ class JobOptions:
             *(self.function, self.typed, self.job, self.unique, self.around, self.definition),
         )
         if made.run_in_ms is not None and made.run_at_ms is not None:
-            raise ParamsInvalid("run_in and run_at are both given: when is the job to run?")
+            raise ParamsInvalid("run_in and run_at cannot be combined: pass only one of them")
         return made
 
     def delay_ms(self, wall_ms: float) -> int:
-        """The span from now until it may run; 0: at once.
+        """Return the delay until the job may start, or 0 if it may start immediately.
+
+        `run_at` is converted on the caller's clock, because the clocks of other hosts may differ. The delay is rounded
+        up, so that a job never starts early.
 
         Raises:
-            ParamsInvalid: `run_at` is more than ten years off, or in another unit than milliseconds.
+            ParamsInvalid: `run_at` is more than ten years away, or does not appear to be in milliseconds.
         """
         if self.run_at_ms is None:
             return self.run_in_ms or 0
@@ -234,22 +230,22 @@ def _read(field: str, reader: Callable[[object], Any], value: object) -> Any:
 
 def _key(value: object) -> str:
     if not isinstance(value, str) or not value:
-        raise ValueError("give a text that is not empty")
+        raise ValueError("expected a non-empty string")
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise ValueError("text with lone surrogates can't be an id") from None
+        raise ValueError("an id cannot contain lone surrogates") from None
     return value
 
 
-# --- calls --------------------------------------------------------------------------------------------------------
+# --- enqueueing -------------------------------------------------------------------------------------------------------
 
 
 def encode_params(channel: Channel, task: str, params: Mapping[str, Any]) -> bytes:
-    """The params of a job as they travel.
+    """Encode the arguments of one job.
 
     Raises:
-        ParamsInvalid: one can't be sent, or all together are too large.
+        ParamsInvalid: An argument cannot be encoded, or the encoded arguments are too large.
     """
     try:
         data = encode(params, "params")
@@ -273,24 +269,24 @@ def _encode_batch(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]
 
 def _too_large(channel: Channel, task: str, data: bytes) -> ParamsInvalid:
     return ParamsInvalid(
-        f"task {task}: the params are {len(data)} bytes when encoded, more than the {channel.payload_max_bytes} "
-        "allowed (max_payload): store what is large, and pass its place"
+        f"task {task}: the arguments are {len(data)} bytes when encoded, more than the {channel.payload_max_bytes} "
+        "allowed (max_payload): store large data elsewhere and pass its key"
     )
 
 
 def build_enqueue(channel: Channel, task: str, batch: Sequence[Mapping[str, Any]], job_options: JobOptions) -> Enqueue:
-    """The call that enqueues one job for each of these params, of which there is one at least.
+    """Build the call that enqueues one job for each dict of arguments in `batch`, which must not be empty.
 
     Raises:
-        ParamsInvalid: params can't be sent, there are too many, or one id is to name several jobs.
+        ParamsInvalid: The arguments cannot be encoded, the batch is too large, or one id is given for several jobs.
     """
     if len(batch) > BATCH_MAX_COUNT:
-        allowed = f"{len(batch)} jobs at once, {BATCH_MAX_COUNT} are allowed"
-        raise ParamsInvalid(f"task {task}: {allowed}: make several calls")
+        allowed = f"the batch has {len(batch)} jobs, but the maximum is {BATCH_MAX_COUNT}"
+        raise ParamsInvalid(f"task {task}: {allowed}: split it into several calls")
     first, *others = _encode_batch(channel, task, batch)
     if others and job_options.key is not None:
         raise ParamsInvalid(
-            f"task {task}: the id {job_options.key!r} names one job, and {len(batch)} are to be enqueued"
+            f"task {task}: the id {job_options.key!r} identifies one job, but the batch has {len(batch)}"
         )
     call = _call_of(channel, task, first, job_options)
     call.jobs += zip(channel.take_ids(len(others)), others, strict=True)
@@ -319,15 +315,13 @@ def _call_of(channel: Channel, task: str, data: bytes, job_options: JobOptions) 
 async def enqueue_all(
     channel: Channel, task: str, batch: Sequence[Mapping[str, Any]], job_options: JobOptions = NO_OPTIONS
 ) -> list[Job[Any]]:
-    """Enqueue one job for each of these params, all or none.
+    """Enqueue one job for each dict of arguments in `batch`. Either all jobs are enqueued or none is.
 
     Returns:
-        Their handles, in the order of the params; all are accepted.
+        The handles of the accepted jobs, in the order of `batch`.
 
     Raises:
-        ParamsInvalid: before anything is queued.
-        TaskNotFound, AlreadyQueued, QueueFull, NotRunning: nothing was enqueued.
-        NotAccepted: they are held, and may run.
+        ZheroError: One of the errors that `Task.enqueue` lists.
     """
     if not batch:
         return []
@@ -345,20 +339,20 @@ async def enqueue_all(
 async def enqueue_typed(
     channel: Channel, task: str, params: Mapping[str, Any], texts: dict[str, str], job_options: JobOptions
 ) -> Job[Any]:
-    """Enqueue a job with params of which some were typed in a shell: name -> text."""
+    """Enqueue a job with `params` and with `texts`, the raw text of arguments from the command line."""
     guesses = {name: guessed(text) for name, text in texts.items()}
-    options = replace(job_options, typed=texts)  # also if empty: it marks the other params as JSON
+    options = replace(job_options, typed=texts)  # even an empty `typed` marks the other arguments as JSON
     (job,) = await enqueue_all(channel, task, [{**params, **guesses}], options)
     return job
 
 
 async def enqueue_encoded(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
-    """The same for one job whose params are encoded already."""
+    """Enqueue one job whose arguments are already encoded, and wait until it is accepted."""
     call = _call_of(channel, task, data, job_options)
     has_around = channel.around or job_options.around
     answer = await (ask_to_enqueue(channel, call, job_options) if has_around else channel.ask(call))
     job = call.jobs[0][0]
-    if type(answer) is Accepted and not answer.existed and answer.jobs == [job]:  # as it was asked for
+    if type(answer) is Accepted and not answer.existed and answer.jobs == [job]:  # fast path: a new job
         return Job(channel, task, job, None, call.key)
     return Job.accepted(channel, call, _accepted(answer, call))
 
@@ -368,8 +362,10 @@ def enqueue_soon(
 ) -> Job[Any]:
     """Enqueue a job from any thread, without waiting until it is accepted.
 
+    A later refusal is logged, and `Job.wait_accepted` raises it.
+
     Raises:
-        ParamsInvalid: before anything is queued. What is refused later is raised by `Job.wait_accepted` and logged.
+        ParamsInvalid: The arguments cannot be encoded or are too large.
     """
     return enqueue_encoded_soon(channel, task, encode_params(channel, task, params), job_options)
 
@@ -384,10 +380,10 @@ def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: 
 
 
 async def ask_to_enqueue(channel: Channel, call: Enqueue, job_options: JobOptions = NO_OPTIONS) -> Accepted:
-    """Put a call that enqueues, with all that is around it.
+    """Send an enqueue call inside the enqueue middleware, and return the acceptance.
 
     Raises:
-        TaskNotFound, AlreadyQueued, QueueFull, ParamsInvalid, NotRunning, NotAccepted: as `enqueue_all`.
+        ZheroError: One of the errors that `Task.enqueue` lists.
     """
     if not (channel.around or job_options.around):
         return _accepted(await channel.ask(call), call)
@@ -404,21 +400,24 @@ def _accepted(answer: Answer, call: Enqueue) -> Accepted:
 def _unexpected(answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
     if isinstance(answer, Refused):
         return error_of(answer, jobs)
-    return Bug(f"an answer that nobody asked for: {type(answer).__name__}")
+    return Bug(f"unexpected reply: {type(answer).__name__}")
 
 
 # --- handles ------------------------------------------------------------------------------------------------------
 
 
 class Job(Generic[R_co]):
-    """A job that was enqueued. The handle holds nothing of it but its id.
+    """A handle to an enqueued job, with which you can wait for the result, inspect the job or cancel it.
+
+    `enqueue` returns a `Job`; do not create one yourself. The handle stores only the job's id. Dropping the handle, or
+    cancelling a wait for the result, does not affect the job.
 
     Attributes:
-        task: name of its task.
-        load: makes what the task is annotated with of what was sent of its result; None: it is that.
-        existed: whether there was this job before: one with this id (`options(id=...)`), or one that counts as the same
-            (`unique`). Its params hold, and it may have ended. Of a job of `enqueue_soon` it is known when that is
-            accepted.
+        task: The name of the job's task.
+        load: A function that converts the decoded result to the task's return type, or None if no conversion is needed.
+        existed: Whether the enqueue found an existing job with the same id (`options(id=...)`) or a duplicate
+            (`unique`). The existing job may have other arguments, and may already have finished. After `enqueue_soon`,
+            this attribute is set once the job is accepted.
     """
 
     __slots__ = ("_channel", "_id", "_key", "_pending", "existed", "load", "task")
@@ -443,7 +442,7 @@ class Job(Generic[R_co]):
 
     @classmethod
     def accepted(cls, channel: Channel, call: Enqueue, answer: Accepted) -> Job[Any]:
-        """The one job of a call, which was accepted."""
+        """Return the handle of the single job that `call` enqueued and `answer` accepted."""
         job = cls(channel, call.task, call.jobs[0][0], None, call.key)
         job._take_acceptance(answer)
         return job
@@ -453,25 +452,29 @@ class Job(Generic[R_co]):
 
     @property
     def id(self) -> str:
-        """The id that the application gave it (`options(id=...)`), else 32 hexadecimal digits."""
+        """The job's id: the one chosen with `options(id=...)`, or else 32 hexadecimal digits."""
         return shown_id(self._id, self._key)
 
     async def result(self, timeout: float | None = None) -> R_co:
-        """Wait until the job has ended.
+        """Wait until the job finishes, and return its result.
+
+        A job that waits for another job frees its worker slot during the wait.
 
         Args:
-            timeout: seconds to wait at most; None: as long as it takes.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Returns:
-            What the task returned; for scope "all" the `Outcomes`.
+            The task's return value, or an `Outcomes` if the task has `scope="all"`.
 
         Raises:
-            JobFailed: it ended without a result; which of its subclasses says how. It has the remote traceback.
-            JobNotFound: it ended longer ago than its result is kept.
-            TimeoutError: it has not ended in time. The job goes on.
-            Exception: for a job of `enqueue_soon` also as `wait_accepted`.
+            JobFailed: The job finished without a result. The subclass gives the reason, and `remote_traceback` has the
+                task's traceback.
+            JobNotFound: The job finished, and its result has expired (`result_ttl`).
+            TimeoutError: The job did not finish in time. It is not cancelled.
+            ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
-        if timeout is None and self._pending is None and RUNNING.get(None) is None:  # no timer, no slot to give back
+        # fast path: no timer, and no slot to free
+        if timeout is None and self._pending is None and RUNNING.get(None) is None:
             return self._value_of(await self._channel.ask(AwaitResult(self._id)))
         return self._value_of(await self._ended(timeout))
 
@@ -480,28 +483,33 @@ class Job(Generic[R_co]):
     @overload
     async def outcomes(self: Job[R], timeout: float | None = None) -> Outcomes[R]: ...
     async def outcomes(self, timeout: float | None = None) -> Outcomes[Any]:
-        """Wait until a job of scope "all" has ended at each member.
+        """Wait until a broadcast job (`scope="all"`) has finished on every node.
 
         Args:
-            timeout: seconds to wait at most; None: as long as it takes.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The result or error of each node.
 
         Raises:
-            TaskInvalid: the job is of scope "any".
-            JobNotFound, TimeoutError: as `result`.
+            TaskInvalid: The task has `scope="any"`.
+            JobNotFound: The job finished, and its result has expired (`result_ttl`).
+            TimeoutError: The job did not finish in time. It is not cancelled.
         """
         ended = await self._ended(timeout)
         if ended.parts is None:
-            raise TaskInvalid(f'task {self.task} has scope "any": its jobs have one result, and no outcomes')
+            raise TaskInvalid(f'task {self.task} has scope "any": use result() instead of outcomes()')
         return Outcomes.of(ended.parts, self.id, self.task, self.load)
 
     async def cancel(self) -> bool:
-        """Do not run it (any more).
+        """Cancel the job.
 
         Returns:
-            True if it will not run, or was stopped; False if it has ended, or can't be stopped and runs on.
+            True if the job will not run or was stopped. False if it has already finished, or is running and cannot be
+            stopped.
 
         Raises:
-            JobNotFound: it ended longer ago than its result is kept.
+            JobNotFound: The job finished, and its result has expired (`result_ttl`).
         """
         await self._until_held()
         answer = await self._channel.ask(Cancel(self._id))
@@ -510,10 +518,10 @@ class Job(Generic[R_co]):
         return answer.done
 
     async def view(self) -> JobView:
-        """The job as it is now.
+        """Return a snapshot of the job's current state.
 
         Raises:
-            JobNotFound: it ended longer ago than its result is kept.
+            JobNotFound: The cluster no longer has the job, because it has finished.
         """
         await self._until_held()
         answer = await self._channel.ask(FindJob(self._id))
@@ -522,13 +530,20 @@ class Job(Generic[R_co]):
         return JobView.of(answer.jobs[0])
 
     async def follow(self) -> AsyncGenerator[JobView]:
-        """What is seen of the job as long as it lives: as it is now, and again whenever that has changed.
+        """Yield a snapshot of the job now and after each change, until the job finishes.
 
-        Changes that come fast are merged into a few a second. It ends when the job has: then `result` says how.
+        The job is polled a few times per second, so rapid changes are merged. Call `result` afterwards to get the
+        outcome.
+
+        Example:
+            ```python
+            async for view in job.follow():
+                print(view.state, view.progress)
+            ```
 
         Raises:
-            JobNotFound: it ended longer ago than its result is kept.
-            Exception: of a job of `enqueue_soon` also as `wait_accepted`.
+            JobNotFound: The job finished, and its result has expired (`result_ttl`).
+            ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
         ended = asyncio.ensure_future(self._ended(None))
         before: JobView | None = None
@@ -538,7 +553,7 @@ class Job(Generic[R_co]):
                 try:
                     now = await self.view()
                 except (JobNotFound, NotReached):
-                    pass  # it ends just now, or changes hands
+                    pass  # the job is just finishing, or is moving to another node
                 if now != before and now is not None and not ended.done():
                     yield now
                 before = now
@@ -549,15 +564,16 @@ class Job(Generic[R_co]):
             await asyncio.gather(ended, return_exceptions=True)
 
     def wait_accepted(self, timeout: float | None = None) -> None:
-        """Wait, in a thread without an event loop, until a job of `enqueue_soon` is accepted.
+        """Block until the cluster has accepted a job from `enqueue_soon`. Call this in a thread with no event loop.
 
         Args:
-            timeout: seconds to wait at most; None: as long as it takes.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Raises:
-            TaskNotFound, AlreadyQueued, QueueFull, ParamsInvalid, NotRunning: it was refused.
-            NotAccepted: it is held, and may run.
-            TimeoutError: there was no answer in time. The job may be accepted still.
+            NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
+            TimeoutError: No reply arrived in time. The job may still be accepted.
+            NotRunning: An event loop is running in this thread, or the node is not running.
+            ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
         refuse_on_a_loop("wait_accepted()", "await job.result() here")
         if self._pending is None:
@@ -572,14 +588,18 @@ class Job(Generic[R_co]):
         self._take_answer(answer)
 
     def result_sync(self, timeout: float | None = None) -> R_co:
-        """`result` for a thread without an event loop: of a synchronous program, or a job in a thread.
+        """Block until the job finishes, and return its result. Call this in a thread with no event loop.
 
         Args:
-            timeout: seconds to wait at most; None: as long as it takes.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The task's return value, or an `Outcomes` if the task has `scope="all"`.
 
         Raises:
-            NotRunning: an event loop runs in this thread: `await job.result()` there.
-            Exception: otherwise as `result` and `wait_accepted`.
+            NotRunning: An event loop is running in this thread. Use `await job.result()` there.
+            TimeoutError: The job did not finish in time. It is not cancelled.
+            ZheroError: Any error that `result` or `wait_accepted` raises.
         """
         refuse_on_a_loop("result_sync()", "await job.result() here")
         until_s = None if timeout is None else time.monotonic() + timeout
@@ -622,11 +642,11 @@ class Job(Generic[R_co]):
             return
         if pending.done() and not pending.cancelled():
             self._take_answer(pending.result())
-        else:  # a caller who gives up waiting must not take the job back
+        else:  # shielded, so that cancelling the wait does not cancel the enqueue
             self._take_answer(await asyncio.shield(asyncio.wrap_future(pending)))
 
     async def _until_held(self) -> None:
-        """The same for questions that make sense also of a job that is held and not accepted."""
+        """Wait for the reply to the enqueue. Ignore `NotAccepted`: such a job can still be viewed or cancelled."""
         try:
             await self._until_accepted()
         except NotAccepted:
@@ -639,20 +659,20 @@ class Job(Generic[R_co]):
 
     def _take_acceptance(self, answer: Accepted) -> None:
         (job,) = answer.jobs
-        if job != self._id:  # of a periodic task, whose rounds have ids of their own
+        if job != self._id:  # the node chose the id, as it does for a run of a periodic task
             self._id, self._key = job, ""
         self.existed = answer.existed
         self._pending = None
 
     def _log_refusal(self, pending: concurrent.futures.Future[Answer]) -> None:
-        """Nobody may be waiting for the answer, and an error must not pass in silence."""
+        """Log a failed enqueue, because the caller of `enqueue_soon` may never check the reply."""
         if pending.cancelled():
             return
         error = pending.exception()
         if error is None and isinstance(answer := pending.result(), Refused):
             error = error_of(answer, [self._id])
         if error is not None:
-            LOG.error("! not accepted %s id=%s why=%s", self.task, self.id, error)
+            LOG.error("! job not accepted task=%s id=%s error=%s", self.task, self.id, error)
 
     def _value_of(self, ended: Answer) -> R_co:
         if type(ended) is not Ended:
@@ -666,15 +686,13 @@ class Job(Generic[R_co]):
         return result
 
     def _too_late(self, timeout: float | None) -> TimeoutError:
-        return TimeoutError(f"{self!r} has not ended within {timeout} s; it goes on")
+        return TimeoutError(f"{self!r} did not finish within {timeout} s; it has not been cancelled")
 
 
 def refuse_on_a_loop(what: str, instead: str) -> None:
-    """Raises:
-    NotRunning: an event loop runs in this thread.
-    """
+    """Raise `NotRunning` if an event loop is running in this thread, because `operation` would block it."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return
-    raise NotRunning(f"{what} would block the event loop that runs in this thread, and the job may need it: {instead}")
+    raise NotRunning(f"{what} would block the event loop of this thread, which the job may need: {instead}")

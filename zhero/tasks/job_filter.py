@@ -1,4 +1,4 @@
-"""For the logs of applications: which job a record comes from."""
+"""A logging filter that adds the current job to an application's log records."""
 
 from __future__ import annotations
 
@@ -8,18 +8,23 @@ from ..runtime.execution.handlers import current_or_none
 
 
 class JobFilter(logging.Filter):
-    """Gives each record `job_id` and `task`: those of the job that wrote it, or "-" outside of one.
+    """A logging filter that adds the `job_id` and `task` of the current job to each record.
 
+    Outside a job, both fields are "-". The filter never drops a record and never overwrites an existing field.
+
+    Example:
+        ```python
         handler = logging.StreamHandler()
         handler.addFilter(zhero.JobFilter())
         handler.setFormatter(logging.Formatter("%(asctime)s %(job_id)s %(task)s %(message)s"))
+        ```
 
-    With `logging.config.dictConfig`: `"filters": {"job": {"()": "zhero.JobFilter"}}`, and `"filters": ["job"]` in the
-    handler. It lets every record pass, and changes none that has these fields.
+    With `logging.config.dictConfig`, declare `"filters": {"job": {"()": "zhero.JobFilter"}}` and add `"filters":
+    ["job"]` to the handler.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Called by `logging`."""
+        """Add the fields to the record, and return True."""
         job = current_or_none()
         for name, value in (("job_id", job.job_id if job else "-"), ("task", job.task if job else "-")):
             if not hasattr(record, name):

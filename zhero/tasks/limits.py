@@ -1,10 +1,13 @@
-"""How many jobs may run at once in the whole cluster, and how many may begin in a span, as users say it.
+"""Cluster-wide concurrency limits and rate limits, as users declare them.
 
-A limit is said in one of three places: as options of a task (`max_running`, `rate`, `in_order`), at a param
-(`Annotated[int, zhero.Limit(running=1)]`), so that each of its values has a limit of its own, or as an object with a
-name that several tasks have (`limits=[stripe]`). The core knows one form for all (`schema.values.Limit`).
+There are three ways to declare a limit:
 
-A task's own limits are called by it, with brackets: `sync()`, `sync(customer)`. No other limit can be called so.
+- Task options (`max_running`, `rate`, `in_order`) limit the jobs of one task.
+- A parameter annotation (`Annotated[int, zhero.Limit(running=1)]`) limits each value of the parameter separately.
+- A named `Limit` (`limits=[stripe]`) is shared by several tasks.
+
+This module converts all three to the core's `LimitSpec`. An unnamed limit is named after its task, with parentheses:
+`sync()` or `sync(customer)`. User-chosen names cannot contain parentheses, so the names never collide.
 """
 
 from __future__ import annotations
@@ -23,10 +26,10 @@ from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 
 TAKE = "take "
-"""How the task is called, with the name of a limit behind it, whose jobs are starts of code that is no job."""
+"""The prefix, followed by the limit's name, of the internal task that implements `Limit.take`."""
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE)
 ALL_TASKS = "all tasks ()"
-"""Name of the limit that the setting `max_running` makes: no task is called so that its own could be."""
+"""The name of the limit that the node setting `max_running` creates."""
 _RATE = re.compile(r"\s*(\d+)\s*/\s*(\d*)\s*([a-z]+)\s*")
 _UNITS_MS = {
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1_000),
@@ -38,27 +41,37 @@ _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
 
 
 class Taker(Protocol):
-    """Who takes starts for code that is no job: `starts.Starts`."""
+    """The implementation of `Limit.take`, which a node provides; see `NodePermitSource`."""
 
     async def take(self, cost: int) -> None: ...
     def take_sync(self, cost: int, timeout: float | None) -> None: ...
 
 
 class Limit:
-    """What all jobs that have this limit may do together, in the whole cluster.
+    """A concurrency limit or rate limit that applies across the whole cluster.
 
-    At a param each of its values has a limit of its own; else give it a name, and to each task that shares it
-    (`limits=[stripe]`).
+    Give a limit a name and pass it to every task that shares it. Or use it in a parameter annotation, where it applies
+    separately to each value of the parameter.
+
+    Example:
+        ```python
+        stripe = zhero.Limit("stripe", running=10, rate="100/min")
+
+        @zhero.task(limits=[stripe])
+        async def charge(customer: Annotated[int, zhero.Limit(running=1)]) -> None: ...
+        ```
 
     Args:
-        name: what it is called; at a param only where several tasks share it.
-        running: how many jobs run at once; None: any number.
-        rate: how many begin in a span, as "100/min", "50/s" or "10/5min"; None: any number.
-        burst: how many of them may begin together, after a while in which fewer did.
-        in_order: one after another: a job that waits for its next try lets no other pass.
+        name: The name by which tasks share the limit. In an annotation, it is needed only for sharing.
+        running: The maximum number of jobs that run at once, or None for no maximum.
+        rate: The maximum number of job starts per interval, such as "100/min", "50/s" or "10/5min", or None for no
+            maximum.
+        burst: How many jobs may start together after a quiet period. Requires `rate`.
+        in_order: Whether jobs run one at a time, in strict FIFO order. A job that is waiting for a retry blocks later
+            ones.
 
     Raises:
-        TaskInvalid: saying what would be right.
+        TaskInvalid: An argument is invalid, or none of `running`, `rate` and `in_order` is given.
     """
 
     __slots__ = ("burst", "in_order", "name", "rate", "running", "starts")
@@ -77,10 +90,10 @@ class Limit:
         self.rate = rate
         self.burst = burst
         self.in_order = in_order
-        self.starts: Taker | None = None  # no node has a task with it
+        self.starts: Taker | None = None  # set by a node that has a task with this limit
         try:
             if name and not (_NAME.fullmatch(name) and name.isprintable() and len(name) <= _NAME_MAX):
-                raise ValueError(f"name: give at most {_NAME_MAX} printable characters, without brackets")
+                raise ValueError(f"name: expected at most {_NAME_MAX} printable characters, without parentheses")
             read(name, running=running, rate=rate, burst=burst, in_order=in_order)
         except ValueError as error:
             raise TaskInvalid(f"{self}: {error}") from None
@@ -92,36 +105,50 @@ class Limit:
         return f"zhero.Limit({', '.join(said)})"
 
     async def take(self, cost: int = 1) -> None:
-        """Wait until a job with this limit could begin, and count as one: for a request handler, which is no job.
+        """Wait until the limit allows another job to start, and count this call as a start.
+
+        Use this in code that is not a job, such as a request handler, so that it shares a rate limit with jobs.
 
         Args:
-            cost: count as so many.
+            cost: The number of starts to count.
 
         Raises:
-            NotBound: no node of this process has a task that has this limit.
-            NotRunning: it does not run.
+            NotBound: No node in this process has a task with this limit.
+            NotRunning: The node is not running.
+            ParamsInvalid: `cost` is not a positive integer.
         """
         await self._taker(cost).take(cost)
 
     def take_sync(self, cost: int = 1, timeout: float | None = None) -> None:
-        """The same from any thread but that of the node's loop.
+        """Block until the limit allows another job to start. This is `take` for threads with no event loop.
+
+        Args:
+            cost: The number of starts to count.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
 
         Raises:
-            TimeoutError: after so many seconds it was not its turn yet. It counts when it is.
+            TimeoutError: The limit did not allow a start in time. The start is still counted when its turn comes.
+            ZheroError: Any error that `take` raises.
         """
         self._taker(cost).take_sync(cost, timeout)
 
     def _taker(self, cost: object) -> Taker:
         if not isinstance(cost, int) or isinstance(cost, bool) or cost < 1:
-            raise ParamsInvalid(f"cost={cost!r}: give a whole number of at least 1")
+            raise ParamsInvalid(f"cost={cost!r}: expected an integer of at least 1")
         if self.starts is None:
             raise NotBound(
-                f"{self}: no node of this process has a task with this limit: give it to one (`limits=[...]`)"
+                f"{self}: no node in this process has a task with this limit: add it to a task (`limits=[...]`)"
             )
         return self.starts
 
     def as_core(self, name: str = "", by: str = "", default: bytes = b"") -> CoreLimit:
-        """As the core knows it. `name`: where it has none; `by`: the param that it is at."""
+        """Convert this limit to the form that the core uses. For internal use.
+
+        Args:
+            name: The name to use if the limit has none.
+            by: The parameter whose values are limited separately, if any.
+            default: The encoded default value of that parameter.
+        """
         it = read(self.name or name, running=self.running, rate=self.rate, burst=self.burst, in_order=self.in_order)
         return CoreLimit(it.name, it.running, by, default, it.in_order, it.starts, it.per_ms, it.burst)
 
@@ -129,77 +156,71 @@ class Limit:
 def read(
     name: str, *, running: object = None, rate: object = None, burst: object = 1, in_order: object = False
 ) -> CoreLimit:
-    """What a user says of a limit.
+    """Validate the arguments of a limit, and return it in the form that the core uses.
 
     Raises:
-        ValueError: it says what would be right.
+        ValueError: An argument is invalid. The message says what is expected.
     """
     if not isinstance(in_order, bool):
-        raise ValueError("in_order: give True or False")
+        raise ValueError("in_order: expected True or False")
     most = read_running(running)
     if in_order and most not in (None, 1):
-        raise ValueError(f"in_order means one after another, and {most} are to run at once: leave one of them out")
+        raise ValueError(f"in_order runs one job at a time, but the concurrency limit is {most}: remove one of them")
     starts, per_ms = read_rate(rate)
     if not isinstance(burst, int) or isinstance(burst, bool) or not 1 <= burst <= RUNNING_MAX_COUNT:
-        raise ValueError("burst: give an int of at least 1: how many may begin together")
+        raise ValueError("burst: expected an integer of at least 1 (jobs that may start together)")
     if burst > 1 and not starts:
-        raise ValueError("burst is given, and no rate that it could be about")
+        raise ValueError("burst requires rate")
     if not (most or in_order or starts):
-        raise ValueError("say what it limits: running=..., rate=... or in_order=True")
+        raise ValueError("a limit needs running=..., rate=... or in_order=True")
     return CoreLimit(name, 1 if in_order else most or 0, "", b"", in_order, starts, per_ms, burst)
 
 
 def read_running(value: object) -> int | None:
-    """How many run at once.
-
-    Raises:
-        ValueError: it is no such number.
-    """
+    """Validate a concurrency limit, where None means no limit. Raise `ValueError` if it is invalid."""
     if value is None:
         return None
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= RUNNING_MAX_COUNT:
         raise ValueError(
-            "give an int of at least 1: how many run at once in the whole cluster; None: as many as there is room for"
+            "expected an integer of at least 1 (jobs that run at once in the whole cluster), or None for no limit"
         )
     return value
 
 
 def read_rate(value: object) -> tuple[int, int]:
-    """How many jobs may begin in which span, in ms; zeros: any number.
+    """Parse a rate such as "100/min" into the number of starts and the interval in milliseconds.
+
+    None means no limit, and is returned as (0, 0).
 
     Raises:
-        ValueError: it is no such text.
+        ValueError: The value is not a valid rate.
     """
     if value is None:
         return 0, 0
     found = _RATE.fullmatch(value) if isinstance(value, str) else None
     if found is None or found[3] not in _UNITS_MS:
-        raise ValueError("give how many may begin in which time, as '50/s', '100/min' or '10/5min'")
+        raise ValueError("expected job starts per interval, such as '50/s', '100/min' or '10/5min'")
     starts, per_ms = int(found[1]), int(found[2] or 1) * _UNITS_MS[found[3]]
     if not (1 <= starts <= RUNNING_MAX_COUNT and 1 <= per_ms <= SPAN_MAX_MS):
-        raise ValueError(f"from 1 to {RUNNING_MAX_COUNT} jobs may begin, in a time of up to ten years")
+        raise ValueError(f"a rate must allow from 1 to {RUNNING_MAX_COUNT} starts, in an interval of up to ten years")
     return starts, per_ms
 
 
 def checked_rate(value: object) -> object:
-    """The option `rate`, as it was given.
-
-    Raises:
-        ValueError: as `read_rate`.
-    """
+    """Return the `rate` option unchanged, or raise `ValueError` if it is not a valid rate."""
     read_rate(value)
     return value
 
 
 def of_options(values: Mapping[str, Any], place: str) -> tuple[CoreLimit, ...]:
-    """The limits that options of a task say.
+    """Return the limits that a task's options declare.
 
     Args:
-        values: as they were given, the name among them.
-        place: what errors call the task.
+        values: The parsed options, including `name`.
+        label: How error messages refer to the task.
 
     Raises:
-        TaskInvalid: they contradict each other.
+        TaskInvalid: The options conflict.
     """
     shared = cast("Sequence[Limit]", values.get("limits") or ())
     own = {"running": "max_running", "rate": "rate", "in_order": "in_order"}
@@ -212,44 +233,44 @@ def of_options(values: Mapping[str, Any], place: str) -> tuple[CoreLimit, ...]:
 
 
 def shared_ones(value: object) -> tuple[Limit, ...]:
-    """The option `limits`.
-
-    Raises:
-        ValueError: it is something else.
-    """
+    """Validate the `limits` option. Raise `ValueError` unless it is a collection of named limits."""
     if isinstance(value, Limit):
-        raise ValueError("give a list of limits, as [stripe]")
+        raise ValueError("expected a list of limits, such as [stripe]")
     given = list(cast("Iterable[object]", value)) if isinstance(value, Iterable) else [value]
     limits = [it for it in given if isinstance(it, Limit)]
     if len(limits) != len(given) or len(limits) > LIMITS_MAX_COUNT:
-        raise ValueError(f"give a list of at most {LIMITS_MAX_COUNT} limits, as [zhero.Limit('stripe', running=10)]")
+        raise ValueError(
+            f"expected a list of at most {LIMITS_MAX_COUNT} limits, such as [zhero.Limit('stripe', running=10)]"
+        )
     nameless = next((it for it in limits if not it.name), None)
     if nameless is not None:
         raise ValueError(
-            f"{nameless} has no name by which tasks could share it: give it one; "
-            "a limit of this task alone is said by max_running, rate and in_order"
+            f"{nameless} needs a name so that tasks can share it; "
+            "to limit only this task, use max_running, rate or in_order"
         )
     return tuple(limits)
 
 
 def with_params(spec: TaskSpec, signature: Signature, *, is_final: bool = True) -> TaskSpec:
-    """The same with the limits that stand at params of its function.
+    """Return the spec with the limits from the function's parameter annotations added.
 
     Args:
-        is_final: whether all names in annotations are known by now, as where its module has been run.
+        spec: The task's spec.
+        signature: The signature of the task's function.
+        is_final: Whether the task's module has finished loading, so that all names in annotations should resolve.
 
     Raises:
-        TaskInvalid: there can't be one at that place.
+        TaskInvalid: An annotation cannot be evaluated, or its limit is not allowed for this task.
     """
-    adapter: FunctionAdapter | None = getattr(signature, "adapter", None)  # None: of a method that has no object yet
+    adapter: FunctionAdapter | None = getattr(signature, "adapter", None)  # an unbound method has no adapter
     limits = [*spec.limits]
     hints = None if adapter is None else adapter.hints()
     for name, (hint, scope) in hints.items() if hints else ():
         try:
             said = scope.evaluated(hint)
-        except Exception:  # it names what only checkers know, or what stands further below
+        except Exception:  # the annotation uses a name that exists only for type checkers, or is defined later
             if is_final and isinstance(hint, str) and "Limit(" in hint:
-                raise TaskInvalid(f"task {spec.name}: the annotation of {name} can't be read: {hint}") from None
+                raise TaskInvalid(f"task {spec.name}: the annotation of {name} cannot be evaluated: {hint}") from None
             continue
         found = [it for it in getattr(said, "__metadata__", ()) if isinstance(it, Limit)]
         for number, limit in enumerate(found, 1):
@@ -260,40 +281,36 @@ def with_params(spec: TaskSpec, signature: Signature, *, is_final: bool = True) 
     names = [it.name for it in limits]
     twice = next((name for name in names if names.count(name) > 1), None)
     if spec.scope == "all":
-        raise TaskInvalid(f"task {spec.name}: it has a limit, and with scope='all' each node runs it: leave one out")
+        raise TaskInvalid(f"task {spec.name}: a limit cannot be combined with scope='all': remove one of them")
     if twice is not None:
-        raise TaskInvalid(f"task {spec.name}: it has the limit {twice!r} twice: leave one out")
+        raise TaskInvalid(f"task {spec.name}: the limit {twice!r} is declared twice: remove one")
     if len(limits) > LIMITS_MAX_COUNT:
-        raise TaskInvalid(f"task {spec.name}: {len(limits)} limits, {LIMITS_MAX_COUNT} are allowed")
+        raise TaskInvalid(f"task {spec.name}: {len(limits)} limits, but the maximum is {LIMITS_MAX_COUNT}")
     return replace(spec, limits=tuple(limits))
 
 
 def _default(name: str, signature: Signature) -> bytes:
-    """What is sent of that param where a call leaves it out."""
+    """Return the encoded default of a parameter, or b"" if it has none, cannot be encoded or is too large."""
     if name not in signature.defaults:
         return b""
     try:
         plain = signature.adapter.dumped("", {name: signature.defaults[name]})
         encoded = encode(plain[name], name)
-    except ParamsInvalid:  # no call can give it
+    except ParamsInvalid:  # no job can pass this value explicitly
         return b""
     return encoded if len(encoded) <= PAUSE_PARAMS_MAX_BYTES else b""
 
 
 def with_all_tasks(spec: TaskSpec, running: int) -> TaskSpec:
-    """The same where so many jobs of all tasks together may run at once; 0: any number.
-
-    What waits for others by itself, as a flow for its steps, would keep them from running.
-    """
+    """Return the spec with the limit of the node setting `max_running` added. `running=0` means no limit."""
+    # Internal tasks are exempt: a workflow that waits for its steps, for example, would keep them from running.
     if not running or spec.scope == "all" or spec.name in (PLANS, FLOWS) or spec.name.startswith(TAKE):
         return spec
     return replace(spec, limits=(*spec.limits, CoreLimit(ALL_TASKS, running)))
 
 
 def refuse_different(specs: Iterable[TaskSpec]) -> None:
-    """Raises:
-    TaskInvalid: two tasks have a limit of one name, and it says something else in each.
-    """
+    """Raise `TaskInvalid` if two tasks have limits with the same name but different settings."""
     known: dict[str, tuple[str, CoreLimit]] = {}
     for spec in specs:
         for limit in spec.limits:
@@ -301,6 +318,6 @@ def refuse_different(specs: Iterable[TaskSpec]) -> None:
             task, other = known.setdefault(limit.name, (spec.name, plain))
             if other != plain:
                 raise TaskInvalid(
-                    f"task {spec.name}: the limit {limit.name!r} says something else in task {task}: "
-                    "make one zhero.Limit, and give it to both"
+                    f"task {spec.name}: the limit {limit.name!r} has different settings in task {task}: "
+                    "create one zhero.Limit and pass it to both tasks"
                 )

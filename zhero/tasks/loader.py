@@ -1,20 +1,11 @@
-"""Finds tasks: in a folder, a module, or whatever a program hands over.
+"""Discovery of tasks in folders, files, modules and lists, and reloading of changed files.
 
-A folder is walked recursively, in sorted order; files and folders that begin with a dot, `__pycache__`, `__main__.py`
-and what is no `.py` file are left out. Each file is imported under the application's own name for it, where it has one
-(`tasks/mail.py` below a folder of `sys.path` is `tasks.mail`), so that `from tasks.mail import send_email` elsewhere is
-the same object; else under a name made from its path.
+A folder is searched recursively for `.py` files, in sorted order. Hidden files and folders, `__pycache__` and
+`__main__.py` are skipped.
 
-A file's tasks are those *defined* in it, whatever the file is called: task objects and classes, and dicts or objects in
-the origin's form. What it imports belongs to the file that defines it. A class whose name begins with an underscore, an
-abstract one, and one with neither name nor `run` are bases for others.
-
-Whatever is wrong with a file is a `TaskInvalid` that names it, with the cause chained; two tasks of one name are a
-`TaskDuplicate` that names both places. The same task met twice is one.
-
-`Reloader` compares times and sizes of the files when asked. A changed file is run as a new module, so running jobs keep
-the code they have, and one that does not load leaves everything as it was. It is compiled anew each time: compiled
-files are told apart by seconds and size only, and an edit may change neither.
+The tasks of a file are the ones *defined* in it: task objects, task classes, and dicts or objects with the fields of a
+task. An imported task belongs to the file that defines it. A class is treated as a base class, not a task, if its name
+starts with an underscore, if it is abstract, or if it has neither `name` nor `run`.
 """
 
 from __future__ import annotations
@@ -40,12 +31,18 @@ from .decorator import ORIGIN_FIELDS, task_from
 from .task import Task, internals
 
 Stamp = tuple[int, int]
-"""When a file was changed (ns), and its size: another stamp is another content."""
+"""A file's modification time in nanoseconds and its size. A different stamp means that the file has changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A task, what it was made from, and where that was found, for people."""
+    """A discovered task.
+
+    Attributes:
+        task: The task.
+        source: The object from which the task was created.
+        location: Where the task was found, for error messages.
+    """
 
     task: Task
     source: object
@@ -53,16 +50,16 @@ class _Found:
 
 
 def load(source: object, *, base: Path | None = None) -> list[Task]:
-    """The tasks of a source, in a fixed order.
+    """Return the tasks in `source`, in a deterministic order. A task that is found twice is returned once.
 
     Args:
-        source: path of a folder or file; a module (of a package all modules in it); or an iterable of these and of
-            tasks, in any form that `task_from` takes.
-        base: what a relative path is relative to; default: the working directory.
+        source: The path of a folder or file, a module, a package (with all its modules), a task in any form that
+            `task_from` accepts, or an iterable of these.
+        base: The folder against which relative paths are resolved. Defaults to the working directory.
 
     Raises:
-        TaskInvalid: a definition is wrong, or a file can't be imported; names file, task and field.
-        TaskDuplicate: two tasks have one name; names both places.
+        TaskInvalid: A definition is invalid, or a file cannot be imported. The message names the file.
+        TaskDuplicate: Two tasks have the same name. The message names both locations.
     """
     return _merged(_find(source, base or Path.cwd()))
 
@@ -85,7 +82,7 @@ def _find(source: object, base: Path) -> Iterator[_Found]:
             else:
                 yield _Found(task_from(item), item, f"item {number} of the list")
     else:
-        yield _Found(task_from(source), source, "what was given")
+        yield _Found(task_from(source), source, "the tasks argument")
 
 
 def _is_several(source: object) -> TypeGuard[Iterable[object]]:
@@ -93,7 +90,7 @@ def _is_several(source: object) -> TypeGuard[Iterable[object]]:
 
 
 def _merged(found: Iterable[_Found]) -> list[Task]:
-    """Each task once. Twins made by `options` or `on` are their task."""
+    """Return each task once, counting copies made by `options` or `on` as the same task."""
     first: dict[str, _Found] = {}
     for one in found:
         known = first.setdefault(one.task.name, one)
@@ -106,7 +103,7 @@ def _merged(found: Iterable[_Found]) -> list[Task]:
 
 
 def _files(path: Path) -> list[Path]:
-    """The files to load, sorted; none if there is no such folder, for a program may have no tasks yet."""
+    """Return the sorted task files under `path`. A missing folder has none, since a new project may have no tasks."""
     path = path.resolve()
     if path.is_file():
         return [path]
@@ -119,7 +116,7 @@ def _files(path: Path) -> list[Path]:
 
 def _tell_if_missing(path: Path) -> None:
     if not path.exists():
-        LOG.warning("! no tasks folder %s", path)
+        LOG.warning("! tasks folder not found path=%s", path)
 
 
 def _is_task_file(name: str) -> bool:
@@ -127,10 +124,14 @@ def _is_task_file(name: str) -> bool:
 
 
 def _import(file: Path) -> ModuleType:
-    """The module of a file, imported if it is not.
+    """Return the module of a file, importing it if necessary.
+
+    The file is imported under its regular name if it has one (`tasks/mail.py` in a folder on `sys.path` is
+    `tasks.mail`), so that the application's own imports yield the same objects. Otherwise a name is generated from its
+    path.
 
     Raises:
-        TaskInvalid: it can't be.
+        TaskInvalid: The file cannot be imported.
     """
     with _blaming(file):
         main = sys.modules.get("__main__")
@@ -147,19 +148,19 @@ def _import(file: Path) -> ModuleType:
 
 @contextmanager
 def _blaming(file: Path) -> Generator[None]:
-    """Whatever goes wrong is the fault of this file; but not what only ends the process."""
+    """Convert exceptions to a `TaskInvalid` that names the file, except `KeyboardInterrupt` and `GeneratorExit`."""
     try:
         yield
     except (KeyboardInterrupt, GeneratorExit):
         raise
     except ZheroError as error:
         raise TaskInvalid(f"{file}: {error}") from error
-    except BaseException as error:  # a file of an application may even call sys.exit
-        raise TaskInvalid(f"{file}: can't be imported: {type(error).__name__}: {error}") from error
+    except BaseException as error:  # an application's file may even call sys.exit
+        raise TaskInvalid(f"{file}: cannot be imported: {type(error).__name__}: {error}") from error
 
 
 def _names(file: Path) -> Iterator[str]:
-    """The names that the application may know the file by: one for each folder of `sys.path` above it."""
+    """Yield the names under which the file could be imported: one for each `sys.path` entry that contains it."""
     module = file.parent if file.name == "__init__.py" else file.with_suffix("")
     for entry in sys.path:
         above = Path(entry or os.curdir).resolve()
@@ -170,11 +171,11 @@ def _names(file: Path) -> Iterator[str]:
 
 
 def _has_spec(name: str, file: Path) -> bool:
-    """Whether importing that name would load this file."""
+    """Return whether importing `name` would load `file`."""
     try:
         spec = importlib.util.find_spec(name)
     except ModuleNotFoundError as error:
-        if not f"{name}.".startswith(f"{error.name}."):  # a package above the file imports what is not there
+        if not f"{name}.".startswith(f"{error.name}."):  # a parent package itself imports a missing module
             raise
         return False
     return spec is not None and spec.origin is not None and _is_same(spec.origin, file)
@@ -197,14 +198,17 @@ def _made_up_name(file: Path) -> str:
 
 
 class _UncachedLoader(SourceFileLoader):
-    """Compiles the file as it is now."""
+    """A loader that ignores cached bytecode.
+
+    The cache is validated only by size and by modification time in seconds, and an edit may change neither.
+    """
 
     def get_code(self, fullname: str) -> CodeType:
         return self.source_to_code(self.get_data(self.path), self.path)
 
 
 def _execute(name: str, file: Path) -> ModuleType:
-    """Run a file as a new module of that name; where it fails, the old one is still there."""
+    """Execute a file as a new module called `name`. If that fails, restore the previous module."""
     package = [str(file.parent)] if file.name == "__init__.py" else None
     spec = importlib.util.spec_from_file_location(
         name, file, loader=_UncachedLoader(name, str(file)), submodule_search_locations=package
@@ -224,7 +228,7 @@ def _execute(name: str, file: Path) -> ModuleType:
 
 
 def _put_module(name: str, module: ModuleType | None) -> None:
-    """Make this the module of that name, for `import` and for its package."""
+    """Register the module under `name` in `sys.modules` and in its parent package. With None, unregister the name."""
     package, _, last = name.rpartition(".")
     if module is None:
         sys.modules.pop(name, None)
@@ -234,7 +238,7 @@ def _put_module(name: str, module: ModuleType | None) -> None:
         setattr(sys.modules[package], last, module)
 
 
-# --- what is in a module ------------------------------------------------------------------------------------------
+# --- finding tasks in a module ----------------------------------------------------------------------------------------
 
 
 def _of_file(file: Path, module: ModuleType) -> Iterator[_Found]:
@@ -245,7 +249,7 @@ def _of_file(file: Path, module: ModuleType) -> Iterator[_Found]:
 
 
 def _of_module(module: ModuleType, place: str) -> Iterator[_Found]:
-    """Of a module that was given as such, also the task objects that it has collected from others."""
+    """Yield the tasks of a module that was passed explicitly, including task objects that it imports."""
     try:
         for value in _values(module):
             if isinstance(value, Task) or _is_defined_in(module, value):
@@ -255,7 +259,7 @@ def _of_module(module: ModuleType, place: str) -> Iterator[_Found]:
 
 
 def _values(module: ModuleType) -> list[object]:
-    """What may be tasks, each once, in the order of definition; of a class with a task object in the file only that."""
+    """Return the module's possible tasks in definition order. Skip a class if the module has an instance of it."""
     values: dict[int, object] = {id(value): value for value in vars(module).values() if _is_candidate(module, value)}
     made = {type(value) for value in values.values() if isinstance(value, Task)}
     return [value for value in values.values() if not (isinstance(value, type) and value in made)]
@@ -270,7 +274,8 @@ def _is_candidate(module: ModuleType, value: object) -> bool:
         fields = cast("Mapping[str, Any]", value)
         has = {field for field in ORIGIN_FIELDS if field in fields}
         return (callable(fields.get("run")) and len(has) > 1) or {"scope", "frequency"} <= has
-    # Other objects are asked only if their class is of this file: a foreign one may make up whatever it is asked for.
+    # Inspect other objects only if their class is defined in this file. A foreign object, such as a proxy or a mock,
+    # may pretend to have any attribute.
     if type(value) is SimpleNamespace or type(value).__module__ == module.__name__:
         has = {field for field in ORIGIN_FIELDS if hasattr(value, field)}
         return len(has & {"run", "scope", "frequency"}) > 1
@@ -283,7 +288,7 @@ def _is_base(value: type[Task]) -> bool:
 
 
 def _is_defined_in(module: ModuleType, value: object) -> bool:
-    """Whether it is this module's own, and not imported from the one where its code is."""
+    """Return whether the task is defined in this module, rather than imported from the module that has its code."""
     if isinstance(value, type):
         return value.__module__ == module.__name__
     code = value
@@ -299,13 +304,13 @@ def _is_defined_in(module: ModuleType, value: object) -> bool:
 
 
 class Reloader:
-    """Loads the tasks of folders or files, and again those that change.
+    """A loader of task files that can detect changes and reload the changed files.
 
-    State: file -> its stamp and its tasks; files that have changed and are not loaded yet. Bound: the files.
+    A changed file is executed as a new module, so running jobs keep their old code.
 
     Args:
-        source: path of a folder or file, or several.
-        base: what a relative path is relative to; default: the working directory.
+        source: The path of a folder or file, or several paths.
+        base: The folder against which relative paths are resolved. Defaults to the working directory.
     """
 
     def __init__(self, source: str | Path | Iterable[str | Path], *, base: Path | None = None) -> None:
@@ -313,13 +318,15 @@ class Reloader:
         self._paths = [(base or Path.cwd()) / path for path in sources]
         self._stamps: dict[Path, Stamp] = {}
         self._found: dict[Path, list[_Found]] = {}
+        # Files that have changed but have not been reloaded successfully yet.
         self._stale: set[Path] = set()
 
     def load(self) -> list[Task]:
-        """All tasks, for the first time.
+        """Load all files for the first time, and return their tasks.
 
         Raises:
-            TaskInvalid, TaskDuplicate: as the function `load`.
+            TaskInvalid: A definition is invalid, or a file cannot be imported.
+            TaskDuplicate: Two tasks have the same name.
         """
         for path in self._paths:
             _tell_if_missing(path)
@@ -330,16 +337,18 @@ class Reloader:
         return tasks
 
     def changed(self) -> set[Path]:
-        """Files that are new, other or gone since they were last looked at by `load` or `reload`."""
+        """Return the files that were added, modified or removed since the last `load` or `reload`."""
         stamps = self._look()
         return {file for file in stamps.keys() | self._stamps.keys() if stamps.get(file) != self._stamps.get(file)}
 
     def reload(self) -> list[Task]:
-        """All tasks, those of changed files anew.
+        """Reload the changed files, and return all tasks.
+
+        If this fails, the previous modules stay in place, and the next call retries every changed file.
 
         Raises:
-            TaskInvalid, TaskDuplicate: a changed file is broken. What was loaded is still so, and the next change of a
-                file is the next attempt, at everything that has changed.
+            TaskInvalid: A definition is invalid, or a file cannot be imported.
+            TaskDuplicate: Two tasks have the same name.
         """
         stamps = self._look()
         self._stale |= {
@@ -377,7 +386,7 @@ class Reloader:
             for file in _files(path):
                 try:
                     stat = file.stat()
-                except FileNotFoundError:  # gone between the walk and now
+                except FileNotFoundError:  # deleted since the folder was listed
                     continue
                 stamps[file] = (stat.st_mtime_ns, stat.st_size)
         return stamps

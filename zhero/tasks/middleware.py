@@ -1,12 +1,7 @@
-"""What an application puts around each run and each enqueue: the context of a framework, a session, a span of a trace.
+"""Middleware: application code that wraps each enqueue and each run of a job.
 
-What is around a run is a function that makes a context manager, such as `@contextmanager` gives. It is entered where
-the task is called, in the thread or on the loop and in the context of the job, and left when the task has ended; of a
-coroutine that is when it has been awaited. So it sees the exception that the task raises, and `zhero.current()` tells
-of the job.
-
-A `Middleware` has both sides. What is around an enqueue is entered where `enqueue` is called, and left when the job is
-accepted or refused; what it puts into `headers` travels with the job, and is there in each run of it.
+Typical uses are a framework's context, a database session and a tracing span. A middleware is either a `Middleware`
+object, which can wrap both enqueues and runs, or a function that returns a context manager, which wraps only runs.
 """
 
 from __future__ import annotations
@@ -30,14 +25,15 @@ Call = Callable[[dict[str, Any]], Any]
 
 @dataclass(frozen=True, slots=True)
 class EnqueueContext:
-    """The jobs that are being enqueued by one call, as `Middleware.enqueue` gets them.
+    """The jobs of one enqueue call, as passed to `Middleware.enqueue`.
 
     Attributes:
-        task: name of their task.
-        job_ids: the id of each, as `job.id` has it.
-        delayed: whether they are to run later.
-        headers: what travels with them, name -> text: put there what their runs are to know. 4 KiB at most.
-        optional: names of headers that are left out, largest first, if the headers would not fit otherwise.
+        task: The name of the jobs' task.
+        job_ids: The id of each job, as in `Job.id`.
+        delayed: Whether the jobs are scheduled for later.
+        headers: String names and values that are stored with the jobs, at most 4 KiB in total. Each run can read them
+            from `zhero.current().headers`.
+        optional: Names of headers that may be dropped, largest first, if the headers are too large.
     """
 
     task: str
@@ -56,91 +52,115 @@ class EnqueueContext:
 
 
 class Middleware:
-    """What is around each run and each enqueue, for `middleware=[...]` of a node, a client or a task.
+    """The base class for code that wraps each enqueue and each run of a job.
 
-    Override one method or both. Each returns a context manager, as a method with `@contextmanager` does.
+    Override `enqueue`, `run` or both, and pass an instance in `middleware=[...]` to a node, a client or a task. Each
+    method returns a context manager.
+
+    Example:
+        ```python
+        class Tenant(zhero.Middleware):
+            @contextmanager
+            def enqueue(self, context):
+                context.headers["tenant"] = get_tenant()
+                yield
+
+            @contextmanager
+            def run(self):
+                with use_tenant(zhero.current().headers["tenant"]):
+                    yield
+        ```
     """
 
     def run(self) -> AbstractContextManager[Any]:
-        """Around a run: `zhero.current()` tells of the job, and its `headers` are what `enqueue` has put there."""
+        """Return a context manager that wraps one run of a job.
+
+        It is entered in the thread and context in which the task runs, and exited when the task has finished, so it
+        sees any exception that the task raises. `zhero.current()` describes the job, including its `headers`.
+        """
         return nullcontext()
 
     def enqueue(self, context: EnqueueContext) -> AbstractContextManager[Any]:
-        """Around an enqueue."""
+        """Return a context manager that wraps one enqueue call.
+
+        It is entered in the caller's context, and exited when the jobs are accepted or refused. `enqueue_soon` does not
+        wait for that, and exits it once the call is submitted.
+
+        Args:
+            context: The jobs being enqueued. Set their `headers` before the context manager yields.
+        """
         return nullcontext()
 
 
 class Carry(Middleware):
-    """Has context variables travel: a job sees the values that they had where it was enqueued.
+    """Middleware that propagates context variables from the code that enqueues a job to the job itself.
+
+    Example:
+        ```python
+        request_id: ContextVar[str] = ContextVar("request_id")
+        node = zhero.Node(tasks, middleware=[zhero.Carry(request_id)])
+        ```
 
     Args:
-        variables: of texts; one that has no value, or None, stays behind.
+        *variables: Context variables with string values. A variable that is unset or None is not propagated.
 
     Raises:
-        ConfigError: there is none, or two have one name.
+        ConfigError: No variable is given, or two variables have the same name.
     """
 
     def __init__(self, *variables: ContextVar[str] | ContextVar[str | None]) -> None:
         self._variables = {it.name: cast("ContextVar[Any]", it) for it in variables}
         if not variables or len(self._variables) < len(variables):
-            raise ConfigError("zhero.Carry takes context variables, each with a name of its own")
+            raise ConfigError("zhero.Carry takes one or more context variables with distinct names")
 
     @contextmanager
     def run(self) -> Generator[None]:
-        """Gives them the values that came with the job."""
+        """Set the variables from the job's headers."""
         headers = current().headers
         for name in self._variables.keys() & headers.keys():
-            self._variables[name].set(headers[name])  # the context is that of the job, and ends with it
+            self._variables[name].set(headers[name])  # no reset is needed: each job has its own context
         yield
 
     @contextmanager
     def enqueue(self, context: EnqueueContext) -> Generator[None]:
-        """Takes their values along."""
+        """Store the values of the variables in the job's headers."""
         values = {name: variable.get(None) for name, variable in self._variables.items()}
         context.headers.update({name: value for name, value in values.items() if value is not None})
         yield
 
 
 Around = Callable[[], AbstractContextManager[Any]] | Middleware
-"""What `middleware=[...]` takes: a function is around runs alone."""
+"""An element of `middleware=[...]`. A plain function wraps only runs."""
 
 
 def read(given: object) -> tuple[Around, ...]:
-    """The middleware of a node, a client or a task.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Validate a list of middleware, and return it as a tuple. Raise `ValueError` if it is invalid."""
     if isinstance(given, str) or not isinstance(given, Iterable):
-        raise ValueError("give a list of functions that return a context manager, or of zhero.Middleware")
+        raise ValueError("expected a list of zhero.Middleware objects or functions that return a context manager")
     middleware: tuple[Any, ...] = tuple(cast("Any", given))
     for it in middleware:
         is_class = inspect.isclass(it) and issubclass(it, Middleware)
         if not isinstance(it, Middleware) and (is_class or not callable(it) or isinstance(it, AbstractContextManager)):
             raise ValueError(
-                f"{it!r}: give functions that return a context manager, as @contextmanager makes them, or objects of "
-                "a class that derives from zhero.Middleware; each run enters a new context manager"
+                f"{it!r}: expected an instance of a zhero.Middleware subclass, or a function that returns a context "
+                "manager (see @contextmanager), because each run needs a new context manager"
             )
     return middleware
 
 
 def of_hub(given: Iterable[Around]) -> tuple[Around, ...]:
-    """The same for a node or a client.
-
-    Raises:
-        ConfigError: it is none.
-    """
+    """Validate the middleware of a node or a client. Raise `ConfigError` if it is invalid."""
     try:
         return read(given)
     except ValueError as error:
         raise ConfigError(f"middleware: {error}") from None
 
 
-# --- around a run -------------------------------------------------------------------------------------------------
+# --- wrapping runs ----------------------------------------------------------------------------------------------------
 
 
 def surrounded(call: Call, middleware: Sequence[Around]) -> Call:
-    """The call of a task with all that around it, the first one outermost."""
+    """Wrap `call` in the run hooks of the middleware, with the first middleware outermost."""
     makers = [it.run if isinstance(it, Middleware) else it for it in middleware if _has(it, "run")]
     if not makers:
         return call
@@ -164,26 +184,26 @@ async def _awaited(made: Awaitable[Any], stack: ExitStack) -> Any:
 
 
 def _has(it: Around, side: str) -> bool:
-    """Whether it does anything there: what does nothing is to cost nothing."""
+    """Return whether the middleware implements the hook, so that unused hooks can be skipped at no cost."""
     if not isinstance(it, Middleware):
         return side == "run"
     return getattr(type(it), side) is not getattr(Middleware, side)
 
 
-# --- around an enqueue --------------------------------------------------------------------------------------------
+# --- wrapping enqueues ------------------------------------------------------------------------------------------------
 
 
 def around_enqueues(middleware: Sequence[Around]) -> tuple[Middleware, ...]:
-    """Those that are around enqueues."""
+    """Return the middleware that overrides `enqueue`."""
     return tuple(it for it in middleware if isinstance(it, Middleware) and _has(it, "enqueue"))
 
 
 @contextmanager
 def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None]:
-    """Around the making of that call, the first one outermost; what they want to travel is in the call then.
+    """Enter the enqueue hooks, with the first one outermost, and store the headers that they set in `call`.
 
     Raises:
-        ParamsInvalid: that is no text, or too much.
+        ParamsInvalid: A header is not a string, or the headers are too large.
     """
     ids = (call.key,) if call.key else tuple([job_text(job) for job, _ in call.jobs])
     context = EnqueueContext(call.task, ids, call.delay_ms > 0)
@@ -197,7 +217,7 @@ def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None
 def _carried(context: EnqueueContext) -> Carried:
     for name, value in cast("dict[object, object]", context.headers).items():
         if not isinstance(name, str) or not isinstance(value, str):
-            raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values are texts")
+            raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values must be strings")
     headers = dict(context.headers)
     size = size_of(tuple(headers.items()))
     for name in sorted(context.optional & headers.keys(), key=lambda name: -len(headers[name])):
@@ -211,7 +231,7 @@ def _carried(context: EnqueueContext) -> Carried:
     if size > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {context.task}: its headers have {size} bytes, more than the {CARRIED_MAX_BYTES} allowed: "
-            "pass what is large as a param"
+            "pass large values as arguments"
         )
     return tuple(headers.items())
 

@@ -1,17 +1,14 @@
-"""What a definition may say of a task, and the units at the door.
+"""Parsing and validation of task options, durations and timestamps.
 
-Everything that comes from a user is read here once and becomes whole milliseconds: bare numbers of the origin's two
-words, `frequency` and `run_at`, are milliseconds (`run_at` since the Unix epoch); any other span is seconds. A span may
-be a `timedelta`, an instant an aware `datetime`. Spans and instants are rounded up, so nothing is ever early.
+User input is converted to whole milliseconds here, rounding up so that nothing happens early. A plain number means
+milliseconds for `frequency` and for `run_at` (since the Unix epoch), and seconds for every other duration. A duration
+can also be a `timedelta`, and a timestamp an aware `datetime`.
 
-Most of Python counts in seconds, so a number that can only be seconds is refused where milliseconds are due, with the
-number that was meant.
+Unknown options are rejected with a suggestion, so that a typo never silently selects the default. The camelCase aliases
+(`toAnnounce`, `runAt`) are accepted for all options.
 
-An unknown word is refused with the nearest known one: a misspelt option must not silently be the default. The spelling
-of the origin (`toAnnounce`, `runAt`) is accepted wherever options are.
-
-The readers raise `ValueError` with what would be right; whoever knows the task, or the job, makes it `TaskInvalid` or
-`ParamsInvalid` with the name of the field.
+Each parser raises a `ValueError` that says what is expected. The caller adds the names of the task and the option, and
+raises `TaskInvalid` or `ParamsInvalid`.
 """
 
 from __future__ import annotations
@@ -48,30 +45,32 @@ _log = LOG
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NEAR_ENOUGH = 0.75
-"""How alike (0 to 1) a word has to be to an option to be taken for its misspelling."""
+"""The minimum similarity (0 to 1) to an option name at which an attribute name is treated as a typo."""
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
-"""As a `frequency`, these are a minute, half an hour, an hour ... a week; nobody wants a round every 3.6 s."""
+"""Values of `frequency` that are rejected, because they are a minute, an hour, a day and so on in seconds."""
 _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
-"""These may be meant as they are, so they are only remarked on."""
+"""Values of `frequency` that only cause a warning, because they are plausible in both seconds and milliseconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 _MEANT = {"retry": "retries"}
-"""What is meant more often than the option that is spelt most alike."""
+"""Suggestions that are more likely to be right than the option with the most similar spelling."""
 _LIKE_PLAIN_WORDS = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
-"""Options so near to words that a class may have for itself, as `retry`, that these are no misspelt options."""
+"""Options that resemble ordinary attribute names, such as `retry`, and so are excluded from typo detection."""
 
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """A task's options, read.
+    """The parsed options of a task.
 
     Attributes:
-        spec: what other members have to know.
-        timeout_ms: how long a run may take; None: for ever.
-        retries: how many runs may follow a failed first one.
-        executor: where it is to run; "auto": coroutine functions on the loop, others in a thread.
-        retry_on: after which exceptions it may run again; None: after all.
-        discard_on: after which it never does.
-        middleware: what is around each run and each enqueue.
+        spec: The options that are sent to the other members.
+        description: The description, or empty to use the docstring.
+        timeout_ms: The time limit of one run, or None for no limit.
+        retries: How many times a failed job is run again.
+        backoff: The delays between retries.
+        executor: Where the function runs.
+        retry_on: The exceptions that cause a retry, or None for all exceptions.
+        discard_on: The exceptions that discard the job.
+        middleware: The task's own middleware.
     """
 
     spec: TaskSpec
@@ -85,7 +84,7 @@ class Definition:
     middleware: tuple[Around, ...] = ()
 
 
-# --- spans and instants -------------------------------------------------------------------------------------------
+# --- durations and timestamps -----------------------------------------------------------------------------------------
 
 
 def _is_number(value: object) -> TypeGuard[int | float]:
@@ -93,7 +92,7 @@ def _is_number(value: object) -> TypeGuard[int | float]:
 
 
 def _whole_ms(milliseconds: float) -> int:
-    # What a product of floats is above the whole number that was meant is no reason to round up.
+    # Round first, so that a floating-point error just above a whole number does not add a millisecond.
     return math.ceil(round(milliseconds, 6))
 
 
@@ -104,35 +103,35 @@ def _bounded(span_ms: int | None) -> int:
 
 
 def span_ms(value: object) -> int:
-    """A span given in seconds or as a `timedelta`, in ms.
+    """Convert a duration in seconds, or a `timedelta`, to milliseconds.
 
     Raises:
-        ValueError: it is none, is negative or is longer than ten years.
+        ValueError: The value is not a duration, is negative, or is longer than ten years.
     """
     if isinstance(value, timedelta):
         return _bounded(-(-value // timedelta(milliseconds=1)))
     if not _is_number(value):
-        raise ValueError("give seconds as a number, or a timedelta")
+        raise ValueError("expected a number of seconds or a timedelta")
     return _bounded(_whole_ms(value * 1000) if abs(value) <= SPAN_MAX_MS else None)
 
 
 def frequency_ms(value: object) -> int:
-    """A period given in milliseconds or as a `timedelta`; 0: never by itself.
+    """Convert a period in milliseconds, or a `timedelta`, to whole milliseconds. 0 means not periodic.
 
     Raises:
-        ValueError: it is none, is negative, is longer than ten years, or so short that seconds must have been meant.
+        ValueError: The value is not a duration, is out of range, or appears to be in seconds.
     """
     if isinstance(value, timedelta):
         period_ms = _bounded(-(-value // timedelta(milliseconds=1)))
     elif _is_number(value):
         period_ms = _bounded(_whole_ms(value) if abs(value) <= SPAN_MAX_MS else None)
     else:
-        raise ValueError("give milliseconds as a number, or a timedelta; 0: never by itself")
+        raise ValueError("expected a number of milliseconds or a timedelta; 0 means not periodic")
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
     if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
         raise ValueError(
-            f"a frequency is in milliseconds and at least {FREQUENCY_MIN_MS}; {_instead_of(period_ms)}"
-            + (f"; if every {period_ms} ms is meant, write timedelta(milliseconds={period_ms})" if is_seconds else "")
+            f"frequency is in milliseconds and must be at least {FREQUENCY_MIN_MS}; {_instead_of(period_ms)}"
+            + (f"; for {period_ms} ms write timedelta(milliseconds={period_ms})" if is_seconds else "")
         )
     return period_ms
 
@@ -142,67 +141,64 @@ def _instead_of(seconds: int) -> str:
 
 
 def wait_ms(value: object) -> int:
-    """How long a job is to wait: a span, in ms.
-
-    Raises:
-        ValueError: as `span_ms`; it says so if an instant was given.
-    """
+    """Convert `run_in` to milliseconds, and suggest `run_at` in the error if the value looks like a timestamp."""
     try:
         return span_ms(value)
     except ValueError as error:
         if isinstance(value, datetime) or (_is_number(value) and value * 1000 > SPAN_MAX_MS):
-            raise ValueError(f"{error}; for an instant there is run_at") from None
+            raise ValueError(f"{error}; for a point in time, use run_at") from None
         raise
 
 
 def instant_ms(value: object) -> int:
-    """An instant given as ms since the Unix epoch or as an aware `datetime`, in ms since the epoch.
+    """Convert an aware `datetime`, or milliseconds since the Unix epoch, to whole milliseconds since the epoch.
 
     Raises:
-        ValueError: it is none, or a datetime without a time zone.
+        ValueError: The value is not a timestamp, or is a naive `datetime`.
     """
     if isinstance(value, datetime):
         if value.utcoffset() is None:
-            raise ValueError("this datetime has no time zone; give an aware one, such as datetime.now(UTC)")
+            raise ValueError("this datetime has no time zone; use an aware one, such as datetime.now(UTC)")
         return -(-(value - _EPOCH) // timedelta(milliseconds=1))
     if isinstance(value, timedelta):
-        raise ValueError("this is a span, not an instant; use run_in")
+        raise ValueError("this is a duration, not a point in time; use run_in")
     if not _is_number(value) or abs(value) == math.inf:
-        raise ValueError("give milliseconds since the Unix epoch as a number, or an aware datetime")
+        raise ValueError("expected an aware datetime or a number of milliseconds since the Unix epoch")
     return _whole_ms(value)
 
 
 def _in_other_unit(unit: str, meant_ms: int) -> str:
-    return f"it is in milliseconds, and this looks like {unit} since 1970: give {meant_ms}, or an aware datetime"
+    return f"expected milliseconds, but this looks like {unit} since 1970: pass {meant_ms} or an aware datetime"
 
 
 def until_ms(at_ms: int, now_ms: float) -> int:
-    """The span until an instant, both in ms since the epoch; 0: it has passed.
+    """Return the time from `now_ms` until `at_ms`, or 0 if `at_ms` has passed.
 
     Raises:
-        ValueError: it is more than ten years off, or would be soon if it were in another unit.
+        ValueError: `at_ms` is more than ten years away, or appears not to be in milliseconds.
     """
     span_ms = max(0, at_ms - math.floor(now_ms))
     if span_ms > SPAN_MAX_MS:
         for unit, of_a_ms in (("microseconds", 1000), ("nanoseconds", 1_000_000)):
             if abs(at_ms // of_a_ms - now_ms) <= SPAN_MAX_MS:
                 raise ValueError(_in_other_unit(unit, at_ms // of_a_ms))
-        raise ValueError("it is in milliseconds, and this is more than ten years off")
-    # Seconds look like milliseconds of January 1970, and the job would run at once. No other program means those.
+        raise ValueError("as milliseconds since 1970, this is more than ten years away")
+    # A timestamp in seconds reads as January 1970, so the job would silently run at once. Such a date is never
+    # intended.
     if at_ms < now_ms / 100 and 0 < at_ms * 1000 - now_ms <= SPAN_MAX_MS:
         raise ValueError(_in_other_unit("seconds", at_ms * 1000))
     return span_ms
 
 
 def time_left_ms(until: object, now_ms: float) -> int:
-    """The span until the end of something that begins now, given as an instant or as a `timedelta`.
+    """Return the time left until a deadline, which is a timestamp or a `timedelta` from now.
 
     Raises:
-        ValueError: it is none, has passed, or is more than ten years off.
+        ValueError: The value is not a deadline, has passed, or is more than ten years away.
     """
     left_ms = span_ms(until) if isinstance(until, timedelta) else until_ms(instant_ms(until), now_ms)
     if not left_ms:
-        raise ValueError("that is over already")
+        raise ValueError("this time has already passed")
     return left_ms
 
 
@@ -210,57 +206,55 @@ def time_left_ms(until: object, now_ms: float) -> int:
 
 
 def name(value: object) -> str:
-    """The name of a task.
+    """Validate the name of a task or a schedule.
 
     Raises:
-        ValueError: it is empty, too long, or no printable text.
+        ValueError: The name is empty, too long, or not a printable string.
     """
     if not isinstance(value, str) or not value.strip():
-        raise ValueError("give a name, as text")
+        raise ValueError("expected a non-empty string")
     if len(value) > NAME_MAX_LENGTH or not value.isprintable() or value != value.strip():
-        raise ValueError(f"must be printable, without spaces around it, of at most {NAME_MAX_LENGTH} characters")
+        raise ValueError(
+            f"must be printable, have no surrounding spaces, and have at most {NAME_MAX_LENGTH} characters"
+        )
     return value
 
 
 def flag(value: object) -> bool:
-    """Raises:
-    ValueError: it is neither True nor False.
-    """
+    """Return the value if it is a bool. Otherwise raise `ValueError`."""
     if not isinstance(value, bool):
-        raise ValueError("give True or False")
+        raise ValueError("expected True or False")
     return value
 
 
 def priority(value: object) -> int:
-    """Raises:
-    ValueError: it is no int within the bounds.
-    """
+    """Return the value if it is an integer in the range of priorities. Otherwise raise `ValueError`."""
     if not isinstance(value, int) or isinstance(value, bool) or abs(value) > PRIORITY_MAX:
-        raise ValueError(f"give an int from {-PRIORITY_MAX} to {PRIORITY_MAX}; higher runs first")
+        raise ValueError(f"expected an integer from {-PRIORITY_MAX} to {PRIORITY_MAX}; higher runs first")
     return value
 
 
 def _names(value: object) -> tuple[str, ...]:
     if isinstance(value, str):
-        raise ValueError(f"give a tuple of names, as ({value!r},)")
+        raise ValueError(f"expected a tuple of names, such as ({value!r},)")
     if not isinstance(value, tuple | list | set | frozenset):
-        raise ValueError("give the names of params, as a tuple")
+        raise ValueError("expected a tuple of parameter names")
     names = list(cast("tuple[object, ...]", value))
     if not all(isinstance(name, str) and name for name in names) or len(names) > SENSITIVE_MAX_COUNT:
-        raise ValueError(f"give at most {SENSITIVE_MAX_COUNT} names of params, as a tuple of texts")
+        raise ValueError(f"expected a tuple of at most {SENSITIVE_MAX_COUNT} parameter names")
     return tuple(sorted(dict.fromkeys(cast("list[str]", names))))
 
 
 def _text(value: object) -> str:
     if not isinstance(value, str):
-        raise ValueError("give a text")
+        raise ValueError("expected a string")
     return value
 
 
 def _one_of(*choices: str) -> Callable[[object], str]:
     def read(value: object) -> str:
         if not isinstance(value, str) or value not in choices:
-            raise ValueError(f"give one of {', '.join(repr(choice) for choice in choices)}")
+            raise ValueError(f"expected one of {', '.join(repr(choice) for choice in choices)}")
         return value
 
     return read
@@ -271,19 +265,19 @@ def _timeout_ms(value: object) -> int | None:
         return None
     timeout_ms = span_ms(value)
     if not timeout_ms:
-        raise ValueError("must be more than 0; None: as long as it takes")
+        raise ValueError("must be more than 0, or None for no timeout")
     return timeout_ms
 
 
 def _retries(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise ValueError("give an int of at least 0: how many runs may follow a failed first one")
+        raise ValueError("expected an integer of at least 0 (how many times a failed job runs again)")
     return value
 
 
 def _version(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= VERSION_MAX:
-        raise ValueError(f"give an int from 0 to {VERSION_MAX}, higher where a definition is newer")
+        raise ValueError(f"expected an integer from 0 to {VERSION_MAX}; newer definitions have higher versions")
     return value
 
 
@@ -291,7 +285,7 @@ def _backups(value: object) -> int | None:
     if value is None:
         return None
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= BACKUPS_MAX:
-        raise ValueError(f"give an int from 0 to {BACKUPS_MAX}: copies at other members; None: as the node is set")
+        raise ValueError(f"expected an integer from 0 to {BACKUPS_MAX}, or None to use the node's setting")
     return value
 
 
@@ -299,7 +293,7 @@ def _exceptions(value: object) -> tuple[type[Exception], ...]:
     several = isinstance(value, tuple | list | set | frozenset)
     given = tuple(cast("tuple[object, ...]", value)) if several else (value,)
     if not given or not all(isinstance(it, type) and issubclass(it, Exception) for it in given):
-        raise ValueError("give a class of exceptions, or a tuple of some, as (ConnectionError, TimeoutError)")
+        raise ValueError("expected an exception class or a tuple of them, such as (ConnectionError, TimeoutError)")
     return cast("tuple[type[Exception], ...]", given)
 
 
@@ -320,7 +314,7 @@ def _max_late_ms(value: object) -> int:
         return 0
     late_ms = span_ms(value)
     if not late_ms:
-        raise ValueError("must be more than 0; None: a round that was missed runs, however late it is")
+        raise ValueError("must be more than 0, or None to start a missed run however late it is")
     return late_ms
 
 
@@ -333,7 +327,7 @@ def _backoff(value: object) -> Backoff:
     if not (0 <= value.first_ms <= SPAN_MAX_MS and 0 <= value.max_ms <= SPAN_MAX_MS):
         raise ValueError("first_ms and max_ms must be between 0 and ten years")
     if not (math.isfinite(value.factor) and value.factor >= 1 and 0 <= value.jitter <= 1):
-        raise ValueError("factor must be at least 1, jitter between 0 and 1")
+        raise ValueError("factor must be at least 1, and jitter between 0 and 1")
     return value
 
 
@@ -373,7 +367,7 @@ _READERS: dict[str, Callable[[object], Any]] = {
 }
 
 NAMES = tuple(_READERS)
-"""All options of a task."""
+"""The names of all task options."""
 
 _OF_SPEC = {
     **{same: same for same in ("name", "scope", "fixed_rate", "run_on_start", "announce", "priority", "backups")},
@@ -389,20 +383,21 @@ _OF_SPEC = {
 
 
 def plain_spelling(word: str) -> str:
-    """`toAnnounce` and `runAt` of the origin as `announce` and `run_at`."""
+    """Return the snake_case name of an option, such as `run_at` for `runAt` and `announce` for `toAnnounce`."""
     snake = re.sub(r"(?<=[a-z])[A-Z]", lambda found: f"_{found[0].lower()}", word)
     return _SPECIAL_SPELLINGS.get(snake, snake)
 
 
 def respelt(fields: Mapping[str, object], known: Iterable[str], word: str) -> dict[str, object]:
-    """The fields in our spelling.
+    """Return the fields under their snake_case names.
 
     Args:
-        known: what may be among them.
-        word: what errors call one of them.
+        fields: The fields as the user wrote them.
+        known: The allowed snake_case names.
+        kind: How error messages refer to a field, such as "option".
 
     Raises:
-        ValueError: one is unknown, or given in both spellings.
+        ValueError: A field is unknown, or is given in both spellings.
     """
     known = sorted(known)
     found: dict[str, object] = {}
@@ -410,16 +405,16 @@ def respelt(fields: Mapping[str, object], known: Iterable[str], word: str) -> di
         plain = plain_spelling(given) if isinstance(given, str) else ""
         if plain not in known:
             near = _MEANT.get(plain) or nearest(plain, known)
-            hint = f"did you mean {near}?" if near else f"known are {', '.join(known)}"
+            hint = f"did you mean {near}?" if near else f"expected one of {', '.join(known)}"
             raise ValueError(f"unknown {word} {given!r}; {hint}")
         if plain in found:
-            raise ValueError(f"{plain} is given twice, as {given!r} too")
+            raise ValueError(f"{plain} is given twice, also as {given!r}")
         found[plain] = value
     return found
 
 
 def misspelt(word: str) -> str | None:
-    """The option that an attribute's name is so near to that it must be meant, or None."""
+    """Return the option of which an attribute name is probably a typo, or None."""
     plain = plain_spelling(word)
     if plain in NAMES:
         return plain if plain != word else None
@@ -427,10 +422,10 @@ def misspelt(word: str) -> str | None:
 
 
 def read(field: str, value: object, place: str) -> Any:
-    """One option of a task, in the form that `Definition` has it.
+    """Parse one task option.
 
     Raises:
-        TaskInvalid: naming the place and the field.
+        TaskInvalid: The value is invalid. The message starts with `label` and names the option.
     """
     try:
         return _READERS[field](value)
@@ -439,14 +434,14 @@ def read(field: str, value: object, place: str) -> Any:
 
 
 def define(fields: Mapping[str, object], place: str) -> Definition:
-    """All options of a task, read; what is not among them has its default.
+    """Parse all options of a task, using the default for each one that is missing.
 
     Args:
-        fields: in our spelling, the name among them.
-        place: what errors call the task.
+        fields: The options under their snake_case names, including `name`.
+        label: How error messages refer to the task.
 
     Raises:
-        TaskInvalid: naming the place and the field; also where two of them contradict each other.
+        TaskInvalid: An option is invalid, or two options conflict.
     """
     values = {field: read(field, value, place) for field, value in fields.items()}
     if "name" not in values:
@@ -454,7 +449,9 @@ def define(fields: Mapping[str, object], place: str) -> Definition:
     _refuse_contradictions(values, place)
     if fields.get("frequency") in _MAYBE_SECONDS:
         period_ms = values["frequency"]
-        _log.warning("! %s: frequency=%s: a round every %s ms; %s", place, period_ms, period_ms, _instead_of(period_ms))
+        _log.warning(
+            "! %s: frequency=%s runs the task every %s ms; %s", place, period_ms, period_ms, _instead_of(period_ms)
+        )
     once = values.get("delivery") == "at_most_once"
     expression = values.get("cron")
     spec = TaskSpec(
@@ -479,30 +476,28 @@ def define(fields: Mapping[str, object], place: str) -> Definition:
 def _refuse_contradictions(values: Mapping[str, Any], place: str) -> None:
     if values.get("delivery") == "at_most_once" and values.get("retries"):
         raise TaskInvalid(
-            f"{place}: delivery='at_most_once': a run that has begun is never followed by another, "
-            f"and retries={values['retries']} asks for that: leave one of the two out"
+            f"{place}: delivery='at_most_once' never runs a job twice, so it cannot be combined with "
+            f"retries={values['retries']}: remove one of them"
         )
     if values.get("retry_on") and not values.get("retries"):
-        raise TaskInvalid(f"{place}: retry_on is given, and retries=0: no run follows a failed one: give retries, too")
+        raise TaskInvalid(f"{place}: retry_on has no effect with retries=0: set retries too")
     if values.get("cron"):
         both = next((it for it in ("frequency", "fixed_rate", "run_on_start") if values.get(it)), None)
         if both is not None:
-            raise TaskInvalid(f"{place}: {both} is about periods, cron about the time of day: leave one out")
+            raise TaskInvalid(f"{place}: {both} cannot be combined with cron: remove one of them")
     else:
         alone = next((it for it in ("tz", "jitter", "max_late") if it in values), None)
         if alone is not None:
-            raise TaskInvalid(f"{place}: {alone} is given, and there is no cron that it could be about")
+            raise TaskInvalid(f"{place}: {alone} requires cron")
     limit = next((it for it in ("max_running", "rate", "in_order", "limits") if values.get(it)), None)
     if values.get("scope") == "all" and limit is not None:
-        raise TaskInvalid(
-            f"{place}: {limit} is given, and with scope='all' each node runs a job when it can: leave one out"
-        )
+        raise TaskInvalid(f"{place}: {limit} cannot be combined with scope='all': remove one of them")
     if values.get("unique") and (values.get("frequency") or values.get("cron")):
-        raise TaskInvalid(f"{place}: a periodic task runs once per period as it is: leave unique out")
+        raise TaskInvalid(f"{place}: a periodic task already runs once per period: remove unique")
     if values.get("backups") == 0 and (values.get("frequency") or values.get("cron")):
         raise TaskInvalid(
-            f"{place}: backups=0: a periodic task runs once per period, whoever dies, and without a copy "
-            "a death could skip a round or run it twice: leave backups out, or give 1 or 2"
+            f"{place}: backups=0 is not allowed for a periodic task, because without a replica a node failure "
+            "could skip a run or repeat it: remove backups, or set it to 1 or 2"
         )
 
 

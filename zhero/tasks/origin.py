@@ -1,7 +1,4 @@
-"""Jobs as the origin made them: an object that is described first, and then enqueued, run or cancelled.
-
-`node.task({"name": "sendEmail", "runAt": 1893456000000, "params": {"to": "ann"}, "toAnnounce": True})`
-"""
+"""Job drafts: jobs that are described by a dict first, and then enqueued, run inline or cancelled."""
 
 from __future__ import annotations
 
@@ -20,54 +17,61 @@ from .job import Channel, Job, encode_params, enqueue_encoded
 from .task import Task, internals
 
 _DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id")
-_MAPPING = (dict, Mapping)  # the first is told apart much sooner
+_MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster
 
 
 @functools.lru_cache(maxsize=128)
 def _respelt(*fields: str) -> tuple[str, ...]:
-    """These names in our spelling; a program writes a few lists of them, again and again.
+    """Return the snake_case names of a draft's fields. Cached, because a program reuses a few sets of names.
 
     Raises:
-        ValueError: as `options.respelt`.
+        ValueError: A field is unknown, or is given in both spellings.
     """
-    return tuple(options.respelt(dict.fromkeys(fields), _DRAFT_FIELDS, "field of a job"))
+    return tuple(options.respelt(dict.fromkeys(fields), _DRAFT_FIELDS, "job field"))
 
 
 class Draft:
-    """A job as the origin made one: `node.task({"name": ..., "runAt": ..., "params": {...}, "toAnnounce": True})`.
+    """A job described by a dict, which can be enqueued, run inline or cancelled. `Node.task` creates a draft.
 
-    Everything is checked when it is made, and its params are as they were then. Enqueued twice, it is two jobs with two
-    ids (unless it has an `id` of its own, which always is one job).
+    The fields are validated and the arguments are copied when the draft is created. Enqueueing a draft twice creates
+    two jobs, unless it has an `id`.
+
+    Example:
+        ```python
+        draft = node.task({"name": "send_email", "params": {"to": "ann"}, "run_in": 60})
+        job = await draft.enqueue()
+        ```
 
     Args:
-        hub: what takes the job.
-        find: the task of a name, or None.
-        fields: `name`, and what else is to be said; `runAt` and `run_at` are the same.
+        hub: The node or client that enqueues the job.
+        find: A function that returns the task with a given name, or None.
+        fields: The task's `name` and, optionally, `params`, `run_at`, `run_in`, `announce`, `priority` and `id`. The
+            aliases `runAt`, `runIn` and `toAnnounce` are also accepted.
 
     Raises:
-        TaskNotFound: no task has that name.
-        ParamsInvalid: a field is unknown or wrong, the name is missing, or the params do not fit the task.
+        TaskNotFound: No task has that name.
+        ParamsInvalid: A field is unknown or invalid, the name is missing, or the arguments do not match the task.
     """
 
     __slots__ = ("_data", "_hub", "_job", "_options", "_task")
 
     def __init__(self, hub: Channel, find: Callable[[str], Task | None], fields: Mapping[str, object]) -> None:
         if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            hint = "; to make a task of a function, put @zhero.task above it" if callable(fields) else ""
+            hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
             what = type(fields).__name__
-            raise ParamsInvalid(f"a job is made of a dict with its name and params, not of a {what}{hint}")
+            raise ParamsInvalid(f"expected a dict with the job's name and params, not a {what}{hint}")
         try:
             given: dict[str, Any] = dict(zip(_respelt(*fields), fields.values(), strict=True))
         except ValueError as error:
             raise ParamsInvalid(str(error)) from None
         name, params = given.pop("name", None), given.pop("params", None)
         if not isinstance(name, str) or not name:
-            raise ParamsInvalid(f"a job needs the name of its task, as text; name={name!r}")
+            raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
         task = find(name)
         if task is None:
             raise error_of(Refused(Refusal.UNKNOWN_TASK, name))
         if params is not None and not isinstance(params, _MAPPING):
-            raise ParamsInvalid(f"task {name}: its params are a {type(params).__name__}: give a dict")
+            raise ParamsInvalid(f"task {name}: params must be a dict, not a {type(params).__name__}")
         values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task
@@ -85,21 +89,24 @@ class Draft:
         return f"<Draft of {self._task.name}, {self._job if self._job is not None else 'not enqueued'}>"
 
     async def enqueue(self) -> Job[Any]:
-        """Enqueue it; accepted when this returns.
+        """Enqueue the job and wait until the cluster has accepted it.
+
+        Returns:
+            A handle to the job.
 
         Raises:
-            AlreadyQueued, QueueFull, NotRunning: nothing was enqueued.
-            NotAccepted: it is held, but its copies did not exist in time; it may run.
+            NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
+            ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
         name = self._task.name
         self._job = await enqueue_encoded(self._hub, name, self._data, self._options)
         return self._job
 
     async def run(self) -> Any:
-        """Run it here and now, whatever its `runAt` and the scope of its task; no queue knows of it.
+        """Run the task immediately in this process, without a queue. `run_at` and the task's scope are ignored.
 
         Returns:
-            What the task returned. What it raises is raised here.
+            The task's return value. An exception raised by the task propagates to the caller.
         """
         params = decode(self._data)
         if not internals(self._task).is_async:
@@ -108,10 +115,13 @@ class Draft:
         return await made if inspect.isawaitable(made) else made
 
     async def cancel(self) -> bool:
-        """Cancel the job that was enqueued last: True if it will not run (any more).
+        """Cancel the job that this draft enqueued last.
+
+        Returns:
+            True if the job will not run or was stopped. False if it has finished or cannot be stopped.
 
         Raises:
-            JobNotFound: it has not been enqueued, or ended longer ago than its result is kept.
+            JobNotFound: The draft has not been enqueued, or the job's result has expired.
         """
         if self._job is None:
             raise JobNotFound(f"this job of {self._task.name} has not been enqueued")

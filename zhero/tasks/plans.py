@@ -1,12 +1,14 @@
-"""Schedules that are made at runtime: `node.plan("sync-acme", sync, {"customer": 7}, cron="0 * * * *")`.
+"""The stored state of runtime schedules, which `Node.plan` creates.
 
-Each is one delayed job of the core task `runPlan`, whose params are its whole state. At its time that enqueues the job
-that is wanted, and then puts its successor in its own place, in one step of the owner. So a schedule costs what a
-delayed job costs, has its copies, and is in its journal. If the run dies between the two steps it runs again: the job
-that it enqueues has an id of schedule and time, so that is one job.
+Each schedule is one delayed job of the built-in task `runPlan`, whose arguments hold the schedule's whole state. So a
+schedule is replicated and journaled like any delayed job.
 
-What was missed runs once, for the latest time; what would begin while the last job still runs is left out. A schedule
-that was changed or removed meanwhile is another job, or none: then the successor is refused, and this one ends.
+When that job runs, it enqueues the scheduled job, and then the owner atomically replaces it with its successor. If the
+run is interrupted between these two steps, it is repeated. No duplicate results, because the id of the scheduled job is
+derived from the schedule's name and the due time. If the schedule was changed or removed in the meantime, the successor
+is refused.
+
+After missed due times, only the latest one runs. A due time is skipped if the previous job has not finished.
 """
 
 from __future__ import annotations
@@ -24,19 +26,22 @@ from ..runtime import cron
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """A schedule, as its job has it. Instants in ms since the epoch.
+    """A runtime schedule, as stored in the arguments of its job. Timestamps are milliseconds since the Unix epoch.
 
     Attributes:
-        name: of the schedule.
-        task, params: what is enqueued.
-        cron: with its zone; empty: every `every_ms`.
-        until_ms: nothing is enqueued after that; 0: it has no end.
-        times: it ends after so many jobs; 0: without end.
-        done: so many jobs it has enqueued; counted only if it ends by `times`.
-        at_ms: the time that the next one stands for.
-        last: id of the job that was enqueued last; empty: none was.
-        paused: nothing is enqueued.
-        params_were_stored: a pause or resume copied `params` from the stored schedule, so they are not checked again.
+        name: The name of the schedule.
+        task: The name of the task to enqueue.
+        params: The arguments of each job.
+        cron: The cron expression followed by its time zone, or empty if the schedule uses `every_ms`.
+        every_ms: The period, or 0 if the schedule uses `cron`.
+        until_ms: The time after which nothing is enqueued, or 0 for no end time.
+        times: The number of jobs after which the schedule ends, or 0 for no maximum.
+        done: The number of jobs enqueued so far. Counted only if `times` is set.
+        at_ms: The next due time.
+        last: The id of the most recently enqueued job, or empty if there is none.
+        paused: Whether the schedule is paused.
+        params_were_stored: Whether a pause or resume copied `params` from the stored schedule, so that they are not
+            checked again.
     """
 
     name: str
@@ -54,20 +59,20 @@ class Order:
 
     @classmethod
     def of(cls, params: Mapping[str, Any]) -> Order:
-        """What the job has as params; fields of later versions are ignored."""
+        """Read a schedule from the arguments of its job, ignoring fields that later versions have added."""
         return cls(**{name: value for name, value in params["order"].items() if name in cls.__slots__})
 
     def to_params(self) -> dict[str, Any]:
-        """The same the other way."""
+        """Serialize this schedule as job arguments."""
         return {"order": asdict(self)}
 
     @property
     def bare(self) -> Order:
-        """Without what changes by itself."""
+        """A copy with only the fields that `Node.plan` sets, for comparing two schedules."""
         return replace(self, at_ms=0, done=0, last="", paused=False, params_were_stored=False)
 
     def after(self, instant_ms: int) -> int | None:
-        """Its first time after that one; None: there is none."""
+        """Return the first due time after `time_ms`, or None if the schedule ends before then."""
         if self.cron:
             found = cron.following(self.cron, instant_ms)
         else:
@@ -75,7 +80,7 @@ class Order:
         return found if found is not None and (not self.until_ms or found <= self.until_ms) else None
 
     def latest(self, now_ms: int) -> int:
-        """Of its times from `at_ms` on the last one up to now: what was missed before runs no more."""
+        """Return the latest due time from `at_ms` up to `now_ms`. Earlier missed times are skipped."""
         until_ms = min(now_ms, self.until_ms or now_ms)
         if not self.cron:
             return self.at_ms + max(0, (until_ms - self.at_ms) // self.every_ms) * self.every_ms
@@ -83,7 +88,13 @@ class Order:
         return self.at_ms if found is None else found
 
     def next(self, instant_ms: int, last: str, ran: bool) -> Order | None:
-        """What follows that time, for which a job was enqueued or left out; None: it is over."""
+        """Return the schedule's state after the due time `time_ms`, or None if the schedule has ended.
+
+        Args:
+            time_ms: The due time that has just been handled.
+            last: The id of the most recently enqueued job.
+            ran: Whether a job was enqueued for `time_ms`, rather than skipped.
+        """
         at_ms = self.after(instant_ms)
         done = self.done + (ran and self.times > 0)
         if at_ms is None or 0 < self.times <= done:
@@ -91,10 +102,10 @@ class Order:
         return replace(self, at_ms=at_ms, last=last, done=done)
 
     def job_id(self, instant_ms: int) -> str:
-        """Of the job of that time."""
+        """Return the id of the job that is due at `time_ms`."""
         at = cron.in_zone(instant_ms, cron.parted(self.cron)[1] or "UTC")
         return f"{self.name} {at.isoformat(timespec='minutes' if self.cron else 'milliseconds')}"
 
     def delay_ms(self, now_ms: int) -> int:
-        """How long its job waits; one that is paused waits as long as a job can."""
+        """Return the delay of the schedule's own job. A paused schedule uses the longest possible delay."""
         return SPAN_MAX_MS if self.paused else max(1, min(SPAN_MAX_MS, self.at_ms - now_ms))

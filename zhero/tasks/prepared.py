@@ -12,14 +12,15 @@ from .task import Task, internals
 
 
 class PreparedJob:
-    """A snapshot of one call of a task.
+    """A snapshot of one call of a task, which can be enqueued later.
 
     Args:
-        params: the arguments by name, as `Task.params_of` returns them.
-        node: where to enqueue; by default, where `task.enqueue` would.
+        task: The task to enqueue.
+        params: The arguments by name, as `Task.params_of` returns them.
+        node: The node or client to use. Defaults to the one that `task.enqueue` would use.
 
     Raises:
-        ParamsInvalid: an argument cannot be encoded, or the arguments are too large.
+        ParamsInvalid: An argument cannot be encoded, or the arguments are too large.
     """
 
     def __init__(self, task: Task, params: Mapping[str, Any], node: Channel | None = None) -> None:

@@ -1,8 +1,9 @@
-"""A task that is defined again while a node runs it: a cell of a notebook was edited, or a module loaded anew.
+"""Replacement of a running node's task when its function is defined again.
 
-The next job is to run the new code, as the next call of the function does. Defining a task tells no node anything
-otherwise; here it takes the place of the one that was defined at the same place before it. A file that a node reloads
-by itself is run as a new module, so what stands in it replaces nothing until all of it is there.
+This happens when a notebook cell is edited or a module is reloaded. The next job should run the new code, just as the
+next direct call does. This is the only case in which defining a task affects a node.
+
+A node's own reloader runs a changed file as a new module, so nothing is replaced until the whole file has loaded.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _log = LOG
 
 @runtime_checkable
 class HasTasks(Protocol):
-    """A node, as far as its tasks go."""
+    """The part of `Node` that lists and replaces its tasks."""
 
     @property
     def tasks(self) -> dict[str, Task]: ...
@@ -29,19 +30,19 @@ class HasTasks(Protocol):
 
 
 def replace_older(new: Task, function: Callable[..., Any]) -> None:
-    """Give a task that was just made of this function to the nodes that run an older one of the same place."""
+    """Install `new` on every running node whose task of that name is an earlier definition of `function`."""
     for node in list(running_nodes):
         tasks = node.tasks if isinstance(node, HasTasks) else {}
         old = tasks.get(new.name)
         if old is not None and _is_again(function, getattr(old, "__wrapped__", None)):
             node.set_tasks([new if it is old else it for it in tasks.values()])  # type: ignore[attr-defined]
-            _log.info("task %s was defined again: its next job runs the new code", new.name)
+            _log.info("task redefined, its next job runs the new code task=%s", new.name)
 
 
 def _is_again(new: object, old: object) -> bool:
     new, old = (inspect.unwrap(it) if callable(it) else it for it in (new, old))
     if new is old or not (isinstance(new, FunctionType) and isinstance(old, FunctionType)):
         return False
-    # A function that is made in another may be one of many.
+    # A nested function is created on every call of the outer one, so a second one is not a redefinition.
     is_same_place = new.__globals__ is old.__globals__ and new.__qualname__ == old.__qualname__
     return is_same_place and "<locals>" not in new.__qualname__

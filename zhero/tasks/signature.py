@@ -1,22 +1,18 @@
-"""How the function of a task takes the params of a job.
+"""The mapping between a job's arguments and the parameters of its task's function.
 
-Params are a dict with text keys. A function gets them in one of these forms, told apart by the *names* of its first
-parameters, so that what a reader sees is what happens:
+A job's arguments are a dict with string keys. The *names* of the function's first parameters decide how the function
+receives them:
 
-    (to, subject="hi")            one argument per key
-    (to, *others)                 the same; `others` is a list
-    (**values)                    the same, any keys
-    (params)                      the dict itself, unless it is annotated with something that is no dict
-    (api, to, subject="hi")       the node first, then as above
-    (api, params)                 the origin's form
+    (to, subject="hi")          one argument for each key
+    (to, *others)               one argument for each key, where `others` is stored as a list
+    (**values)                  any keys
+    (params)                    the dict itself, unless `params` is annotated with another type
+    (api, to, subject="hi")     the node, then one argument for each key
+    (api, params)               the node, then the dict
 
-A job gets what a call with the same arguments gives the function: `enqueue(params={"a": 1})` is `enqueue({"a": 1})`.
-
-Decorators between the task and its function count: what they give is no param, and what they take is one (`functions`).
-
-What its annotations say of the params decides how they travel (`FunctionAdapter`).
-
-The origin's third parameter, the callback `next`, is refused: a task ends by returning, or fails by raising.
+A job receives what a direct call with the same arguments would pass, so `enqueue(params={"a": 1})` is equivalent to
+`enqueue({"a": 1})`. Other decorators on the function can add or remove parameters (see `functions`). The annotations
+decide how values are converted to plain data (see `FunctionAdapter`).
 """
 
 from __future__ import annotations
@@ -38,19 +34,19 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class Signature:
-    """The form of one function.
-
-    Attributes:
-        takes_api: whether its first argument is the node.
-        takes_dict: whether it gets the params as one dict.
-        adapter: how params and result travel by the function's annotations.
-        defaults: of the params that a call may leave out.
+    """The calling convention of one task function.
 
     Args:
-        function: bound already, if it is a method.
+        function: The function, already bound if it is a method.
+
+    Attributes:
+        takes_api: Whether the function's first argument is the node.
+        takes_dict: Whether the function receives all arguments as one dict.
+        adapter: The converter of arguments and results, built from the function's annotations.
+        defaults: The default value of each optional parameter.
 
     Raises:
-        ValueError: it can't be called with params; says why.
+        ValueError: The function cannot be called with a job's arguments. The message gives the reason.
     """
 
     __slots__ = (
@@ -71,21 +67,20 @@ class Signature:
         try:
             form = form_of(function)
         except (TypeError, ValueError) as error:
-            raise ValueError(f"its parameters can't be read: {error}") from error
+            raise ValueError(f"cannot inspect its parameters: {error}") from error
         parameters = list(form.parameters)
         scope = scope_of(function)
         self.takes_api = _begins_with(parameters, "api")
         if self.takes_api:
             if is_data(parameters[0].annotation, scope):
                 raise ValueError(
-                    "a first parameter called api gets the node, and this one is annotated with something else: "
-                    "give the param another name"
+                    "a first parameter named api receives the node, but this one is annotated with another type: "
+                    "rename the parameter"
                 )
             del parameters[0]
         self.takes_dict = _begins_with(parameters, "params") and takes_dict(parameters[0].annotation, scope)
-        if any(
-            it.kind is Parameter.VAR_KEYWORD for it in parameters
-        ):  # mostly a decorator, that passes on what it gets
+        # `*args` together with `**kwargs` usually belongs to a decorator that forwards its arguments.
+        if any(it.kind is Parameter.VAR_KEYWORD for it in parameters):
             parameters = [it for it in parameters if it.kind is not Parameter.VAR_POSITIONAL]
         self.adapter = FunctionAdapter(function, parameters.copy(), self.takes_dict)
         self._never_given: set[str] = set()
@@ -93,13 +88,13 @@ class Signature:
             del parameters[0]
             extra = next((it.name for it in parameters if _is_required(it)), None)
             if extra is not None:
-                hint = "there are no callbacks: return, or raise" if extra == "next" else "it gets everything in params"
-                raise ValueError(f"it takes params, so {extra} would never be given; {hint}")
+                hint = "return or raise instead of using a callback" if extra == "next" else "read it from params"
+                raise ValueError(f"all arguments are passed in params, so {extra} would never be passed; {hint}")
             self._never_given = {it.name for it in parameters}
             parameters = []
         nameless = next((it.name for it in parameters if it.kind is Parameter.POSITIONAL_ONLY), None)
         if nameless is not None:
-            raise ValueError(f"params are given by name, and {nameless} can only be given by position: remove the '/'")
+            raise ValueError(f"arguments are passed by name, but {nameless} is positional-only: remove the '/'")
         self._rest = next((it.name for it in parameters if it.kind is Parameter.VAR_POSITIONAL), "")
         self._by_position = form.by_position or bool(self._rest)
         self._positional = {it.name: it.default for it in parameters if it.kind is Parameter.POSITIONAL_OR_KEYWORD}
@@ -118,29 +113,26 @@ class Signature:
         )
 
     def unknown(self, names: Sequence[str]) -> str | None:
-        """What is wrong with these as names of params; None: the function takes each of them."""
+        """Return an error message for the first name that the function does not accept, or None if it accepts all."""
         for name in names:
             if name not in self._names and not self._open:
                 near = nearest(name, self._names)
                 hint = f"; did you mean {near!r}?" if near else ""
-                return f"run takes no param {name!r}{hint}"
+                return f"the function has no parameter {name!r}{hint}"
         return None
 
     def params_of(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """The params of a call, checked, as they are sent.
-
-        Args:
-            task: what errors call it.
+        """Bind the arguments of a call to parameter names, and convert their values to plain data.
 
         Raises:
-            ParamsInvalid: they do not fit the function.
+            ParamsInvalid: The arguments do not match the function. The message names `task`.
         """
         fits = not args and self._required <= kwargs.keys() <= self._names
         params = kwargs if fits else self.bound(task, args, kwargs)
         return params if self.adapter.is_plain else self.adapter.dumped(task, params)
 
     def bound(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """The same as they are given: nobody has looked at their values."""
+        """Bind the arguments of a call to parameter names, without checking or converting their values."""
         if not args:
             if self.takes_dict and "params" in kwargs:
                 kwargs = self._as_dict(task, kwargs)
@@ -148,14 +140,14 @@ class Signature:
             return kwargs
         if self.takes_dict:
             if len(args) > 1 or kwargs or not isinstance(args[0], Mapping):
-                raise ParamsInvalid(f"task {task}: give its params as keyword arguments, or as one dict")
+                raise ParamsInvalid(f"task {task}: pass either keyword arguments or one dict")
             params = dict(cast("Mapping[str, Any]", args[0]))
         else:
             params = dict(zip(self._positional, args, strict=False))
             count = len(self._positional)
             if len(args) > count:
                 if not self._rest:
-                    raise ParamsInvalid(f"task {task}: takes {count} params by position, got {len(args)}")
+                    raise ParamsInvalid(f"task {task}: takes {count} positional arguments, got {len(args)}")
                 params[self._rest] = list(args[count:])
             for key in kwargs:
                 if key in params:
@@ -166,16 +158,16 @@ class Signature:
 
     @property
     def first(self) -> str:
-        """Name of the param that is given first by position; empty: there is none."""
+        """The name of the first positional parameter, or empty if there is none."""
         return next(iter(self._positional), "")
 
     def read_typed(self, task: str, given: Mapping[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """Return the `given` params, with the `texts` from a shell read by their annotations.
+        """Return the `given` arguments together with the command-line `texts`, parsed by their annotations.
 
-        JSON has no dates or decimals, so a given string is read like a text if its annotation allows no string.
+        JSON has no dates or decimals, so a string in `given` is also parsed if its annotation does not allow strings.
 
         Raises:
-            ParamsInvalid: a text is nothing of the kind that its annotation says.
+            ParamsInvalid: A text cannot be parsed as its annotated type.
         """
         hints, params = self.adapter.hints(), dict(given)
         strings = {
@@ -187,28 +179,28 @@ class Signature:
             try:
                 params[name] = read_as(*hints[name], text) if name in hints else guessed(text)
             except ValueError as error:
-                raise ParamsInvalid(f"task {task}: param {name!r}: {error}, as its annotation says") from None
+                raise ParamsInvalid(f"task {task}: argument {name!r}: {error}, which its annotation requires") from None
         return params
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
-        """The params where the dict of all of them is given by its name, as in a call."""
+        """Return the job's arguments for a call that passes the whole dict as the keyword argument `params`."""
         wrong = next((name for name in kwargs if name in self._never_given), None)
         if wrong is not None:
             raise ParamsInvalid(
-                f"task {task}: all that is sent is in params, so {wrong!r} can't be given beside it: put it into the "
-                "dict, or give the function's first parameter another name"
+                f"task {task}: all arguments are passed in params, so {wrong!r} cannot be passed separately: put it "
+                "in the dict, or rename the function's first parameter"
             )
-        if len(kwargs) > 1:  # keys of the dict, one of which is called so
+        if len(kwargs) > 1:  # these are the keys of the dict, and one of them happens to be "params"
             return kwargs
         if not isinstance(kwargs["params"], Mapping):
-            raise ParamsInvalid(f"task {task}: params is the dict of all params: give a dict")
+            raise ParamsInvalid(f"task {task}: params holds all arguments, so it must be a dict")
         return dict(cast("Mapping[str, Any]", kwargs["params"]))
 
     def check(self, task: str, params: Mapping[str, Any]) -> None:
-        """Whether the function can be called with these.
+        """Check that the function can be called with these argument names.
 
         Raises:
-            ParamsInvalid: naming the task and the key that is missing, unexpected or no text.
+            ParamsInvalid: An argument is missing or unexpected, or its name is not a string.
         """
         if type(params) is dict and self._required <= params.keys() <= self._names:
             return
@@ -216,23 +208,23 @@ class Signature:
             if key in self._names:
                 continue
             if not isinstance(key, str):
-                raise ParamsInvalid(f"task {task}: the key {key!r} of its params is no text")
+                raise ParamsInvalid(f"task {task}: the argument name {key!r} is not a string")
             if not self._open or (key == "api" and self.takes_api and not self.takes_dict):
                 near = nearest(key, self._names)
                 hint = f"; did you mean {near!r}?" if near else ""
-                raise ParamsInvalid(f"task {task}: unexpected param {key!r}{hint}")
+                raise ParamsInvalid(f"task {task}: unexpected argument {key!r}{hint}")
         for name in self._required:
             if name not in params:
-                raise ParamsInvalid(f"task {task}: param {name!r} is missing")
+                raise ParamsInvalid(f"task {task}: argument {name!r} is missing")
 
     def all_sent(self, task: str, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """What is sent of the params of many jobs.
+        """Check the arguments of several jobs, and convert their values to plain data.
 
         Raises:
-            ParamsInvalid: as `params_of`, for the first that does not fit.
+            ParamsInvalid: The arguments of a job do not match the function.
         """
         if self.adapter.is_plain:
-            for keys in dict.fromkeys(map(tuple, batch)):  # mostly all have the same
+            for keys in dict.fromkeys(map(tuple, batch)):  # most batches have only one set of keys
                 self.check(task, dict.fromkeys(keys))
             return [*batch]
         sent: list[Mapping[str, Any]] = []
@@ -242,13 +234,13 @@ class Signature:
         return sent
 
     def caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
-        """The function as one of the params as they were sent, with the node bound where it takes one."""
+        """Return a callable that takes a job's decoded arguments and calls the function, with `api` if it takes it."""
         self.adapter.read()
         call, loaded = self._caller(function, api), self.adapter.loaded
         return call if self.adapter.is_plain else lambda params: call(loaded(params))
 
     def runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
-        """The same for a job: it returns what is sent of the result, or an awaitable of that."""
+        """Return a callable like that of `make_caller`, which also converts the (awaited) result to plain data."""
         call, dumped = self.caller(function, api), self.adapter.result_dumped
         if self.adapter.is_result_plain:
             return call
@@ -273,7 +265,7 @@ class Signature:
         return lambda params: function(**params)
 
     def _taken_by_position(self, params: dict[str, Any]) -> list[Any]:
-        """The first of the params, out of the dict: those that can be given by position without a gap."""
+        """Remove and return the leading arguments that can be passed by position without a gap."""
         rest = params.pop(self._rest, ())
         taken: list[Any] = []
         for name, default in self._positional.items():

@@ -1,6 +1,7 @@
-"""`limit.take()`: code that is no job, such as a request handler, waits for its turn as a job would, and counts as one.
+"""The implementation of `Limit.take`, which lets code outside a job wait for a limit.
 
-It enqueues a job that does nothing but begin. So there is one order for all, and one who counts.
+Each call enqueues an empty job that has the limit, and waits for that job. Callers and real jobs therefore share one
+queue and one counter.
 """
 
 from __future__ import annotations
@@ -19,45 +20,45 @@ from .task import Task
 
 
 class Starts:
-    """Those of one limit, taken by way of one node."""
+    """A source of permits for one limit, which enqueues the empty jobs through one node."""
 
     def __init__(self, node: Channel, limit: str) -> None:
-        self._node = weakref.ref(node)  # a limit is as old as its module, and a node is not
+        self._node = weakref.ref(node)  # a limit lasts as long as its module, and must not keep the node alive
         self._limit = limit
 
     def _channel(self) -> Channel:
         node = self._node()
         if node is None:
-            raise NotBound(f"the limit {self._limit!r}: the node that had a task with it is gone")
+            raise NotBound(f"limit {self._limit!r}: the node that had a task with this limit no longer exists")
         return node
 
     async def take(self, cost: int) -> None:
-        """Wait until so many are due."""
+        """Wait until the limit has allowed `cost` starts."""
         no_params: dict[str, Any] = {}
         for job in await enqueue_all(self._channel(), f"{TAKE}{self._limit}", [no_params] * cost):
             await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
-        """The same from plain code."""
+        """Block the calling thread until the limit has allowed `cost` starts."""
         until_s = None if timeout is None else time.monotonic() + timeout
         for job in [enqueue_soon(self._channel(), f"{TAKE}{self._limit}", {}) for _ in range(cost)]:
             job.result_sync(None if until_s is None else max(0, until_s - time.monotonic()))
 
 
 def starts_of(tasks: Iterable[Task]) -> dict[str, Task]:
-    """A task for each limit that these share, by name: its jobs do nothing but begin."""
+    """Return an empty task for each shared limit of the given tasks, by task name."""
     return {f"{TAKE}{limit.name}": _start_of(limit) for it in tasks for limit in it.limits}
 
 
 def _start_of(limit: Limit) -> Task:
     async def begin() -> None:
-        """Its turn has come."""
+        """Count one call of Limit.take() against the limit."""
 
     return task(name=f"{TAKE}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 
 
 def take_at(node: Channel, tasks: Iterable[Task]) -> None:
-    """That node has these tasks: by way of it starts of their limits are taken."""
+    """Make `Limit.take` use this node for all shared limits of the given tasks."""
     for it in tasks:
         for limit in it.limits:
             limit.starts = Starts(node, limit.name)

@@ -1,21 +1,14 @@
-"""Tasks: what is to be done, defined once, in any of three forms.
+"""The public `Task` class, which is the base of every task.
 
-    @zhero.task(retries=5)                     class CleanLogFiles(zhero.Task):         zhero.task_from({
-    async def send_email(to: str): ...             name = "cleanLogFiles"                   "name": "sayHi", ...,
-                                                   async def run(self, max_bytes): ...      "run": say_hi})
+A task can be defined in three forms: a function decorated with `@zhero.task`, a subclass of `Task`, or a dict passed to
+`zhero.task_from`. Each form produces a `Task` that holds the parsed options (`TaskDefinition`), a description of the
+function's parameters (`Signature`), and the function itself.
 
-All give a `Task`: a `Definition` (its options), a `Signature` (how its function takes params) and the function itself.
-Defining registers nothing: a node is given its tasks. A task finds its way to a node by name when it is used: the node
-chosen with `on`, else that of the running job, else the only one that runs in this process (`running_nodes`).
+Defining a task does not register it anywhere: each node is given its tasks explicitly. At enqueue time, a task uses the
+node chosen with `on`, or else the default node (see `default_node`).
 
-`options` and `on` return a twin, that differs in nothing else, so what they return is used like the task itself.
-
-`run` is the function, here and now, on a copy of the params that has gone through the codec: what a queued run would
-be given. In the class form the class's own `run` stays as it is written; each instance has its inline one before it.
-
-Types: a function's parameters are read by the same *names* as in `signature`, so the protocols below name them; `Never`
-for the node accepts whatever type it is annotated with. The class form has only its `run`, from which `enqueue` takes
-params and result; that of a function is in `function_task`. `tests/typing` has what mypy and pyright make of it.
+For type checkers, `enqueue` takes its parameter and result types from `run`. `tests/typing` checks these types with
+mypy and pyright.
 """
 
 from __future__ import annotations
@@ -60,18 +53,18 @@ _log = LOG
 _CHOOSE = "task.on(node).enqueue(...)"
 
 running_nodes: list[Channel] = []
-"""The nodes that run in this process; each puts itself here while it does."""
+"""The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
 
 
 def node_for(what: str, instead: str) -> Channel:
-    """That of the running job, else the only one that runs in this process.
+    """Return the node of the current job or, outside a job, the only node that is running in this process.
 
     Args:
-        what: is to be enqueued.
-        instead: how to choose one.
+        subject: The task or workflow being enqueued, for the error message.
+        hint: Code that chooses a node explicitly, for the error message.
 
     Raises:
-        NotBound: there is none, or there are several.
+        NotBound: No node is running in this process, or several are.
     """
     running = RUNNING.get(None)
     if running is not None and running.node is not None:
@@ -79,21 +72,22 @@ def node_for(what: str, instead: str) -> Channel:
     if len(running_nodes) == 1:
         return running_nodes[0]
     if running_nodes:
-        why = f"{len(running_nodes)} nodes run in this process; choose one"
+        why = f"{len(running_nodes)} nodes are running in this process; choose one"
     else:
-        why = "no node runs in this process; start one (`async with zhero.Node(tasks=...)`), or choose a client"
+        why = "no node is running in this process; start one (`async with zhero.Node(tasks=...)`) or use a client"
     raise NotBound(f"{what}: {why}: {instead}")
 
 
 class Runs(Protocol[P, C_co]):
-    """Whatever has a `run`."""
+    """An object with a `run` method, from which type checkers infer a task's parameters and result."""
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
 
 
 class RunsAsOrigin(Protocol[C_co]):
-    """Whatever has a `run` in the origin's form."""
+    """An object whose `run` method takes the node and one dict of arguments: `run(api, params)`."""
 
+    # `Never` lets `api` be annotated with any type.
     def run(self, api: Never, params: dict[str, Any]) -> C_co: ...
 
 
@@ -107,7 +101,7 @@ def internals(task: Task) -> Task:
 
 
 class _Computed(Generic[R]):
-    """Like `property`, but an instance may assign an attribute of the same name."""
+    """A read-only property that an instance can override by assigning an attribute of the same name."""
 
     def __init__(self, getter: Callable[[Any], R]) -> None:
         self._getter = getter
@@ -118,46 +112,64 @@ class _Computed(Generic[R]):
 
 
 class Task:
-    """A task. As a base class: give it metadata and a `run`.
+    """A unit of work that can be enqueued and run by any node that has it.
+
+    Most tasks are created by decorating a function with `@zhero.task`, which accepts the attributes below as keyword
+    arguments (except `function_name`). You can also subclass `Task`, set the attributes on the class, and define `run`:
+
+        class CleanLogs(zhero.Task):
+            name = "clean_logs"
+            retries = 3
+
+            async def run(self, max_bytes: int) -> None: ...
+
+    Durations are seconds or a `timedelta`, except `frequency`, where a number means milliseconds.
 
     Attributes:
-        name: under which it is enqueued.
-        description: for people; default: the first line of the docstring.
-        scope: "any": one member runs a job; "all": each does.
-        frequency: 0: never by itself; else the period, in milliseconds or as a timedelta.
-        fixed_rate: periods count from due to due, not from end to due.
-        run_on_start: the first round is due at once, not after one period.
-        cron: when it runs by the calendar: minute, hour, day of month, month, day of week, such as "0 9 * * mon-fri",
-            or `@daily` and its like; None: it does not.
-        tz: the time zone of `cron`, by name or as a `ZoneInfo`.
-        jitter: each such run begins up to so much later, in seconds or as a timedelta, so that not all begin at once.
-        max_late: a run that could not begin in time is left out if it would be later than that, in seconds or as a
-            timedelta; None: the latest one that was missed runs, however late.
-        announce: whether start and end of jobs are logged; errors always are.
-        timeout: how long a run may take, in seconds or as a timedelta; None: as long as it takes.
-        retries: how many runs may follow a failed first one.
-        backoff: the first wait before such a run, in seconds or as a timedelta, or a `Backoff`.
-        retry_on: a class of exceptions, or a tuple of some: after others it does not run again; None: after any it
-            does. It does after a timeout, and after the death of its process.
-        discard_on: the same of those after which it is discarded, as if it had raised `Discard`.
-        priority: -100..100; higher runs first.
-        backups: copies of a job that have to be at other members before it is accepted, 0 to 2; None: as many as the
-            node that takes it is set to.
-        max_running: how many of its jobs run at once in the whole cluster; None: as many as there is room for.
-        rate: how many of its jobs begin in a span, in the whole cluster, as "100/min"; None: any number.
-        in_order: its jobs run one after another, in the order in which they were enqueued, and a retry lets none pass.
-        limits: those that it shares with other tasks.
-        delivery: "at_least_once": a job whose node died runs again elsewhere; "at_most_once": a run that may have begun
-            is never begun again, so its job may be lost.
-        executor: "async" on the loop, "thread", "process"; "auto": "async" for coroutine functions, else "thread".
-        result_ttl: how long the outcome of a job can be asked for, in seconds or as a timedelta.
-        reenqueue_on_error: a periodic task goes on after a round that failed.
-        sensitive: names of params whose values are shown nowhere: not in lists, dead letters, logs, events or errors.
-        unique: which of its jobs count as one: True: those with the same params; the name of a param, or a tuple of
-            some: those that have these alike; or a `Unique`. Where there is such a job, an enqueue gives that one.
-        middleware: what is around each run and each enqueue of it, within what the node has: see `zhero.Middleware`.
-        version: of the definition; where members have different ones, as in a rolling restart, the highest counts.
-        function_name: module and name of what it runs.
+        name: The name under which jobs are enqueued. It must be unique among a node's tasks.
+        description: Text shown in the dashboard and the command line. Defaults to the first line of the docstring.
+        scope: "any" runs each job on one node. "all" broadcasts each job to every node.
+        frequency: The period of a periodic task, in milliseconds or as a `timedelta`. 0 means not periodic.
+        fixed_rate: Whether the period is measured from one due time to the next. By default it is measured from the end
+            of the previous run.
+        run_on_start: Whether the first periodic run is due immediately instead of after one period.
+        cron: A cron expression (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri", or a
+            shortcut such as "@daily".
+        tz: The time zone of `cron`, as a name or a `ZoneInfo`.
+        jitter: The maximum extra delay of each cron run, so that runs do not all start at the same time.
+        max_late: How late a cron run may start before it is skipped. With None, the most recent missed run starts
+            however late it is.
+        announce: Whether to log the start and the end of each job. Errors are always logged.
+        timeout: The time limit of one run, or None for no limit.
+        retries: How many times a failed job is run again.
+        backoff: The delay before the first retry, or a `Backoff` for full control.
+        retry_on: The exception class, or tuple of classes, that causes a retry. None means any exception. Timeouts and
+            crashes of the job's process are retried regardless of this option.
+        discard_on: The exception class, or tuple of classes, that discards the job as if it had raised `Discard`.
+        priority: An integer from -100 to 100. Jobs with a higher priority run first.
+        backups: How many other nodes (0 to 2) must store a replica of a job before it is accepted. None uses the
+            setting of the node that receives the job.
+        max_running: Concurrency limit: how many jobs of this task may run at once in the whole cluster. None means no
+            limit.
+        rate: Rate limit: how many jobs may start per interval in the whole cluster, such as "100/min". None means no
+            limit.
+        in_order: Whether jobs run one at a time, in strict FIFO order. A job that is waiting for a retry blocks later
+            ones.
+        limits: Named `Limit` objects that this task shares with other tasks.
+        delivery: With "at_least_once", a job whose node dies runs again on another node. With "at_most_once", a job
+            that may have started never runs again, so it can be lost.
+        executor: Where the function runs: "async" (on the event loop), "thread" or "process". "auto" means "async" for
+            coroutine functions and "thread" for other functions.
+        result_ttl: How long the result of a finished job stays available.
+        reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
+        sensitive: Names of parameters whose values are redacted from job lists, dead letters, logs, events and errors.
+        unique: Deduplication: True compares all arguments, a parameter name or a tuple of names compares only those,
+            and a `Unique` gives full control. Enqueueing a duplicate returns the existing job.
+        middleware: Middleware that wraps each enqueue and each run of this task, inside the node's middleware. See
+            `zhero.Middleware`.
+        version: The version of this definition. If nodes have different versions, as during a rolling deploy, the
+            highest one applies.
+        function_name: The module and qualified name of the function or class. zhero sets this attribute.
     """
 
     name: str
@@ -193,7 +205,7 @@ class Task:
     function_name: str
 
     __zhero__: Task | None = None  # See `internals`.
-    _instance: Task | None = None  # The reverse: the instance of a subclass whose state this object holds.
+    _instance: Task | None = None  # The inverse of `__zhero__`: the instance whose state this object holds.
     _definition: Definition
     _signature: Signature
     _function: Callable[..., Any]
@@ -214,14 +226,14 @@ class Task:
                 meant = options.misspelt(field)
                 if meant is not None:
                     raise TaskInvalid(
-                        f"{place}: unknown option {field}; did you mean {meant}? (or choose another word)"
+                        f"{place}: unknown option {field}; did you mean {meant}? (if not, rename the attribute)"
                     )
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
-        """Made for the class form; `FunctionTask` has its own.
+        """Create an instance of a subclass and validate its options. `FunctionTask` overrides this method.
 
         Raises:
-            TaskInvalid: naming the class and the field.
+            TaskInvalid: `run` is missing or an option is invalid. The message names the class and the option.
         """
         task = super().__new__(cls)
         place = f"class {cls.__qualname__}"
@@ -240,10 +252,14 @@ class Task:
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
 
-    # --- use ------------------------------------------------------------------------------------------------------
+    # --- public API ---------------------------------------------------------------------------------------------------
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
-        """What the task does. Called by users, it runs inline, on a round-tripped copy of the params."""
+        """Do the work of the task. Subclasses must override this method.
+
+        Calling `run` on a task runs it inline, without a queue. The arguments are encoded and decoded first, so the
+        function receives what it would receive in a queued job.
+        """
         raise NotImplementedError
 
     @overload
@@ -255,16 +271,30 @@ class Task:
     @overload
     async def enqueue(self: Runs[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     async def enqueue(self, *args: Any, **kwargs: Any) -> Job[Any]:
-        """Hand a job to the cluster; accepted when this returns.
+        """Enqueue a job and wait until the cluster has accepted it.
+
+        Example:
+            ```python
+            job = await send_email.enqueue(to="ann@example.com")
+            receipt = await job.result(timeout=5)
+            ```
 
         Args:
-            args, kwargs: the params, as the function takes them, without the node.
+            *args: Positional arguments for the task's function, without the `api` argument.
+            **kwargs: Keyword arguments for the task's function.
+
+        Returns:
+            A handle to the job.
 
         Raises:
-            ParamsInvalid: they do not fit the function, or can't be sent.
-            NotBound: no node runs here, or several do; choose one with `on`.
-            TaskNotFound, AlreadyQueued, QueueFull, NotRunning: nothing was enqueued.
-            NotAccepted: it is held, but its copies did not exist in time; it may run.
+            ParamsInvalid: The arguments do not match the function, cannot be encoded, or are too large.
+            NotBound: No node is running in this process, or several are. Choose one with `on`.
+            TaskNotFound: No node in the cluster has this task.
+            AlreadyQueued: The job is a duplicate under `Unique(then="raise")`, or the periodic task is already
+                scheduled.
+            QueueFull: The node has reached `max_jobs` or `max_bytes`.
+            NotRunning: The node is stopping or has stopped.
+            NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
         """
         task = internals(self)
         name = task.name
@@ -273,25 +303,28 @@ class Task:
         try:
             job = await enqueue_encoded(node, name, encode_params(node, name, params), task._job_options)
         except ParamsInvalid:
-            with task.hiding(params):  # not around each enqueue, of which it would be a large part
+            with task.hiding(params):  # entered only on error, because a context manager would slow down every enqueue
                 raise
         return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
 
     async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[Any]]:
-        """Hand many jobs to the cluster, in one message: all or none.
+        """Enqueue several jobs in one request. Either all of them are enqueued or none is.
 
         Args:
-            batch: params of each job, by name.
+            batch: One dict of keyword arguments for each job.
+
+        Returns:
+            The job handles, in the order of `batch`.
 
         Raises:
-            ParamsInvalid: also if they are too much for one message.
-            NotBound, TaskNotFound, AlreadyQueued, QueueFull, NotRunning, NotAccepted: as `enqueue`.
+            ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
+            ZheroError: Any other error that `enqueue` raises.
         """
         task = internals(self)
         for params in () if {*map(type, batch)} == {dict} else batch:
             if not isinstance(params, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
                 raise ParamsInvalid(
-                    f"task {task.name}: enqueue_many takes a dict of params for each job, not a {type(params).__name__}"
+                    f"task {task.name}: enqueue_many takes one dict for each job, not a {type(params).__name__}"
                 )
         sent = task.plain_batch(batch)
         with task.hiding(*sent):
@@ -306,10 +339,20 @@ class Task:
     @overload
     def enqueue_soon(self: Runs[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
     def enqueue_soon(self, *args: Any, **kwargs: Any) -> Job[Any]:
-        """Hand a job to the cluster from any thread, without waiting; `Job.wait_accepted` says how that went.
+        """Enqueue a job without waiting for the cluster to accept it. Safe to call from any thread.
+
+        If the cluster refuses the job later, the error is logged, and `Job.wait_accepted` and `Job.result` raise it.
+
+        Args:
+            *args: Positional arguments for the task's function, without the `api` argument.
+            **kwargs: Keyword arguments for the task's function.
+
+        Returns:
+            A handle to the job, which may not be accepted yet.
 
         Raises:
-            ParamsInvalid, NotBound: as `enqueue`. What is refused later is raised by `Job.wait_accepted`, and logged.
+            ParamsInvalid: The arguments do not match the function, cannot be encoded, or are too large.
+            NotBound: No node is running in this process, or several are. Choose one with `on`.
         """
         task = internals(self)
         params = task._signature.params_of(task.name, args, kwargs)
@@ -330,18 +373,24 @@ class Task:
         announce: bool | None = None,
         unique: bool | str | Collection[str] | Unique | None = None,
     ) -> Self:
-        """The task, with options for the jobs that are enqueued with what this returns.
+        """Return a copy of the task that enqueues its jobs with the given options.
+
+        Example:
+            ```python
+            await send_email.options(run_in=60, priority=10).enqueue(to="ann@example.com")
+            ```
 
         Args:
-            run_in: seconds or a timedelta from now.
-            run_at: ms since the Unix epoch or an aware datetime; past: now.
-            priority: -100..100; higher runs first.
-            id: the caller's own name for the job: the same twice is one job.
-            announce: whether its start and end are logged.
-            unique: which other jobs count as the same, in place of what the task says.
+            run_in: The delay before the job may start, in seconds or as a `timedelta`.
+            run_at: The earliest start time, as an aware `datetime` or in milliseconds since the Unix epoch. A time in
+                the past means now. Cannot be combined with `run_in`.
+            priority: An integer from -100 to 100. Jobs with a higher priority run first.
+            id: An idempotency key that becomes the job's id. Enqueueing twice with the same id creates one job.
+            announce: Whether to log the start and the end of the job.
+            unique: A deduplication rule that overrides the task's `unique` option. Cannot be combined with `id`.
 
         Raises:
-            ParamsInvalid: naming the option.
+            ParamsInvalid: An option is invalid. The message names it.
         """
         task = internals(self)
         twin = task._twin()
@@ -352,54 +401,58 @@ class Task:
             twin._job_options = replace(twin._job_options, unique=task._unique_rule(unique))
         if twin._job_options.unique is not None and twin._job_options.key is not None:
             raise ParamsInvalid(
-                f"task {task.name}: a job with an id of its own is told apart by that: leave unique out"
+                f"task {task.name}: id and unique cannot be combined, because the id already deduplicates the job"
             )
         return cast("Self", twin if twin._instance is None else twin._instance)
 
     def on(self, node: Channel) -> Self:
-        """The task, bound to that node or client."""
+        """Return a copy of the task that enqueues its jobs through the given node or client.
+
+        Args:
+            node: A `Node` or a `Client`.
+        """
         twin = internals(self)._twin()
         twin._hub = node
         return cast("Self", twin if twin._instance is None else twin._instance)
 
-    # --- what a node needs ----------------------------------------------------------------------------------------
+    # --- used by nodes, clients and integrations ----------------------------------------------------------------------
 
     @_Computed
     def spec(self) -> TaskSpec:
-        """What other members have to know of it."""
+        """The description of this task that is sent to the other members."""
         task = internals(self)
         spec = with_params(task._definition.spec, task._signature)
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, task._signature))
 
     @_Computed
     def definition(self) -> Definition:
-        """Its options, read. Twins share it, and nothing else does."""
+        """The parsed options. Only copies made by `options` and `on` share this object."""
         return internals(self)._definition
 
     @_Computed
     def job_options(self) -> JobOptions:
-        """What `options` said."""
+        """The options for the jobs of this task, including those set with `options`."""
         return internals(self)._job_options
 
     @_Computed
     def is_async(self) -> bool:
-        """Whether a call of it returns an awaitable."""
+        """True if the task's function is a coroutine function."""
         return is_coroutine_function(internals(self)._function)
 
     def params_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """What is sent of the params of a call.
+        """Bind the arguments of a call to parameter names, and convert their values to plain data.
 
         Raises:
-            ParamsInvalid: the function can't be called so; it names the task and the key.
+            ParamsInvalid: The arguments do not match the function.
         """
         task = internals(self)
         return task._signature.params_of(task.name, args, dict(kwargs))
 
     def plain_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """What is sent of these params.
+        """Check a dict of arguments against the function, and convert its values to plain data.
 
         Raises:
-            ParamsInvalid: the function can't be called with them; it names the task and the key.
+            ParamsInvalid: The arguments do not match the function.
         """
         task = internals(self)
         task._signature.check(task.name, params)
@@ -407,24 +460,24 @@ class Task:
         return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
 
     def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """The same for many jobs."""
+        """Check the arguments of several jobs against the function, and convert their values to plain data."""
         task = internals(self)
         return task._signature.all_sent(task.name, batch)
 
     def bound_params(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The params of a call by their names, as they were given.
+        """Bind the arguments of a call to parameter names, without converting their values.
 
         Raises:
-            ParamsInvalid: the function can't be called so; it names the task and the key.
+            ParamsInvalid: The arguments do not match the function.
         """
         task = internals(self)
         return task._signature.bound(task.name, args, dict(kwargs))
 
     def sent_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """What is sent of some of them.
+        """Convert argument values to plain data, without checking that all required arguments are present.
 
         Raises:
-            ParamsInvalid: one does not fit its annotation.
+            ParamsInvalid: A value does not match its annotation.
         """
         task = internals(self)
         adapter = task._signature.adapter
@@ -432,22 +485,22 @@ class Task:
             return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
 
     def first_param(self) -> str:
-        """Name of the one that is given first by position.
+        """Return the name of the function's first positional parameter.
 
         Raises:
-            ParamsInvalid: there is none.
+            ParamsInvalid: The function has no positional parameter.
         """
         task = internals(self)
         name = task._signature.first
         if not name:
-            raise ParamsInvalid(f"task {task.name}: it takes no param by position, so it can't run for each element")
+            raise ParamsInvalid(f"task {task.name}: flow.map needs a function with a positional parameter")
         return name
 
     def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
-        """What jobs have that were enqueued with these params, and maybe others.
+        """Check the arguments that select the jobs to pause, and convert their values to plain data.
 
         Raises:
-            ParamsInvalid: the function takes no such param, it does not fit its annotation, or its values are hidden.
+            ParamsInvalid: An argument is unknown, is sensitive, or does not match its annotation.
         """
         task = internals(self)
         unknown = task._signature.unknown([*params])
@@ -458,35 +511,33 @@ class Task:
         return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
-        """Keep values that nobody is to see out of what people are shown.
+        """Raise `ParamsInvalid` if any of the arguments is sensitive.
 
         Args:
-            shown: what that is.
-
-        Raises:
-            ParamsInvalid: one of these params is sensitive.
+            params: The arguments to check.
+            shown: The object that would display them, such as "a schedule", for the error message.
         """
         task = internals(self)
         hidden = next((it for it in params if it in task._definition.spec.sensitive), None)
         if hidden is not None:
             raise ParamsInvalid(
-                f"task {task.name}: {hidden} is sensitive, and {shown} is shown to people: leave it out"
+                f"task {task.name}: {hidden} is sensitive, and the arguments of {shown} are displayed: remove it"
             )
 
     def described_params(self) -> dict[str, tuple[str, str | None]]:
-        """Name of each param -> its annotation and its default, as texts for people; None: it has to be given."""
+        """Return the annotation and the default of each parameter as display text. A default of None means required."""
         task = internals(self)
         hidden = task._definition.spec.sensitive
         described = task._signature.adapter.described().items()
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
-        """The params, with those that were typed in a shell read as the function is annotated."""
+        """Return `params` together with the command-line values in `texts`, parsed by the function's annotations."""
         task = internals(self)
         return task._signature.read_typed(task.name, params, texts)
 
     def typed(self, jobs: list[Job[Any]]) -> list[Job[Any]]:
-        """These jobs of the task, with results as its annotation has them."""
+        """Make the job handles convert their results to the function's return type, and return the handles."""
         load = internals(self)._signature.adapter.result_loader()
         if load is not None:
             for job in jobs:
@@ -494,22 +545,22 @@ class Task:
         return jobs
 
     def call(self, params: dict[str, Any], api: Any) -> Any:
-        """The function with these params, as they were sent."""
+        """Call the function with decoded arguments, without middleware. `api` is the node, if the function takes it."""
         task = internals(self)
         return task._signature.caller(task._function, api)(params)
 
     def __zhero_call__(self, params: dict[str, Any], api: Any) -> Any:
-        """What a child process calls."""
+        """Run a job in a child process, with the task's middleware and retry policy."""
         task = internals(self)
         definition, runner = task._definition, task._signature.runner(task._function, api)
         return judged(surrounded(runner, definition.middleware), definition)(params)
 
     def handler(self, api: Any, middleware: Sequence[Around] = ()) -> Handler:
-        """What an executor runs.
+        """Build the `Handler` with which an executor runs jobs of this task.
 
         Args:
-            api: the node, for a function that takes it.
-            middleware: of the node: what is around each run, but in a child process.
+            api: The node, which is passed to a function that takes it.
+            middleware: The node's middleware. It is not applied in child processes.
         """
         task = internals(self)
         definition, runner = task._definition, task._signature.runner(task._function, api)
@@ -526,13 +577,13 @@ class Task:
         )
 
     def is_same(self, other: Task) -> bool:
-        """Whether both are one task, or twins that `options` or `on` made."""
+        """Return whether both objects are the same task, counting copies made by `options` or `on`."""
         task = internals(self)
         other = internals(other)
         return task._definition is other._definition and task._function == other._function
 
     def __getstate__(self) -> dict[str, Any]:
-        """For a copy in another process: what its class can't make again."""
+        """Return the state to pickle: the instance attributes and job options, which the class cannot recreate."""
         attributes = {name: value for name, value in self.__dict__.items() if name != "run"}
         return {**attributes, "__zhero__": internals(self)._job_options}
 
@@ -542,22 +593,23 @@ class Task:
         task._job_options = attributes.pop("__zhero__", task._job_options)
         self.__dict__.update(attributes)
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- private ------------------------------------------------------------------------------------------------------
 
     def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
-        """Take what the task consists of.
+        """Validate the function against the options, and store both.
 
         Args:
-            function: what runs, bound if it is a method.
-            home: the function or class that is found in a module.
-            place: what errors call the task.
+            definition: The parsed options.
+            function: The function to run, already bound if it is a method.
+            declaration: The function or class as it is declared in its module.
+            label: How error messages refer to the task.
         """
         try:
             self._signature = Signature(function)
         except ValueError as error:
             raise TaskInvalid(f"{place}: run: {error}") from None
         if is_generator_function(function):
-            raise TaskInvalid(f"{place}: run: it yields; return what it has to give, as a list for example")
+            raise TaskInvalid(f"{place}: run: a generator cannot be a task; return a list instead of yielding")
         unknown = self._signature.unknown(definition.spec.sensitive)
         if unknown is not None:
             raise TaskInvalid(f"{place}: sensitive={definition.spec.sensitive!r}: {unknown}")
@@ -582,26 +634,28 @@ class Task:
         unsent = self._signature.adapter.result_never_sent()
         if unsent is not None:
             _log.warning(
-                "! %s: it returns %s, which can't be sent: its jobs do their work and have no result; return data",
+                "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data",
                 place,
                 unsent,
             )
 
     def _unique_rule(self, given: object) -> UniqueRule:
-        """Raises:
-        ParamsInvalid: no jobs of this task can be compared like that.
+        """Parse the `unique` argument of `Task.options`.
+
+        Raises:
+            ParamsInvalid: The value is not a valid deduplication rule for this task.
         """
         try:
             rule = read_unique(given, options.span_ms)
             if rule is None:
-                raise ValueError("give True, names of params, or a zhero.Unique")
+                raise ValueError("expected True, parameter names or a zhero.Unique")
             unknown = self._signature.unknown(rule.by)
             if unknown is not None:
                 raise ValueError(unknown)
         except ValueError as error:
             raise ParamsInvalid(f"task {self.name}: unique={given!r}: {error}") from None
         if self._definition.spec.is_periodic:
-            raise ParamsInvalid(f"task {self.name}: it is periodic, and has one next round as it is: leave unique out")
+            raise ParamsInvalid(f"task {self.name}: a periodic task already has only one pending run: remove unique")
         return with_defaults(rule, self._signature)
 
     def _mode_of(self, executor: Executor, place: str) -> Literal["async", "thread", "process"]:
@@ -609,20 +663,24 @@ class Task:
         if executor == "auto":
             return "async" if self.is_async else "thread"
         if executor == "async" and not wraps_coroutine_function(self._function):
-            raise TaskInvalid(f"{place}: a plain function would block the loop; use 'thread', or write `async def`")
+            raise TaskInvalid(
+                f"{place}: a plain function would block the event loop; use 'thread', or write `async def`"
+            )
         if executor == "thread" and self.is_async:
             raise TaskInvalid(
-                f"{place}: a coroutine function runs on the loop or in a process; write `def` for a thread"
+                f"{place}: a coroutine function cannot run in a thread; use 'async' or 'process', or write `def`"
             )
         if executor == "process":
             if self._signature.takes_api:
-                raise TaskInvalid(f"{place}: there is no node in a child process, so run can't take api")
+                raise TaskInvalid(f"{place}: a child process has no node, so the function cannot take api")
             if "<" in getattr(self._home, "__qualname__", "<") or inspect.ismethod(self._home):
-                raise TaskInvalid(f"{place}: a child process has to find it: define it at the top level of a module")
+                raise TaskInvalid(
+                    f"{place}: a child process must import the task: define it at the top level of a module"
+                )
         return executor
 
     def _attach(self, instance: Task) -> None:
-        """Hold the state of this instance of a subclass, and make its `run` check and copy the arguments."""
+        """Hold the state of an instance of a subclass, and make the instance's `run` check and copy its arguments."""
         self._instance = instance
         instance.__dict__.update(__zhero__=self, run=functools.wraps(self._function)(functools.partial(self._inline)))
 
@@ -638,7 +696,8 @@ class Task:
     def _inline(self, *args: Any, **kwargs: Any) -> Any:
         api = None
         if self._signature.takes_api:
-            if args and hasattr(args[0], "log"):  # a class's `run` may be called as it is written
+            # the caller passed `api` explicitly, as the signature of `run` suggests
+            if args and hasattr(args[0], "log"):
                 api, args = args[0], args[1:]
             else:
                 api = self._node()
@@ -654,7 +713,7 @@ class Task:
 
     @contextlib.contextmanager
     def hiding(self, *batch: Mapping[str, Any]) -> Generator[None]:
-        """Around what may say why these params can't be sent: of sensitive ones only the name is told."""
+        """Redact the values of sensitive arguments from any `ParamsInvalid` that the block raises."""
         task = internals(self)
         try:
             yield
@@ -664,7 +723,7 @@ class Task:
             raise task._hidden(error, *batch) from None
 
     def _hidden(self, error: ParamsInvalid, *batch: Mapping[str, Any]) -> ParamsInvalid:
-        """The same without values of sensitive params."""
+        """Return a copy of the error without the values of sensitive arguments."""
         sensitive = self._definition.spec.sensitive
         values = {name: [params[name] for params in batch if name in params] for name in sensitive}
         return ParamsInvalid(Veil(values, sensitive).over(str(error)))
@@ -673,23 +732,24 @@ class Task:
         return self._hub or node_for(f"task {self.name}", _CHOOSE)
 
     def _source(self) -> Source:
-        """Where a child process finds this task: by the name it has in its module, if it has one."""
+        """Return the module and attribute from which a child process imports this task."""
         module = sys.modules.get(self._home.__module__)
         task = self if self._instance is None else self._instance
         named = [name for name, value in vars(module).items() if value is task] if module is not None else []
         is_of_object = inspect.ismethod(self._function) and not isinstance(self._home, type)
         older = getattr(module, self._home.__qualname__, None)
         if not named and not is_of_object and isinstance(older, Task) and internals(older)._home is not self._home:
-            named = [self._home.__qualname__]  # this one is being defined again, and has its name in a moment
+            # The task is being redefined, and the module will bind this name to it next.
+            named = [self._home.__qualname__]
         if not named and is_of_object:
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process can't have this object: give its task a name "
-                f"at the top level of {self._home.__module__}, as in `{self.name} = it.{self._home.__name__}`"
+                f"task {self.name}: executor='process': a child process cannot import a bound method: assign the task "
+                f"at the top level of {self._home.__module__}, as in `{self.name} = obj.{self._home.__name__}`"
             )
         if not named and self._signature.takes_dict and not isinstance(self._home, type):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process finds only its function, which "
-                "takes `params`; decorate it with @zhero.task, or name its params one by one"
+                f"task {self.name}: executor='process': a child process can import only the plain function, which "
+                "takes `params`; decorate it with @zhero.task, or give it named parameters"
             )
         if (
             not named
@@ -697,8 +757,8 @@ class Task:
             and not isinstance(self._home, type)
         ):
             raise TaskInvalid(
-                f"task {self.name}: executor='process': a child process finds only its function, and not what "
-                "retry_on, discard_on and middleware say; decorate it with @zhero.task"
+                f"task {self.name}: executor='process': a child process can import only the plain function, without "
+                "retry_on, discard_on and middleware; decorate it with @zhero.task"
             )
         attribute = named[0] if named else self._home.__qualname__
         return Source(self._home.__module__, getattr(module, "__file__", None), attribute, self.name)

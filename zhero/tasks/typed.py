@@ -1,8 +1,8 @@
-"""Params typed in a shell, where everything is text: `zhero enqueue deploy -p version=1.10`.
+"""Parsing of arguments from the command line, as in `zhero enqueue deploy -p version=1.10`.
 
-A value becomes what the task's annotation says. The shell has no tasks, so it sends the text together with the best
-guess, and the node that takes the job reads the text (`Enqueue.typed`). The guess is what counts where nothing is
-annotated, and for a member that does not know of texts yet: JSON, if it would be typed like that again, else the text.
+A value should get the type of its parameter's annotation, but the command line does not load the tasks. It therefore
+sends both the raw text (`Enqueue.typed`) and a guess, and the node that receives the job parses the text. The guess is
+used if the parameter has no annotation, or if the node is too old to parse the text.
 """
 
 from __future__ import annotations
@@ -33,11 +33,14 @@ _READERS: dict[type, Callable[[str], Any]] = {
     bytes: str.encode,
     str: str,
 }
-"""Type -> reads its text. In a union the first that can takes it, so those that take any text are last."""
+"""The parser for each type. For a union, the first parser that succeeds wins, so the most permissive come last."""
 
 
 def guessed(text: str) -> Any:
-    """What a text means where nothing says it: a version 1.10 is no number, or it would come back as 1.1."""
+    """Parse the text as JSON, or return it unchanged if it is not JSON.
+
+    A number that would not be written the same way again stays a string, so that version 1.10 does not become 1.1.
+    """
     try:
         value = json.loads(text, parse_constant=_no_constant)
     except (ValueError, RecursionError):
@@ -46,10 +49,10 @@ def guessed(text: str) -> Any:
 
 
 def read_as(hint: Any, scope: Scope, text: str) -> Any:
-    """What a text means for an annotation.
+    """Parse the text as the type that the annotation `hint` describes.
 
     Raises:
-        ValueError: it is nothing of the kind.
+        ValueError: The text is not a valid value of that type.
     """
     kinds = kinds_of(hint, scope)
     for kind in kinds:
@@ -60,7 +63,7 @@ def read_as(hint: Any, scope: Scope, text: str) -> Any:
         elif issubclass(kind, PurePath):
             return text
     readers = [reader for kind, reader in _READERS.items() if kind in kinds]
-    if not kinds or len(readers) < len(kinds):  # models, enums and lists are made of plain data later
+    if not kinds or len(readers) < len(kinds):  # models, enums and lists are built from plain data later
         return text if str in kinds else guessed(text)
     for reader in readers:
         try:
@@ -70,11 +73,11 @@ def read_as(hint: Any, scope: Scope, text: str) -> Any:
     if None in alternatives_of(hint, scope):  # `Literal["auto"] | int` may still accept it
         return guessed(text)
     names = " or ".join("null" if kind is NoneType else kind.__name__ for kind in kinds)
-    raise ValueError(f"{text!r} can't be read as {names}")
+    raise ValueError(f"{text!r} cannot be parsed as {names}")
 
 
 def refuses_strings(hint: Any, scope: Scope) -> bool:
-    """Return whether an annotation allows only types that `read_as` can read, and `str` is not among them."""
+    """Return whether an annotation allows only types that `parse_as` can parse, and `str` is not among them."""
     return all(
         kind is not None and kind is not str and (kind in _READERS or issubclass(kind, Enum))
         for kind in alternatives_of(hint, scope)
@@ -82,4 +85,4 @@ def refuses_strings(hint: Any, scope: Scope) -> bool:
 
 
 def _no_constant(text: str) -> NoReturn:
-    raise ValueError(f"{text} is no JSON")
+    raise ValueError(f"{text} is not valid JSON")

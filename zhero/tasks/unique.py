@@ -1,4 +1,4 @@
-"""Which jobs of a task count as one, as users say it: the option `unique`."""
+"""The `unique` option, which deduplicates and debounces the jobs of a task."""
 
 from __future__ import annotations
 
@@ -16,22 +16,34 @@ from ..errors import ParamsInvalid
 from .signature import Signature
 
 DEFAULT_MAX_BYTES = 1000
-"""A default that is larger is told to nobody: then a call that gives it is another job than one that leaves it out."""
+"""The maximum encoded size of a default value that takes part in deduplication.
+
+If a default is larger, a job that passes it explicitly is not a duplicate of a job that omits it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Unique:
-    """Which jobs of a task count as one, and what becomes of the later ones.
+    """A deduplication rule: which jobs of a task are duplicates, and what happens when one is enqueued.
+
+    Example:
+        ```python
+        # Debounce: index a page once after its last edit, but within a minute of the first.
+        @zhero.task(unique=zhero.Unique("page", then="replace", max_wait=60))
+        async def index(page: str, text: str) -> None: ...
+
+        await index.options(run_in=5).enqueue("about", text)
+        ```
 
     Attributes:
-        by: name of the param that is compared, or names of several; empty: all are.
-        then: where there is such a job: "keep": it is the one; "replace": if it still waits it gets the new params and
-            the new time, and if it runs there is a new one; "again": the same, but the new one begins when it has
-            ended; "raise": `AlreadyQueued`.
-        per: with "keep" and "raise": so long after its enqueueing a job counts, in seconds or as a timedelta, also when
-            it has succeeded; None: until it has ended.
-        max_wait: with "replace" and "again": a job begins so long after its enqueueing, in seconds or as a timedelta,
-            however often it is replaced; None: it waits for as long as that goes on.
+        by: The name, or names, of the parameters to compare. By default, all parameters are compared.
+        then: What enqueueing a duplicate does. "keep" returns the existing job. "replace" gives a waiting job the new
+            arguments and start time, or creates a second job if the first is running. "again" is like "replace", but
+            the second job starts only after the first has finished. "raise" raises `AlreadyQueued`.
+        per: For "keep" and "raise": how long after its enqueue a job blocks duplicates even if it has succeeded, in
+            seconds or as a `timedelta`. With None, a job blocks duplicates until it finishes.
+        max_wait: For "replace" and "again": the longest time that replacements can postpone a job after its first
+            enqueue, in seconds or as a `timedelta`. None means no maximum.
     """
 
     by: str | Collection[str] = ()
@@ -41,13 +53,14 @@ class Unique:
 
 
 def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
-    """What a user says of it; None: each job counts for itself.
+    """Parse the `unique` option. Return None if it turns deduplication off.
 
     Args:
-        span_ms: reads a span.
+        value: The option's value.
+        parse_duration_ms: A function that converts a duration to milliseconds.
 
     Raises:
-        ValueError: it says what would be right.
+        ValueError: The value is invalid. The message says what is expected.
     """
     if value is None or value is False:
         return None
@@ -55,12 +68,12 @@ def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
         return UniqueRule()
     said = value if isinstance(value, Unique) else Unique(cast("str", value))
     if said.then not in get_args(Then):
-        raise ValueError(f"then={said.then!r}: give one of {', '.join(map(repr, get_args(Then)))}")
+        raise ValueError(f"then={said.then!r}: expected one of {', '.join(map(repr, get_args(Then)))}")
     changes = said.then in ("replace", "again")
     if said.per is not None and changes:
-        raise ValueError(f"per is for then='keep' and 'raise', and then={said.then!r} is given: leave one of them out")
+        raise ValueError(f"per requires then='keep' or 'raise', not then={said.then!r}")
     if said.max_wait is not None and not changes:
-        raise ValueError("max_wait is for then='replace' and 'again': leave it out")
+        raise ValueError("max_wait requires then='replace' or 'again'")
 
     def read_span(name: str, given: object) -> int:
         try:
@@ -68,7 +81,7 @@ def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
         except ValueError as error:
             raise ValueError(f"{name}={given!r}: {error}") from None
         if not read_ms and given is not None:
-            raise ValueError(f"{name} must be more than 0, or left out")
+            raise ValueError(f"{name} must be more than 0, or None")
         return read_ms
 
     return UniqueRule(_names(said.by), said.then, read_span("per", said.per), read_span("max_wait", said.max_wait))
@@ -77,15 +90,15 @@ def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
 def _names(value: object) -> tuple[str, ...]:
     names = (value,) if isinstance(value, str) else value
     if not isinstance(names, tuple | list | set | frozenset):
-        raise ValueError("give True, the name of a param, a tuple of such names, or a zhero.Unique")
+        raise ValueError("expected True, a parameter name, a tuple of parameter names, or a zhero.Unique")
     given = list(cast("Collection[object]", names))
     if not all(isinstance(it, str) and it for it in given) or len(given) > UNIQUE_BY_MAX_COUNT:
-        raise ValueError(f"give at most {UNIQUE_BY_MAX_COUNT} names of params, as a tuple of texts")
+        raise ValueError(f"expected a tuple of at most {UNIQUE_BY_MAX_COUNT} parameter names")
     return tuple(sorted(set(cast("list[str]", given))))
 
 
 def with_defaults(rule: UniqueRule, signature: Signature) -> UniqueRule:
-    """The same with what the compared params are where a call leaves them out, as it would be sent."""
+    """Return the rule with the encoded defaults of its parameters, so that an omitted argument equals its default."""
     told: dict[str, Any] = {}
     for name, default in signature.defaults.items():
         if not rule.by or name in rule.by:
@@ -97,5 +110,5 @@ def _as_sent(name: str, default: object, signature: Signature) -> Mapping[str, A
     try:
         plain = signature.adapter.dumped("", {name: default})
         return plain if len(encode(plain, "params")) <= DEFAULT_MAX_BYTES else {}
-    except (ParamsInvalid, ParamsUnfit):  # no call can give it, so there is nothing to compare
+    except (ParamsInvalid, ParamsUnfit):  # no job can pass this value explicitly, so there is nothing to compare
         return {}
