@@ -1,17 +1,21 @@
-"""zhero: background tasks with no broker. The processes of an application are the cluster.
+"""Background tasks with no broker: the application's own processes form the cluster.
 
-import zhero
+Example:
+    ```python
+    import zhero
 
-@zhero.task(retries=5)
-async def send_email(to: str, subject: str = "hi") -> str: ...
+    @zhero.task(retries=5)
+    async def send_email(to: str, subject: str = "hi") -> str: ...
 
-async with zhero.Node(tasks=[send_email]) as node:
-    job = await send_email.enqueue(to="ann@example.com")
-    text = await job.result(timeout=5)
+    async def main() -> None:
+        async with zhero.Node(tasks=[send_email]):
+            job = await send_email.enqueue(to="ann@example.com")
+            print(await job.result(timeout=5))
+    ```
 """
 
-# No public name is loaded lazily: a deploy may replace these files under a process that runs, and a module that came
-# later would be of another version.
+# Nothing is imported lazily. A deploy may replace these files while a process is running, and a module imported after
+# that would belong to another version.
 from ._version import __version__
 from .client import Client
 from .core.schema.values import Progress, Queue
@@ -67,7 +71,7 @@ from .views.models import ClusterView, JobView, JobViews, MemberView, QueueLengt
 from .views.outcomes import MemberOutcome, Outcomes
 
 # isort: split
-# Last, as a module of this package has the same name.
+# Imported last, because a module of this package is also called `task`.
 from .tasks.decorator import task, task_from
 
 __all__ = [

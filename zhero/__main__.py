@@ -1,4 +1,4 @@
-"""`python -m zhero` is `zhero`."""
+"""Run the `zhero` command as `python -m zhero`."""
 
 import sys
 

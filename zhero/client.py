@@ -1,25 +1,15 @@
-"""A client: sends calls to a running node without joining the cluster. For the command line and for scripts.
+"""The `Client`, which sends calls to a running node without joining the cluster.
 
-The client finds a node in this user's runtime directory or at `join`, and stays with it. It holds no replicas and runs
-no jobs. Closing it waits until the enqueues in flight are accepted or refused.
+The client finds a node in this user's runtime directory or at `join`, and stays connected to it. When that node stops
+or no longer replies, the client switches to another node, waiting for one to appear if necessary. Calls that the old
+node refused or never received are sent to the new node. A call that was in flight is sent again only if that is safe
+(`_can_retry_on_other_node`); otherwise it raises `NotReached`.
 
-When the node stops or falls silent, the client moves to another node, and waits for one to appear if necessary. Calls
-that the old node refused or never received are sent to the new node. A call that was in flight is sent again only if
-that is safe (`_is_safe_elsewhere`); otherwise it raises `NotReached`.
+The network may lose any message, so an unanswered call is resent to its node with the same reference and job ids, which
+the node deduplicates. A result can take any amount of time, so the client sends `Hello` while it waits, and abandons
+the node when several in a row are unanswered.
 
-The network may lose anything, so an unanswered call is resent to its node with the same reference and job ids, which
-the node deduplicates. Calls whose second answer would differ (`ONCE`) are not resent. A result may take any time, so
-the client sends `Hello` while it waits, and gives the node up when several in a row are unanswered.
-
-While an enqueue waits for its answer, those of other callers that follow one another and are alike become one call
-(`runtime/batching.py`), and small ones share a frame. Calls of `ask_soon` only share frames: a batch that is refused
-is asked for again job by job, behind what the same thread has enqueued since. Questions share none, as a node answers
-one frame with one, which their answers might not fit into.
-
-Its connection lives on the loop on which it was entered; other threads use `ask_soon`.
-
-State: reference -> who waits, and the parts of a long list so far. Bound: one per caller. Besides, connections to nodes
-that have left, as long as something that was asked there is not answered.
+The connection belongs to the event loop on which the client was opened. Other threads use `ask_soon`.
 """
 
 from __future__ import annotations
@@ -86,30 +76,30 @@ from .tasks.middleware import Around, around_enqueues, of_hub
 from .views.log import told_by_others
 
 ONCE = (Retry, Discard, StopTask, StartTask)
-"""Calls whose second answer would be another one."""
+"""Calls that are never resent, because the reply to a repeat would differ from the first reply."""
 SLOW = (AwaitResult, Cancel)
-"""Calls that are answered when a job ends."""
+"""Calls whose reply arrives only when a job finishes."""
 REPEAT_SLOW_S = 20.0
-"""Less than the time that results are kept for by default, so that one whose answer got lost is still there."""
+"""The resend interval of long calls. It is below the default `result_ttl`, so that a lost reply can be repeated."""
 GREETING_S = 2.0
 GREETINGS_MAX = 3
-"""So many greetings without an answer, and the node counts as gone."""
+"""The number of consecutive unanswered `Hello` messages after which the client abandons the node."""
 RECONNECT_SLOW_S = 30.0
-"""How long a `SLOW` call waits while no node answers, unless the client's timeout is longer. Covers a restart."""
+"""How long a long call waits while no node replies, unless the client's timeout is longer. Covers a restart."""
 
 _IDEMPOTENT = (*SLOW, AskStats, AskStatus, CountJobs, FindJob, ListJobs, PauseJobs)
 _SEARCH_PAUSE_S = 0.2
 """Pause before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
-"""Params of a job whose enqueue may share a frame."""
+"""The maximum size of a job's arguments for its enqueue to share a frame with others."""
 _LINGER_MS = 200
 _LOOK_S = 1.0
-"""How often it is looked whether anything is still being enqueued, when the client closes."""
+"""The interval at which a closing client checks for enqueues that are still in flight."""
 
 
 LOOK_AFTER_S = 0.1
-"""How long a node that is greeted has before it is looked whether anybody listens there at all."""
+"""How long the client waits for a `Welcome` before it probes whether the port is open."""
 
 
 @dataclass(slots=True)
@@ -117,13 +107,13 @@ class _Waiter:
     future: asyncio.Future[Answer]
     call: Call
     connection: Connection
-    timer: asyncio.TimerHandle  # until it is asked again
+    timer: asyncio.TimerHandle  # fires when the call is due to be resent
     parts: list[JobInfo] = field(default_factory=list[JobInfo])
 
 
 @dataclass(slots=True)
 class _Forming:
-    """A batch that calls of that `likeness` join, until its task begins."""
+    """A batch that accepts enqueues with the same `batch_key` until its asyncio task starts."""
 
     alike: Hashable
     batch: Batch
@@ -132,9 +122,14 @@ class _Forming:
 
 @dataclass(frozen=True, slots=True)
 class _Door:
-    """Where a node may be spoken to: `key` names the one of the keyring that it listens with.
+    """An address at which a node may be listening, with the credentials for connecting to it.
 
-    `forget`: what to do if it is surely gone.
+    Attributes:
+        cluster: The cluster to which the node belongs.
+        keyring: The keys of that cluster.
+        endpoint: The address.
+        key: The id of the key in `keyring` with which the node listens.
+        forget: A callback that removes the node's directory entry once the node is known to be gone.
     """
 
     cluster: Cluster
@@ -159,7 +154,7 @@ def _is_safe_elsewhere(call: Call) -> bool:
 
 
 async def _resolved(endpoint: str, within_s: float) -> list[str]:
-    """Each address that a name stands for; a name that is not known stands for itself, so that it is in the error."""
+    """Resolve an endpoint to its addresses. If that fails, return the endpoint, so that the later error names it."""
     try:
         async with asyncio.timeout(within_s):
             return await resolve(endpoint)
@@ -168,21 +163,38 @@ async def _resolved(endpoint: str, within_s: float) -> list[str]:
 
 
 class Client(Hub):
-    """Talks to one node of a cluster.
+    """A connection to a running cluster, for processes that enqueue and inspect jobs but do not run them.
 
-    `async with zhero.Client() as client` lives on the loop of the program. `with zhero.Client() as client` is the same
-    without asyncio, on a loop of its own in a thread of its own: `client.enqueue_sync(...)`, `client.result_sync(...)`.
+    A client is not a member of the cluster: it stores no jobs and runs none. It connects to one node, and switches to
+    another if that node stops. Closing the client waits for the enqueues that are in flight.
+
+    Use `async with` to run the client on the current event loop. In synchronous code, use `with`, which runs the client
+    in a background thread, and call the methods whose names end in `_sync`.
+
+    Example:
+        ```python
+        with zhero.Client() as client:
+            job = client.enqueue_sync("send_email", {"to": "ann@example.com"})
+            print(job.result_sync(timeout=5))
+        ```
 
     Args:
-        cluster: its name; default: that of this project.
-        join: endpoints of nodes to try; default: those of this user on this host.
-        timeout: seconds, for finding a node and for each answer that does not wait for a job; an enqueue has
-            `accept_timeout` (a setting) more, in which the node waits for the copies. When its node stops, a call waits
-            this long for another node, and a wait for a result at least 30 seconds.
-        runtime_dir: where nodes of this host are found.
-        secret, secret_file, insecure: as those of the nodes; default: the secret of this user on this host.
-        key_file, allow: in a cluster where each has a key of its own: this client's, and the public keys of all.
-        middleware: as that of `Node`; a client has only what is around an enqueue.
+        cluster: The name of the cluster. Defaults to the cluster of the current project.
+        join: The endpoints of nodes to try. Defaults to this user's nodes on this host.
+        timeout: The time limit, in seconds, for finding a node and for each reply that does not wait for a job. An
+            enqueue may additionally take the setting `accept_timeout`, for replication. When its node stops, a call
+            waits this long for another node; a wait for a result waits at least 30 seconds.
+        runtime_dir: The directory in which the nodes on this host register themselves.
+        secret: The cluster's shared secret, as for `Node`. Defaults to this user's secret on this host.
+        secret_file: A file that contains the secrets, one per line.
+        insecure: Whether to connect without authentication and encryption.
+        key_file: The file with this client's private key, in a cluster where each process has its own key.
+        allow: The public keys of the cluster, for use with `key_file`.
+        middleware: Middleware that wraps each enqueue. Run hooks are ignored, because a client runs no jobs.
+
+    Raises:
+        ConfigError: A setting is invalid.
+        NotReached: No node replied when the client was opened.
     """
 
     def __init__(
@@ -213,40 +225,43 @@ class Client(Hub):
         )
         self._timeout_s = timeout
         self._cluster = self.settings.as_cluster()
-        self._me: Life  # since it is open: one made before a fork would be that of all children
+        self._me: Life  # set on opening: an identity created before a fork would be shared by all children
         self._ref = 0
         self._waiters: dict[int, _Waiter] = {}
-        self._enqueued_soon: set[concurrent.futures.Future[Answer]] = set()  # what has maybe not begun yet
+        # enqueues from other threads, which the loop may not have seen yet
+        self._enqueued_soon: set[concurrent.futures.Future[Answer]] = set()
         self._mailbox = Mailbox(self._take_letters, _not_open)
-        self._asking: dict[asyncio.Task[Answer], Waiter | Batch] = {}  # -> for whom it asks
+        # each request, and the caller or batch that waits for it
+        self._asking: dict[asyncio.Task[Answer], Waiter | Batch] = {}
         self._forming: _Forming | None = None
-        self._put_off = 0  # calls that wait for the next turn of the loop
-        self._accepting = 0  # enqueues that wait for their answers
-        self._unanswered = 0  # greetings since anything was heard
+        self._put_off = 0  # calls deferred to the next loop iteration
+        self._accepting = 0
+        self._unanswered = 0  # sent since the last frame was received
         self._connection: Connection | None = None
         self._lost: Connection | None = None  # its node is stopping or silent: prefer another
         self._gone: Connection | None = None  # its node has exited: send nothing
-        self._leaving: deque[Life | None] = deque(maxlen=_LEAVING_MAX_COUNT)  # nodes that refused a call as they stop
-        self._heard_at_s = 0.0  # when any node last answered
+        # nodes that refused a call because they are stopping
+        self._leaving: deque[Life | None] = deque(maxlen=_LEAVING_MAX_COUNT)
+        self._heard_at_s = 0.0  # when any node last replied
         self._search: asyncio.Task[None] | None = None
         self._looks: set[asyncio.Task[None]] = set()
 
     @property
     def cluster(self) -> str:
-        """Name of the cluster."""
+        """The name of the cluster."""
         return self._cluster.name
 
     @property
     def welcome(self) -> Welcome:
-        """What the node said of itself when it was reached.
+        """The handshake reply in which the connected node describes itself.
 
         Raises:
-            NotRunning: the client is not open.
+            NotRunning: The client is not open.
         """
         self._opened()
         return self._node
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- opening, closing and connecting ------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
@@ -271,7 +286,7 @@ class Client(Hub):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert self._connection is not None
-        if kind is None or issubclass(kind, Exception):  # else it is to end at once
+        if kind is None or issubclass(kind, Exception):  # on cancellation or KeyboardInterrupt, close immediately
             await self._until_held()
         for task in (self._watch_task, *self._looks):
             task.cancel()
@@ -302,7 +317,7 @@ class Client(Hub):
         self._thread.join()
 
     async def _serve(self, opened: concurrent.futures.Future[None]) -> None:
-        """What the thread of a client does that was entered without asyncio."""
+        """Keep the client open in its background thread until it is closed. Used by the synchronous `with`."""
         try:
             await self.__aenter__()
         except BaseException as error:
@@ -312,7 +327,7 @@ class Client(Hub):
         await self._closed.wait()
 
     async def _until_held(self) -> None:
-        """Wait for the answers to what is being enqueued; each has its own limit."""
+        """Wait for the replies to all enqueues in flight. Each enqueue has its own timeout."""
         while open_ := [
             *(waiter.future for waiter in self._waiters.values() if isinstance(waiter.call, Enqueue)),
             *(asyncio.wrap_future(future) for future in list(self._enqueued_soon)),
@@ -322,9 +337,9 @@ class Client(Hub):
             await asyncio.sleep(0)
 
     async def _move(self, old: Connection, pause_s: float = 0.0) -> bool:
-        """Search once for a node to replace that of `old`, and return whether the client has moved.
+        """Search once for a node to replace the one at `old`, and return whether the client has switched.
 
-        Concurrent callers share one search, so they resume in the order in which they came.
+        Concurrent callers share one search, so they resume in their original order.
         """
         if self._opened() is old:
             if self._search is None or self._search.done():
@@ -336,14 +351,14 @@ class Client(Hub):
         return self._opened() is not old
 
     async def _move_by(self, old: Connection, until_s: float) -> bool:
-        """Search for another node until the deadline, and return whether the client has moved."""
+        """Search for another node until the deadline, and return whether the client has switched."""
         while self._loop.time() < until_s:
             if await self._move(old, _SEARCH_PAUSE_S):
                 return True
         return False
 
     async def _replace(self, old: Connection, pause_s: float) -> None:
-        """Connect to another node, if one answers, and move the `SLOW` calls there."""
+        """Connect to another node, if one replies, and move the long calls there."""
         await asyncio.sleep(pause_s)
         # A stopping node is better than none, because it still has results.
         excluded = [old.peer] if old is self._gone else [old.peer, *self._leaving]
@@ -359,12 +374,12 @@ class Client(Hub):
         self._let_go(old)
 
     def _let_go(self, connection: Connection) -> None:
-        """Nobody waits for that one any more, if so."""
+        """Close a connection to a previous node once no call is waiting on it."""
         if connection is not self._connection and all(it.connection is not connection for it in self._waiters.values()):
             connection.close(0)
 
     async def _find(self, excluded: Collection[Life | None] = ()) -> tuple[Connection, Welcome]:
-        """The first node that answers: of those to join, else of those that showed themselves on this host."""
+        """Connect to the first candidate that replies and is not excluded. Raise `NotReached` if there is none."""
         doors = await self._doors()
         until = self._loop.time() + self._timeout_s
         failures: list[str] = []
@@ -384,14 +399,17 @@ class Client(Hub):
     def _nobody(self) -> str:
         meeting = self._cluster.meeting()
         others = meeting.others()
-        found = f"one of your clusters here ({', '.join(others)})" if others else "another cluster"
+        found = f"one of your other clusters ({', '.join(others)})" if others else "another cluster"
         return (
-            f"no node of cluster {self.cluster} runs here (looked in {', '.join(map(str, meeting.paths))}): start one "
-            f"with `zhero run`, or name {found}, or a node to join"
+            f"no node of cluster {self.cluster} is running on this host (searched "
+            f"{', '.join(map(str, meeting.paths))}): start one with `zhero run`, or specify {found} or a node to join"
         )
 
     async def _doors(self) -> list[_Door]:
-        """Where to knock, and how. Who is gone of the nodes on this host is found out when it does not answer."""
+        """Return the addresses to try: those in `join`, or else those of the registered nodes on this host.
+
+        Some registered nodes may be gone. The handshake detects that.
+        """
         found: list[_Door] = []
         for cluster in self.settings.as_cluster().also_known_as():
             meeting = cluster.meeting()
@@ -427,7 +445,7 @@ class Client(Hub):
             if not met.done():
                 met.set_exception(NotReached(f"{endpoint}: {why}"))
 
-        # The directory is this user's alone: where it says that a node does not encrypt, that is what was wanted.
+        # Only this user can write to the directory, so an entry that specifies no encryption can be trusted.
         keyring = PLAIN if door.cluster.shares_user_key and not door.key else door.keyring
         tag = wire.cluster_tag(door.cluster.name)
         connection = Connection(self._context, endpoint, self._me, tag, keyring, door.key)
@@ -436,10 +454,10 @@ class Client(Hub):
             connection.send([Hello()])
             async with asyncio.timeout(within_s):
                 await asyncio.wait([met], timeout=LOOK_AFTER_S)
-                # Not before: at the door of a node a mere look counts as somebody who was turned away.
+                # Probe only after a delay, because a live node counts each probe as a rejected connection.
                 if not met.done() and await is_refused(endpoint):
                     door.forget()
-                    raise NotReached(f"{endpoint}: nobody listens there" if door.cluster.join else "")
+                    raise NotReached(f"{endpoint}: connection refused" if door.cluster.join else "")
                 connection.peer, welcome = await met
         except TimeoutError:
             connection.close(0)
@@ -449,57 +467,58 @@ class Client(Hub):
             raise
         connection.open(self._hear, lambda why: None, lambda: self._on_lost(connection, welcome))
         if leaves:
-            self._lost = connection  # it is good for what another can't answer
+            self._lost = connection  # use a stopping node only if no other node replies
         return connection, welcome
 
     def _on_lost(self, connection: Connection, welcome: Welcome) -> None:
-        """A hint: the node there may be gone."""
+        """Handle a disconnect by probing the node, which may or may not have exited."""
         task = self._loop.create_task(self._look_for(connection, welcome.member.name))
         self._looks.add(task)
         task.add_done_callback(self._looks.discard)
 
     async def _look_for(self, connection: Connection, name: str) -> None:
-        """If nobody listens there any more nobody waits for that node, and what is asked next is asked of another."""
+        """If the node's port is closed, fail the calls that wait for it, and send later calls to another node."""
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
                 self._lost = self._gone = connection
             self._fail(NotReached(f"node {name} is gone"), connection)
 
     async def _watch(self) -> None:
-        """See to it that nobody waits for a node that is gone."""
+        """Send `Hello` while calls are in flight, and fail those calls if the node stops replying."""
         while True:
             await asyncio.sleep(GREETING_S)
             if not self._waiters:
                 self._unanswered = 0
             elif self._unanswered >= GREETINGS_MAX:
                 self._lost, self._unanswered = self._connection, 0
-                self._fail(NotReached(f"node {self._node.member.name} does not answer any more"))
+                self._fail(NotReached(f"node {self._node.member.name} has stopped responding"))
             else:
                 self._unanswered += 1
                 self._say(self._opened(), [Hello()])
 
     def _fail(self, error: Exception, of: Connection | None = None) -> None:
-        """Nobody waits any more; `of`: for answers on that connection."""
+        """Fail the calls in flight on `connection`, or all calls if it is None."""
         for waiter in self._waiters.values():
             if of in (None, waiter.connection):
                 fail(waiter.future, error)
 
-    # --- what a hub is --------------------------------------------------------------------------------------------
+    # --- sending calls ------------------------------------------------------------------------------------------------
 
     async def ask(self, call: Call) -> Answer:
-        """Put a call to the node, and wait for its answer; from the loop on which it was entered, or any other.
+        """Send a call to the node and wait for its reply. Safe to call from any event loop.
 
         Raises:
-            NotRunning: the client is not open.
-            NotReached: the node does not answer. What was asked for may have happened.
-            ParamsInvalid: it is too large to be sent.
+            NotRunning: The client is not open.
+            NotReached: The node did not reply. The call may still have taken effect.
+            ParamsInvalid: The call is too large to send.
         """
         self._opened()
         if asyncio.get_running_loop() is not self._loop:
             return await asyncio.wrap_future(self.ask_soon(call))
+        # While one enqueue waits for its reply, consecutive compatible enqueues are merged into one call.
         if self._accepting and type(call) is Enqueue and (alike := likeness(call)) is not None:
             return await self._ask_together(alike, call)
-        if self._put_off and type(call) is not AwaitResult:  # it must not pass the batches before it
+        if self._put_off and type(call) is not AwaitResult:  # this call must not overtake earlier batches
             self._forming = None
             self._put_off += 1
             try:
@@ -535,11 +554,14 @@ class Client(Hub):
             waiter.add_done_callback(lambda _: task.cancel())
 
     def _take_letters(self, letters: list[Letter]) -> None:
+        # Calls from other threads are not batched. A refused batch is retried job by job, which would put its jobs
+        # behind those that the same thread has enqueued since.
         for letter in letters:
             self._ask_alone(letter.call, letter)
 
     def _ask_for(self, waiter: Waiter | Batch, asking: Coroutine[Any, Any, Answer]) -> asyncio.Task[Answer]:
-        task = asyncio.Task(asking, loop=self._loop)  # it begins in the next turn, whatever factory the loop has
+        # not `create_task`: an eager task factory would start it before the next loop iteration
+        task = asyncio.Task(asking, loop=self._loop)
         self._asking[task] = waiter
         task.add_done_callback(self._on_asked)
         return task
@@ -553,7 +575,7 @@ class Client(Hub):
             waiter.set_result(task.result())
 
     async def _ask_any_node(self, call: Call) -> Answer:
-        """Send a call to the current node, and to its successors while that is safe and there is time."""
+        """Send a call to the current node, and retry it on other nodes while that is safe and time remains."""
         failed_at_s: float | None = None
         while True:
             connection = self._opened()
@@ -584,7 +606,7 @@ class Client(Hub):
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
         """Return when a call that first failed at `failed_at_s` stops waiting for a node."""
-        if isinstance(call, SLOW):  # it may outlive any number of nodes, so each answer extends its time
+        if isinstance(call, SLOW):  # a long call may outlast any number of nodes, so each reply extends its deadline
             return max(failed_at_s, self._heard_at_s) + max(self._timeout_s, RECONNECT_SLOW_S)
         return failed_at_s + self._timeout_s
 
@@ -593,11 +615,13 @@ class Client(Hub):
         is_enqueue = type(call) is Enqueue
         patience_s = self._timeout_s
         if is_enqueue:
-            patience_s += self.settings.accept_timeout  # the node itself waits for the copies
+            patience_s += self.settings.accept_timeout  # the node itself waits this long for replication
         timer = self._repeat_later(ref, call, self._loop.time() + patience_s)
         waiter = self._waiters[ref] = _Waiter(self._loop.create_future(), call, connection, timer)
         self._accepting += is_enqueue
         try:
+            # Small enqueues share a frame. Queries do not, because a node replies to one frame with one frame, and
+            # their replies might not fit.
             if self._accepting > 1 and type(call) is Enqueue and _is_small(call):
                 connection.send_soon(Request(ref, call))
             else:
@@ -617,23 +641,23 @@ class Client(Hub):
         return self._loop.call_later(span_s, self._repeat, ref, until_s)
 
     def _repeat(self, ref: int, until_s: float) -> None:
-        """No answer has come: ask again, or give up."""
+        """Resend a call that has had no reply, or fail it if its deadline has passed."""
         waiter = self._waiters[ref]
         if waiter.future.done():
             return
         try:
             if not isinstance(waiter.call, SLOW) and self._loop.time() >= until_s:
                 self._say(waiter.connection, [GiveUp(ref)])
-                raise NotReached(f"node {self._node.member.name} gives no answer")
+                raise NotReached(f"node {self._node.member.name} did not reply in time")
             if not isinstance(waiter.call, ONCE):
                 self._say(waiter.connection, [Request(ref, waiter.call)])
-        except Exception as error:  # it is raised where the caller waits
+        except Exception as error:  # raised in the waiting caller
             fail(waiter.future, error)
         else:
             waiter.timer = self._repeat_later(ref, waiter.call, until_s)
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """The same from any thread."""
+        """Send a call from any thread, and return a future of its reply."""
         self._opened()
         future = self._mailbox.put(call)
         if isinstance(call, Enqueue):
@@ -650,14 +674,14 @@ class Client(Hub):
         try:
             connection.send(messages)
         except wire.WireInvalid as error:
-            raise ParamsInvalid(f"too much for one message, split it: {error}") from error
+            raise ParamsInvalid(f"the request is too large for one message; split it: {error}") from error
 
     def _hear(self, frame: Frame) -> None:
         self._unanswered, self._heard_at_s = 0, self._loop.time()
         for message in frame.messages:
             if isinstance(message, Response) and message.ref == TO_ALL:
                 if self._connection is not None and self._connection.peer == frame.sender:
-                    self._lost = self._connection  # the node leaves: what is asked next is asked of another
+                    self._lost = self._connection  # the node is stopping: send later calls to another
             elif isinstance(message, Response) and message.ref in self._waiters:
                 self._take(self._waiters[message.ref], message)
 

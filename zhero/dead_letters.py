@@ -1,4 +1,4 @@
-"""Something done with all dead letters at once: for the command line and the dashboard."""
+"""Bulk actions on dead letters, for the command line and the dashboard."""
 
 from __future__ import annotations
 
@@ -9,20 +9,23 @@ from .errors import JobNotFound
 from .hub import Hub
 
 TOGETHER_COUNT = 100
-"""Dead letters that are dealt with at once."""
+"""The number of dead letters that are fetched and processed concurrently."""
 
 
 async def each_failed(hub: Hub, task: str | None, act: Callable[[str], Awaitable[bool]], text: str = "") -> int:
-    """Do it with each dead letter that there is now of a task, or of all, and that has the text.
+    """Apply an action to each matching dead letter, and return the number of times that it succeeded.
 
-    Returns:
-        With how many it was done.
+    Args:
+        hub: The node or client to use.
+        task: Match only dead letters of this task. None matches all tasks.
+        action: A function that takes a job id and returns whether it succeeded, such as `hub.retry`.
+        text: Match only dead letters whose arguments or error contain this text.
     """
 
     async def one(job_id: str) -> bool:
         try:
             return await act(job_id)
-        except JobNotFound:  # somebody else was quicker
+        except JobNotFound:  # another caller has already retried or discarded it
             return False
 
     count, more = 0, None

@@ -1,10 +1,15 @@
-"""All errors, and the signals a task may raise.
+"""The exceptions that zhero raises, and the signals that a task can raise.
 
-Theory: an error is raised before anything is queued and says what to do about it. Everything derives from
-`ZheroError`, grouped by who can mend it: the definition (`TaskError`), this process (`NodeError`), the cluster
-(`ClusterError`), the job itself (`JobFailed`), the settings (`ConfigError`). `Bug` is ours: a broken invariant.
+Every error derives from `ZheroError`. The groups show where the problem lies:
 
-`Retry`, `Snooze`, `TooMany` and `Discard` are no errors: a task raises them to say how its run is to be taken.
+- `TaskError`: in a task's definition or in the arguments of a job.
+- `NodeError`: in this process.
+- `ClusterError`: in the cluster.
+- `JobFailed`: in the job itself.
+- `ConfigError`: in the settings.
+- `Bug`: in zhero.
+
+`Retry`, `Snooze`, `TooMany` and `Discard` are signals, not errors. A task raises one to decide what happens to its job.
 """
 
 from __future__ import annotations
@@ -13,74 +18,74 @@ from datetime import timedelta
 
 
 class ZheroError(Exception):
-    """Base of every error that zhero raises."""
+    """The base class of all errors that zhero raises."""
 
 
 class TaskError(ZheroError):
-    """A definition or its use is wrong; the code that defines or enqueues has to change."""
+    """A task is defined or used incorrectly, so the application's code must change."""
 
 
 class TaskNotFound(TaskError):
-    """No member has a task of that name."""
+    """No node in the cluster has a task with the given name."""
 
 
 class TaskInvalid(TaskError):
-    """A definition is wrong; the message names the file, the task and the field."""
+    """A task's definition is invalid. The message names the file, the task and the option, where known."""
 
 
 class TaskDuplicate(TaskError):
-    """Two definitions have one name."""
+    """Two different tasks have the same name."""
 
 
 class ParamsInvalid(TaskError):
-    """Params do not fit the task, or can't be encoded; the message names the key."""
+    """A job's arguments or options are invalid or cannot be encoded. The message names the invalid one."""
 
 
 class NodeError(ZheroError):
-    """This process can't do what was asked of it."""
+    """The base class of errors caused by the state of this process or its host."""
 
 
 class NotBound(NodeError):
-    """A task was used without a node: none runs here, or several do."""
+    """A task cannot choose a node, because no node is running in this process or several are. See `Task.on`."""
 
 
 class NotRunning(NodeError):
-    """The node has not been started, is leaving, or has stopped."""
+    """The node has not started, is stopping or has stopped, or the client is not open."""
 
 
 class BindFailed(NodeError):
-    """The node can't listen at the address asked for."""
+    """The node cannot listen on the requested address."""
 
 
 class QueueFull(NodeError):
-    """`max_jobs` or `max_bytes` is reached; nothing was enqueued."""
+    """The node has reached `max_jobs` or `max_bytes`. Nothing was enqueued."""
 
 
 class DataDirLocked(NodeError):
-    """Another process uses the data directory; each node needs one of its own."""
+    """Another process is using the data directory. Each node needs its own."""
 
 
 class DataDirInvalid(NodeError):
-    """The data directory can't be used; the message says why, and what to do."""
+    """The data directory cannot be used. The message gives the reason and the remedy."""
 
 
 class RuntimeDirInvalid(NodeError):
-    """The directory in which the nodes of this user find one another can't be used."""
+    """The runtime directory, in which this user's nodes discover one another, cannot be used."""
 
 
 class ClusterError(ZheroError):
-    """The cluster can't do what was asked of it."""
+    """The base class of errors caused by the state of the cluster."""
 
 
 class NotReached(ClusterError):
-    """Nobody answered who could: no node runs, or none at the given address, or a job is just changing hands."""
+    """No node replied: none is running, none is at the given address, or the job is moving to another node."""
 
 
 class AlreadyQueued(ClusterError):
-    """A periodic task is scheduled already, or there is a job that counts as the same (`unique`).
+    """A duplicate of the job exists (see `unique`), or the periodic task is already scheduled.
 
     Attributes:
-        job_id: that job, as text; empty for a periodic task.
+        job_id: The id of the existing job. Empty for a periodic task.
     """
 
     def __init__(self, message: str, *, job_id: str = "") -> None:
@@ -89,15 +94,15 @@ class AlreadyQueued(ClusterError):
 
 
 class NotAccepted(ClusterError):
-    """A job is held, and its copies at other members (`backups`) did not all exist within `accept_timeout`.
+    """The job was stored, but was not replicated to its backups within `accept_timeout`.
 
-    It is not refused: it starts as soon as its copies exist, unless it is cancelled. So to enqueue it once more may
-    mean to run it twice; with an id of the caller's own (`options(id=...)`) both are one job.
+    The job has not been refused. Unless it is cancelled, it starts as soon as it is replicated, so enqueueing it again
+    may run it twice. To retry safely, give the job an id with `options(id=...)`.
 
     Attributes:
-        job_id: the job, as text: to wait for, or to cancel. Of a batch the first.
-        job_ids: all jobs of the batch.
-        may_run: whether it may run nevertheless: always True, as nobody can know that it will not.
+        job_id: The id of the job, with which you can wait for it or cancel it. For a batch, the id of the first job.
+        job_ids: The ids of all jobs in the batch.
+        may_run: Always True, because the job may still run.
     """
 
     may_run = True
@@ -109,23 +114,24 @@ class NotAccepted(ClusterError):
 
 
 class NoMajority(ClusterError):
-    """With `partition="majority"`: this node sees too few members to start or accept anything; nothing was enqueued.
+    """The node uses `partition="majority"` and reaches too few members to accept jobs. Nothing was enqueued.
 
-    The message says how many it sees and how many it needs. It works on by itself as soon as it sees enough again.
+    The message says how many members the node reaches and how many it needs. The node resumes automatically when it
+    reaches enough members again.
     """
 
 
 class JobNotFound(ClusterError):
-    """No member knows this job: it never was, or it ended longer ago than its result is kept."""
+    """No node knows the job. Either it never existed, or it has finished and its result has expired."""
 
 
 class JobFailed(ZheroError):
-    """A job ended without a result. `str()` has the reason, `remote_traceback` where it was raised.
+    """A job finished without a result. The message gives the reason.
 
     Attributes:
-        job_id: the job, as text.
-        kind: name of the exception that the task raised, or how the job ended.
-        remote_traceback: the traceback in the process that ran it; empty where there was none.
+        job_id: The id of the job.
+        kind: The name of the exception that the task raised, or the way in which the job finished.
+        remote_traceback: The traceback from the process that ran the job. Empty if there is none.
     """
 
     def __init__(self, message: str, *, job_id: str = "", kind: str = "", remote_traceback: str = "") -> None:
@@ -148,10 +154,10 @@ class JobDiscarded(JobFailed):
 
 
 class JobLost(JobFailed):
-    """The job can't run any more, and nobody knows how far it came.
+    """The job's outcome is unknown, and it will not run again.
 
-    It may run at most once, and its node died while it may have been running; or it was one member's part of an "all"
-    job, and that member is gone.
+    This happens when a node dies while it may be running a job with `delivery="at_most_once"`, or when a node is lost
+    before it finishes its share of a broadcast job (`scope="all"`).
     """
 
 
@@ -160,23 +166,23 @@ class JobCrashed(JobFailed):
 
 
 class ConfigError(ZheroError):
-    """A setting is wrong; the message names the setting, its origin and what would be right."""
+    """A setting is invalid. The message names the setting, where its value came from, and what is expected."""
 
 
 class Bug(ZheroError):
-    """An invariant of zhero itself is broken. Please report it with the story it carries."""
+    """An internal invariant of zhero is broken. Please report this error with its full message."""
 
 
 class Signal(Exception):
-    """Base of what a task raises to say how its run is to be taken."""
+    """The base class of the exceptions that a task raises to decide what happens to its job."""
 
 
 class Retry(Signal):
-    """Run the job again; this run counts as a try.
+    """A signal to run the job again. The current run counts against the task's `retries`.
 
     Args:
-        run_in: seconds or a timedelta to wait; None: by the task's backoff.
-        why: shown in inspection.
+        why: A reason, which is shown when the job is inspected.
+        run_in: The delay before the next run, in seconds or as a `timedelta`. None uses the task's `backoff`.
     """
 
     def __init__(self, why: str = "", *, run_in: float | timedelta | None = None) -> None:
@@ -185,11 +191,11 @@ class Retry(Signal):
 
 
 class Snooze(Signal):
-    """Not yet: run the job later; this run costs no try.
+    """A signal to run the job again later. The current run does not count against the task's `retries`.
 
     Args:
-        run_in: seconds or a timedelta to wait.
-        why: shown in inspection.
+        why: A reason, which is shown when the job is inspected.
+        run_in: The delay before the next run, in seconds or as a `timedelta`.
     """
 
     def __init__(self, why: str = "", *, run_in: float | timedelta) -> None:
@@ -198,16 +204,17 @@ class Snooze(Signal):
 
 
 class TooMany(Snooze):
-    """Somebody else has said that it is too much: no job that has the limits of this one begins for a while, anywhere.
+    """A signal to snooze the job and pause its limits across the cluster, as after "429 Too Many Requests".
 
-    Those that count starts rest (`rate`), or all that it has if none does. This run costs no try. A job without limits
-    waits alone, as with `Snooze`.
+    No job that shares a paused limit starts until the delay has passed. If the job has rate limits, only those are
+    paused; otherwise all of its limits are. For a job without limits, this signal is equivalent to `Snooze`. The
+    current run does not count against the task's `retries`.
 
     Args:
-        run_in: seconds or a timedelta to wait, as an answer "429 Too Many Requests" has it in `Retry-After`.
-        why: shown in inspection.
+        why: A reason, which is shown when the job is inspected.
+        run_in: The length of the pause, in seconds or as a `timedelta`, such as the value of a `Retry-After` header.
     """
 
 
 class Discard(Signal):
-    """Never run the job again: it becomes a dead letter, whatever `retries` says."""
+    """A signal to stop retrying the job. It becomes a dead letter, regardless of the task's `retries`."""

@@ -1,16 +1,20 @@
-"""Background tasks in a FastAPI application: a lifespan, a dependency, routes, and `BackgroundTasks` that last.
+"""FastAPI integration: a lifespan, a `Node` dependency, job routes, and durable `BackgroundTasks`.
 
+Example:
+    ```python
     app = FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[send_email]))
 
     @app.post("/signup/{email}")
-    async def signup(email: str, background: BackgroundTasks): background.add_task(greet, email)
+    async def signup(email: str, background: zhero.fastapi.BackgroundTasks):
+        background.add_task(greet, email)
+    ```
 
-The functions that `add_task` is given need not be tasks: two tasks of this module run them by their name, in whatever
-worker has room. They run functions of the application's own modules alone, and import no other module: else whoever may
-enqueue could run everything that Python has.
+`add_task` also accepts functions that are not tasks. Two built-in tasks of this module import them by name and run them
+on any worker. Only functions from the application's own modules are allowed; otherwise any process that can enqueue
+could run arbitrary Python code.
 """
 
-# No `from __future__ import annotations`: FastAPI has to read those of functions that are made within others.
+# No `from __future__ import annotations`, because FastAPI must evaluate the annotations of nested functions.
 import asyncio
 import inspect
 import json
@@ -45,12 +49,12 @@ Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
 MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 
 LOOK_S = 0.5
-"""Between two looks at a job whose changes somebody follows."""
+"""The interval at which the events route polls a job."""
 ANSWER_S = 5.0
-"""How long is waited for the outcome of a job that has ended."""
+"""How long to wait for the outcome of a job that has already finished."""
 WAIT_MAX_S = 60.0
 INSTALLED = {"site-packages", "dist-packages"}
-"""Folders of packages that are not the project's, though its virtual environment may lie in it."""
+"""Folders of installed packages, which are not project code even if the virtual environment is inside the project."""
 _ROUTE_EXIT_STACK = "fastapi_function_astack"
 """FastAPI's private scope key for the exit stack of `Depends(scope="function")`. Declaring that scope instead would
 make FastAPI reject every dependency with `yield` that uses `BackgroundTasks`."""
@@ -62,11 +66,12 @@ def lifespan(
     around: Lifespan | None = None,
     **options: Any,
 ) -> Lifespan:
-    """A node that lives as long as the application, in each worker of the server.
+    """Return a FastAPI lifespan that runs one node in each worker process of the server.
 
     Args:
-        tasks, options: as those of `zhero.Node`.
-        around: the lifespan that the application has; its node ends before that does.
+        tasks: The tasks that the node can run, as for `zhero.Node`.
+        around: The application's own lifespan. It starts before the node and ends after it.
+        **options: Other arguments for `zhero.Node`.
     """
 
     @asynccontextmanager
@@ -91,12 +96,12 @@ def _listed(tasks: Any) -> Iterable[Any]:
 def _node(connection: HTTPConnection) -> nodes.Node:
     node = getattr(connection.app.state, "zhero", None) or getattr(connection.scope.get("router"), "zhero_node", None)
     if node is None:
-        raise RuntimeError("this application has no node: FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[...]))")
+        raise RuntimeError("this application has no node: use FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[...]))")
     return cast("nodes.Node", node)
 
 
 Node = Annotated[nodes.Node, Depends(_node)]
-"""The node of this worker, for a route: `async def report(node: zhero.fastapi.Node)`."""
+"""A dependency that gives a route the node of its worker: `async def report(node: zhero.fastapi.Node)`."""
 
 
 # --- background tasks ---------------------------------------------------------------------------------------------
@@ -162,21 +167,26 @@ async def _background(connection: HTTPConnection) -> AsyncIterator[_Background]:
 
 
 BackgroundTasks = Annotated[_Background, Depends(_background)]
-"""In place of `fastapi.BackgroundTasks`."""
+"""A replacement for `fastapi.BackgroundTasks` whose jobs are stored in the cluster and survive the worker.
+
+`add_task(func, *args, **kwargs)` accepts a task, or a function defined in one of the application's modules. The jobs
+are enqueued after the route returns and before the response is sent. If the cluster cannot accept a job, the response
+is a 503 error.
+"""
 
 
 @lru_cache(maxsize=1_000)
 def _task_of(function: Callable[..., Any]) -> Task:
-    """A function as a task, named by the place where all processes find it.
+    """Wrap a function in a task whose name is the function's import path.
 
     Raises:
-        ParamsInvalid: there is none, or it is no function of this application.
+        ParamsInvalid: Other processes cannot import the function, or it is not part of the application.
     """
     name = function_name(function)
     if "<" in name:
-        raise ParamsInvalid(f"{name} can't be found by other processes: give a function of a module, and what it needs")
+        raise ParamsInvalid(f"{name} cannot be imported by other processes: pass a module-level function")
     if not isinstance(function, FunctionType) or not _is_own(name.partition(":")[0]):
-        raise ParamsInvalid(f"{name} is no function of this application's own modules: call it in one that is")
+        raise ParamsInvalid(f"{name} is not a function of this application's modules: wrap it in one that is")
     if _resolve(function) is not function:  # Workers find it by name, and would skip a wrapper.
         raise ParamsInvalid(
             f"{name} names a different object than the function given: apply decorators with @ where it is defined"
@@ -194,7 +204,7 @@ def _resolve(function: FunctionType) -> object:
 
 
 def _is_own(module: str) -> bool:
-    """Whether a module lies in the project, and was not installed. It is not imported for that."""
+    """Return whether a module belongs to the project rather than to an installed package, without importing it."""
     top = module.partition(".")[0]
     spec = find_spec(top) if top else None
     places = [] if spec is None else [*(spec.submodule_search_locations or ()), *filter(None, [spec.origin])]
@@ -208,27 +218,27 @@ def _runner_of(called: Task) -> Task:
 
 
 def _found(name: str) -> Task:
-    """The function that a job names.
+    """Import the function that a job names, and return it as a task.
 
     Raises:
-        ParamsInvalid: it is none that `add_task` would have taken.
+        ParamsInvalid: `add_task` would not have accepted this function.
     """
     module, _, path = name.partition(":")
     function = attrgetter(path)(import_module(module)) if _is_own(module) else None
     if function is None or function_name(function) != name:
-        raise ParamsInvalid(f"{name} is no function of this application's own modules")
+        raise ParamsInvalid(f"{name} is not a function of this application's modules")
     return _task_of(function)
 
 
 @task(name="zhero.function")
 def _run_function(function: str, params: dict[str, Any]) -> None:
-    """Run a plain function that a request has left behind."""
+    """Run a plain function that was passed to BackgroundTasks.add_task."""
     _found(function).call(params, None)
 
 
 @task(name="zhero.coroutine")
 async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
-    """The same for a coroutine function."""
+    """Run a coroutine function that was passed to BackgroundTasks.add_task."""
     await _found(function).call(params, None)
 
 
@@ -236,11 +246,17 @@ async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
 
 
 def router(may_see: MaySee, **options: Any) -> APIRouter:
-    """Routes for jobs: `GET /{id}`, `GET /{id}/result`, `GET /{id}/events` (server-sent) and `DELETE /{id}`.
+    """Return a router with routes that inspect and cancel jobs.
+
+    - `GET /{id}` returns the job's state.
+    - `GET /{id}/result` waits for the job's result.
+    - `GET /{id}/events` streams state changes as server-sent events.
+    - `DELETE /{id}` cancels the job.
 
     Args:
-        may_see: whether whoever asks may see and cancel that job; an id alone is no permission.
-        options: as those of `fastapi.APIRouter`.
+        may_see: A function, sync or async, that takes the request and a job id, and returns whether the request may see
+            and cancel that job. Knowing an id does not grant access.
+        **options: Arguments for `fastapi.APIRouter`.
     """
     routes = APIRouter(**options)
 
@@ -257,7 +273,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         try:
             return {"id": job_id, "result": await node.result(job_id, min(timeout, WAIT_MAX_S))}
         except TimeoutError:
-            raise HTTPException(504, "it has not ended yet") from None
+            raise HTTPException(504, "the job has not finished yet") from None
         except JobNotFound:
             raise HTTPException(404, "no such job") from None
         except JobFailed as error:
@@ -280,11 +296,11 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
 
 
 async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
-    """Where a job is; without params and errors, which may be nobody else's business."""
+    """Return a job's state, without its arguments and errors, which may be confidential."""
     try:
         job = await node.job(job_id)
         return {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
-    except JobNotFound:  # it has ended, or there was none
+    except JobNotFound:  # the job has finished, or never existed
         pass
     try:
         await node.result(job_id, ANSWER_S)

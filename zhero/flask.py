@@ -35,11 +35,20 @@ _latest: Zhero | None = None
 
 
 class Zhero:
-    """The Flask extension. `app.config["ZHERO"]` may hold further arguments of `zhero.Node`.
+    """The Flask extension, which runs one node in each worker process of the server.
+
+    Every job runs in an application context. `app.config["ZHERO"]` may hold further arguments for `zhero.Node`.
+
+    Example:
+        ```python
+        app = Flask(__name__)
+        background = Zhero(app, tasks=[send_email])
+        ```
 
     Args:
-        app: the application; or call `init_app` later.
-        tasks, options: as for `zhero.Node`.
+        app: The application. If you omit it, call `init_app` later.
+        tasks: The tasks that the node can run, as for `zhero.Node`.
+        **options: Other arguments for `zhero.Node`. They override `app.config["ZHERO"]`.
     """
 
     def __init__(
@@ -58,7 +67,8 @@ class Zhero:
         """Attach the extension to an application, for example in an application factory.
 
         Raises:
-            ConfigError, TaskInvalid: as `zhero.Node`.
+            ConfigError: A setting is invalid.
+            TaskInvalid: A task's definition is invalid.
         """
         global _latest
         config: Any = app.config
@@ -71,7 +81,7 @@ class Zhero:
 
     @property
     def node(self) -> Node:
-        """The node of this process: `node.enqueue_sync(task, {...})`, `node.result_sync(id)`.
+        """The node of this process, for calls such as `node.enqueue_sync(task, {...})` and `node.result_sync(id)`.
 
         Raises:
             NotRunning: `init_app` has not been called.
@@ -90,7 +100,7 @@ class Zhero:
         try:
             self._start()
         except Exception as error:
-            LOG.error("! the node could not start, and will try again at the next request: %s", error)
+            LOG.error("! node failed to start, retrying at the next request error=%s", error)
 
 
 class _FlaskNode(Node):

@@ -1,10 +1,7 @@
-"""What nodes and clients can both do: enqueue by name, ask about jobs and members, wait for results.
+"""The operations that nodes and clients share: enqueueing, waiting for results, and inspecting the cluster.
 
-This is the one place that knows which call a question is and which view its answer becomes. `Node` and `Client` inherit
-it and add how a call reaches an engine (`Channel`), so the two can't drift apart.
-
-Each method has a twin for programs without asyncio, named with `_sync` at its end: `node.result_sync(id)`. It is for
-threads in which no event loop runs: those of a synchronous program, or of jobs that are plain functions.
+`Hub` turns each operation into a call and each reply into a view. `Node` and `Client` inherit from it and add only the
+transport (`Channel`), so their APIs cannot diverge.
 """
 
 from __future__ import annotations
@@ -53,13 +50,13 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 PAGE_COUNT = 1_000
-"""Jobs on a page after the first, where nobody says how many."""
+"""The page size that is used when `after` is given without `limit`."""
 VIEWS_PER_TURN = 500
-"""So many jobs are made views of in one turn of the loop."""
+"""The number of job views that are built before yielding to the event loop."""
 
 
 def _sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
-    """The same method for a thread in which no event loop runs."""
+    """Return a blocking version of an async method, for threads with no event loop."""
     name = method.__name__
 
     def wait(hub: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -69,12 +66,16 @@ def _sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callab
 
     wait.__name__ = f"{name}_sync"
     wait.__qualname__ = f"{method.__qualname__}_sync"
-    wait.__doc__ = f"`{name}` for a thread in which no event loop runs."
+    wait.__doc__ = f"Call `{name}` and block until it returns. Use this in a thread with no event loop."
     return wait
 
 
 class Hub(Planning):
-    """What can be done through a node, and through a client."""
+    """The common base class of `Node` and `Client`.
+
+    Each async operation has a blocking version whose name ends in `_sync`, such as `result_sync`. Use it in threads
+    with no event loop: in a synchronous program, or in a task that is a plain function.
+    """
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 
@@ -89,17 +90,36 @@ class Hub(Planning):
         id: str | None = None,
         announce: bool | None = None,
     ) -> Job[Any]:
-        """Hand a job to the cluster; it is accepted when this returns.
+        """Enqueue a job and wait until the cluster has accepted it.
+
+        The keyword options override those that were set with `Task.options`.
+
+        Example:
+            ```python
+            job = await node.enqueue("send_email", {"to": "ann@example.com"}, run_in=60)
+            ```
 
         Args:
-            task: or its name.
-            params: of the job.
-            run_in, run_at, priority, id, announce: as those of `Task.options`, in place of what those said.
+            task: A task or its name.
+            params: The job's keyword arguments.
+            run_in: The delay before the job may start, in seconds or as a `timedelta`.
+            run_at: The earliest start time, as an aware `datetime` or in milliseconds since the Unix epoch.
+            priority: An integer from -100 to 100. Jobs with a higher priority run first.
+            id: An idempotency key that becomes the job's id. Enqueueing twice with the same id creates one job.
+            announce: Whether to log the start and the end of the job.
+
+        Returns:
+            A handle to the job.
 
         Raises:
-            TaskNotFound, TaskInvalid, ParamsInvalid, AlreadyQueued, QueueFull: nothing was enqueued.
-            NotAccepted: it is held, but its copies did not exist in time; it may run.
-            NotReached: no answer came, so the job may have been enqueued or not.
+            TaskInvalid: `task` is neither a task nor a name.
+            TaskNotFound: No node in the cluster has the task.
+            ParamsInvalid: The arguments or options are invalid.
+            AlreadyQueued: The job is a duplicate under `Unique(then="raise")`, or the periodic task is already
+                scheduled.
+            QueueFull: The node has reached `max_jobs` or `max_bytes`.
+            NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
+            NotReached: No reply arrived, so it is unknown whether the job was enqueued.
         """
         options = self._options_of(task).given(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
@@ -108,20 +128,23 @@ class Hub(Planning):
         return job
 
     async def enqueue_many(self, task: str | Task, batch: Sequence[Mapping[str, Any]]) -> list[Job[Any]]:
-        """Hand many jobs to the cluster, in one message: all or none.
+        """Enqueue several jobs in one request. Either all of them are enqueued or none is.
 
         Args:
-            task: or its name; what `Task.options` said holds for each job.
-            batch: params of each job.
+            task: A task or its name. Options set with `Task.options` apply to every job.
+            batch: One dict of keyword arguments for each job.
+
+        Returns:
+            The job handles, in the order of `batch`.
 
         Raises:
-            ParamsInvalid: also if they are too much for one message.
-            TaskNotFound, AlreadyQueued, QueueFull, NotAccepted, NotReached: as `enqueue`.
+            ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
+            ZheroError: Any other error that `enqueue` raises.
         """
         return await self._enqueue(task, batch, self._options_of(task))
 
     def _options_of(self, task: str | Task) -> JobOptions:
-        """What a task was given by `Task.options`. A mere name means the function that has it here, if there is one."""
+        """Return the job options of a task object, or the defaults of the local task that has the given name."""
         if isinstance(task, Task):
             return internals(task).job_options
         found = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -130,14 +153,14 @@ class Hub(Planning):
     async def _enqueue(
         self, task: str | Task, batch: Sequence[Mapping[str, Any]], options: JobOptions
     ) -> list[Job[Any]]:
-        """Params are checked here, and sent as the task has them, where it is at hand."""
+        """Enqueue a batch. If the task is available locally, check and convert the arguments first."""
         if not isinstance(task, str | Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise TaskInvalid(f"{task!r} is no task: give one, or its name")
+            raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
         found, name = (self.find_task(task), task) if isinstance(task, str) else (task, task.name)
         kinds = {*map(type, batch)}  # a user may pass anything
         if kinds != {dict} and not all(issubclass(kind, Mapping) for kind in kinds):
             wrong = next(it for it in batch if not isinstance(it, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ParamsInvalid(f"task {name}: its params are a {type(wrong).__name__}: give a dict")
+            raise ParamsInvalid(f"task {name}: params must be a dict, not a {type(wrong).__name__}")
         if found is None:
             return await enqueue_all(self, name, batch, options)
         batch = internals(found).plain_batch(batch)
@@ -150,13 +173,19 @@ class Hub(Planning):
     # --- jobs -----------------------------------------------------------------------------------------------------
 
     async def result(self, job_id: str, timeout: float | None = None) -> Any:
-        """Wait until a job has ended, whoever enqueued it, and return what its task returned.
+        """Wait until a job finishes, and return its result. The job may have been enqueued by any process.
 
         Args:
-            timeout: seconds to wait at most; None: as long as it takes.
+            job_id: The id of the job.
+            timeout: The maximum wait in seconds, or None to wait indefinitely.
+
+        Returns:
+            The task's return value, or an `Outcomes` if the task has `scope="all"`.
 
         Raises:
-            JobFailed, JobNotFound, TimeoutError: as `Job.result`.
+            JobFailed: The job finished without a result.
+            JobNotFound: The job is unknown, or its result has expired (`result_ttl`).
+            TimeoutError: The job did not finish in time. It is not cancelled.
         """
         return await self._about(job_id, lambda job: Job[Any](self, f"job {job_id}", job).result(timeout))
 
@@ -169,23 +198,24 @@ class Hub(Planning):
         limit: int | None = None,
         after: str | None = None,
     ) -> JobViews:
-        """The jobs in the four queues, each once, by id; the next round of each schedule is one too.
-
-        `silent` of the answer, as of those of `failed_jobs`, `queue_length`, `stats` and `status`, names the members
-        that did not answer.
+        """List the unfinished jobs of the cluster, including the next run of each schedule.
 
         Args:
-            name: only jobs of this task.
-            queue: only those in this one: "global", "local", "delayed" or "processing".
-            text: only those that have it in a text of their params, or in the error of their last run. Params of tasks
-                with `sensitive` ones are not looked through.
-            limit: so many at most, those that are due next first; `total` of the answer says how many there are.
-                Default: all, in no order.
-            after: `more` of the page before, for the next one.
+            name: List only jobs of this task.
+            queue: List only jobs in this queue: "global", "local", "delayed" or "processing".
+            text: List only jobs that contain this text in a string argument or in their last error. The arguments of
+                tasks with `sensitive` parameters are not searched.
+            limit: The page size. The jobs that are due first come first. By default, all jobs are listed in no
+                particular order.
+            after: The `more` cursor of the previous page.
+
+        Returns:
+            The jobs by id. The attribute `total` counts all matches, `more` is the cursor for the next page, and
+            `silent` names the members that did not reply.
 
         Raises:
-            ParamsInvalid: `limit` or `after` is wrong.
-            ValueError: there is no such queue.
+            ParamsInvalid: `limit` or `after` is invalid.
+            ValueError: `queue` is not the name of a queue.
         """
         call = ListJobs(name, queue="" if queue is None else _queue(queue).value, text=text)
         return await self._list(call, limit, after)
@@ -193,18 +223,30 @@ class Hub(Planning):
     async def failed_jobs(
         self, name: str | None = None, *, text: str = "", limit: int | None = None, after: str | None = None
     ) -> JobViews:
-        """The dead letters, by id: jobs that failed for good.
+        """List the dead letters: the jobs that have failed permanently.
 
         Args:
-            name, text, limit, after: as those of `all_jobs`; the newest come first.
+            name: List only jobs of this task.
+            text: List only jobs that contain this text in a string argument or in their error.
+            limit: The page size. The newest jobs come first. By default, all dead letters are listed.
+            after: The `more` cursor of the previous page.
+
+        Returns:
+            The jobs by id, with the attributes `total`, `more` and `silent`, as for `all_jobs`.
+
+        Raises:
+            ParamsInvalid: `limit` or `after` is invalid.
         """
         return await self._list(ListJobs(name, dead=True, text=text), limit, after)
 
     async def job(self, job_id: str) -> JobView:
-        """One job, also if it is a dead letter.
+        """Return a snapshot of an unfinished job or a dead letter.
+
+        Args:
+            job_id: The id of the job.
 
         Raises:
-            JobNotFound: nobody knows it, or it has ended.
+            JobNotFound: The job is unknown, or has finished and is not a dead letter.
         """
         listed = await self._about(job_id, lambda job: self._answer(FindJob(job), Listed))
         views: dict[str, JobView] = {}
@@ -213,80 +255,108 @@ class Hub(Planning):
         return view
 
     async def stack(self, job_id: str) -> str:
-        """Where the code of a running job is now, on whatever member, as a traceback: for one that does not end.
+        """Return the current stack trace of a running job, on any node. Use this to diagnose a job that hangs.
+
+        Args:
+            job_id: The id of the job.
 
         Returns:
-            An empty text, if it does not run, or its member gives no answer: a job that blocks the event loop keeps it
-            from answering, and the log of that member names it.
+            The stack trace, or an empty string if the job is not running or its node does not reply. A job that blocks
+            the event loop prevents the reply; the log of that node then names the job.
 
         Raises:
-            JobNotFound: nobody knows it, or it has ended.
+            JobNotFound: The job is unknown or has finished.
         """
         return (await self._about(job_id, lambda job: self._answer(FindJob(job, stack=True), Listed))).stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
-        """How many jobs are in a queue: "global", "local", "delayed" or "processing".
+        """Return the number of jobs in a queue, across the cluster.
+
+        Args:
+            queue: "global", "local", "delayed" or "processing".
+
+        Returns:
+            The count. Its attribute `silent` names the members that did not reply.
 
         Raises:
-            ValueError: there is no such queue.
+            ValueError: `queue` is not the name of a queue.
         """
         named = _queue(queue)
         counted = await self._answer(CountJobs(), Counted)
         return QueueLength(counted.queues[named.value], counted.silent)
 
     async def cancel(self, job_id: str) -> bool:
-        """Do not run a job (any more).
+        """Cancel a job.
+
+        Args:
+            job_id: The id of the job.
 
         Returns:
-            True if it will not run, or not to its end; False if it has ended, or runs on.
+            True if the job will not run or was stopped. False if it has already finished, or is running and cannot be
+            stopped.
+
+        Raises:
+            JobNotFound: The job is unknown.
         """
         return await self._about(job_id, lambda job: self._did(Cancel(job)))
 
     async def retry(self, job_id: str) -> bool:
-        """Run a dead letter again, its tries counted from new.
+        """Run a dead letter again, with its full number of retries.
+
+        Args:
+            job_id: The id of the job.
 
         Returns:
-            False if the job is no dead letter.
+            True if the job was requeued, or False if it is not a dead letter.
 
         Raises:
-            JobNotFound: nobody knows it.
+            JobNotFound: The job is unknown.
         """
         return await self._about(job_id, lambda job: self._did(Retry(job)))
 
     async def discard(self, job_id: str) -> bool:
-        """Forget a dead letter.
+        """Delete a dead letter.
+
+        Args:
+            job_id: The id of the job.
 
         Returns:
-            False if the job is no dead letter.
+            True if the job was deleted, or False if it is not a dead letter.
 
         Raises:
-            JobNotFound: nobody knows it.
+            JobNotFound: The job is unknown.
         """
         return await self._about(job_id, lambda job: self._did(Discard(job)))
 
     # --- tasks ----------------------------------------------------------------------------------------------------
 
     async def stop_task(self, name: str) -> bool:
-        """Stop the schedule of a periodic task in the whole cluster, also while a round of it runs.
+        """Stop scheduling a periodic task in the whole cluster. This also works while a run is in progress.
+
+        Args:
+            name: The name of the task.
 
         Returns:
-            False if it was stopped already.
+            True if the task was stopped, or False if it had been stopped before.
 
         Raises:
-            TaskNotFound: nobody has such a task.
-            TaskInvalid: it is not periodic.
+            TaskNotFound: No node has the task.
+            TaskInvalid: The task is not periodic.
         """
         return await self._did(StopTask(name))
 
     async def start_task(self, name: str) -> bool:
-        """Start the schedule of a periodic task again: its next round is due one period from now.
+        """Resume scheduling a periodic task after `stop_task`. Its next run is due one period from now.
+
+        Args:
+            name: The name of the task.
 
         Returns:
-            False if it was not stopped.
+            True if the task was restarted, or False if it was not stopped.
 
         Raises:
-            TaskNotFound: nobody has such a task.
-            TaskInvalid: it is not periodic.
+            TaskNotFound: No node has the task.
+            TaskInvalid: The task is not periodic.
         """
         return await self._did(StartTask(name))
 
@@ -297,23 +367,23 @@ class Hub(Planning):
         *,
         until: float | datetime | timedelta | None = None,
     ) -> list[str]:
-        """Start no more jobs of a task, in the whole cluster: they are accepted, and wait.
+        """Stop starting the jobs of a task in the whole cluster. New jobs are still accepted, and wait.
 
-        What runs goes on, and so does what a worker has taken already. Runs that would be due meanwhile, of a periodic
-        task, are left out. Members that join later know of it. The same again is another end for it.
+        Jobs that are running or already assigned to a worker continue. Runs of a periodic task that become due during
+        the pause are skipped. The pause also applies to nodes that join later. Repeating a pause changes its end time.
 
         Args:
-            name: of the task, or the task itself.
-            where: only jobs that were enqueued with these params; None: all.
-            until: when it ends by itself: an aware datetime, ms since the Unix epoch, or a timedelta from now; None:
-                with `resume`.
+            name: A task or its name.
+            where: Pause only the jobs that have these argument values. By default, all jobs of the task are paused.
+            until: When the pause ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
+                now. By default, it lasts until `resume` is called.
 
         Returns:
-            Names of members that did not answer in time, and may still start some. Empty: no member does.
+            The names of the members that did not reply in time and may still start jobs. Empty if all replied.
 
         Raises:
-            TaskNotFound: nobody has such a task.
-            ParamsInvalid: the task takes no such params, they can't be sent, are hidden, or `until` is no such time.
+            TaskNotFound: No node has the task.
+            ParamsInvalid: `until` is invalid, or an argument in `where` is unknown, sensitive or cannot be encoded.
         """
         try:
             for_ms = 0 if until is None else time_left_ms(until, self.wall_ms())
@@ -322,16 +392,18 @@ class Hub(Planning):
         return await self.pause_typed(name, where or {}, for_ms=for_ms) or []
 
     async def resume(self, name: str | Task, where: Mapping[str, Any] | None = None) -> bool:
-        """Start the jobs of a task again that `pause` holds back.
+        """End a pause, so that the waiting jobs can start.
 
         Args:
-            name, where: as they were given to `pause`.
+            name: A task or its name.
+            where: The same argument values that were passed to `pause`.
 
         Returns:
-            False if there was no such pause.
+            True if the pause was ended, or False if there was no such pause.
 
         Raises:
-            TaskNotFound, ParamsInvalid: as `pause`.
+            TaskNotFound: No node has the task.
+            ParamsInvalid: An argument in `where` is unknown, sensitive or cannot be encoded.
         """
         return await self.pause_typed(name, where or {}, lifted=True) is not None
 
@@ -344,10 +416,17 @@ class Hub(Planning):
         for_ms: int = 0,
         lifted: bool = False,
     ) -> list[str] | None:
-        """Pause, or resume, with params of which some were typed in a shell: name -> text.
+        """Start or end a pause, with arguments that may come from the command line. For internal use.
+
+        Args:
+            name: A task or its name.
+            where: The argument values that select the jobs.
+            texts: The raw text of the values that came from the command line, by name.
+            for_ms: The length of the pause, or 0 for no end.
+            lifted: Whether to end the pause instead of starting it.
 
         Returns:
-            Who did not answer; None: there was nothing to lift.
+            The names of the members that did not reply, or None if there was no pause to end.
         """
         task = name if isinstance(name, str) else name.name
         known = self.find_task(task) if isinstance(name, str) else name
@@ -360,14 +439,17 @@ class Hub(Planning):
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def stats(self) -> StatsView:
-        """What has been done since the start."""
+        """Return the cluster's job statistics since startup. Their `silent` names the members that did not reply."""
         return StatsView.of(await self._answer(AskStats(), Stats))
 
     async def status(self) -> ClusterView:
-        """Who is here, who owns the delayed queue, how much is to do."""
+        """Return a snapshot of the cluster: its members, the owner of the delayed queue, and the queue lengths.
+
+        The snapshot's `silent` names the members that did not reply.
+        """
         return ClusterView.of(await self._answer(AskStatus(), ClusterStatus))
 
-    # --- without asyncio ------------------------------------------------------------------------------------------
+    # --- blocking versions --------------------------------------------------------------------------------------------
 
     enqueue_sync = _sync(enqueue)
     enqueue_many_sync = _sync(enqueue_many)
@@ -393,12 +475,13 @@ class Hub(Planning):
     stats_sync = _sync(stats)
     status_sync = _sync(status)
 
-    # --- from calls to views --------------------------------------------------------------------------------------
+    # --- private ------------------------------------------------------------------------------------------------------
 
     async def _about(self, job_id: str, act: Callable[[JobId], Awaitable[R]]) -> R:
-        """Do something about a job that is named by its 32 digits, or by the id that the application gave it.
+        """Resolve a job id, which is either 32 hexadecimal digits or a caller-chosen id, and run `operation` on it.
 
-        An application may give ids that look like ours, so what nobody knows by its digits is looked for once more.
+        A caller-chosen id can also look like 32 hexadecimal digits. So if the operation finds no job with those digits,
+        or returns False, the id is also looked up as a caller-chosen one.
         """
         job = job_from_text(job_id)
         unknown: JobNotFound | None = None
@@ -418,19 +501,21 @@ class Hub(Planning):
                 raise JobNotFound(str(error).replace(job_text(own), repr(job_id))) from None
         if job is None or unknown is not None:
             raise unknown or JobNotFound(
-                f"job {job_id!r} is not known: no job was given that id, or it has ended longer ago than ids are "
-                "remembered (id_ttl); ids that were not given have 32 hexadecimal digits"
+                f"job {job_id!r} is not known: no job has that id, or the job finished and its id has expired "
+                "(id_ttl); generated ids have 32 hexadecimal digits"
             )
         return cast("R", False)
 
     async def _own(self, key: str) -> JobId | None:
-        """The job to which the application gave that id."""
+        """Return the internal id of the job that has the caller-chosen id `key`, or None."""
         answer = await self.ask(FindJob(NO_JOB, key))
         if not isinstance(answer, Listed):
             return None
         if len(answer.jobs) > 1:
             which = ", ".join(f"{job_text(info.job)} ({info.task})" for info in answer.jobs)
-            raise ParamsInvalid(f"jobs of several tasks have the id {key!r}: name one by its digits: {which}")
+            raise ParamsInvalid(
+                f"jobs of several tasks have the id {key!r}: use one of these generated ids instead: {which}"
+            )
         return answer.jobs[0].job if answer.jobs else None
 
     async def _list(self, call: ListJobs, limit: int | None, after: str | None) -> JobViews:
@@ -438,8 +523,8 @@ class Hub(Planning):
         if limit is None:
             limit = PAGE_COUNT if place is not None else 0
         elif isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise ParamsInvalid(f"limit={limit!r}: give a whole number of 1 or more")
-        # One more is asked for than is shown: so it is known whether another page follows.
+            raise ParamsInvalid(f"limit={limit!r}: expected an integer of at least 1")
+        # Request one extra job, to learn whether there is another page.
         listed = await self._answer(replace(call, limit=limit + 1 if limit else 0, after=place), Listed)
         jobs = listed.jobs[:limit] if limit else listed.jobs
         at_ms, job = jobs[-1].place if len(jobs) < len(listed.jobs) else (0, NO_JOB)
@@ -449,9 +534,9 @@ class Hub(Planning):
         return views
 
     async def _view(self, infos: list[JobInfo], views: dict[str, JobView]) -> None:
-        """Put views of all these there, in turns, as the loop is that of the program; `infos` is empty then.
+        """Move the entries of `infos` into `views`, yielding regularly to the application's event loop.
 
-        What is not needed any more leaves in the same turns: to free a million objects at once takes long as well.
+        `infos` is emptied gradually, because freeing a million objects at once would also block the loop.
         """
         names: dict[Life, str] | None = None
         infos.reverse()
@@ -461,7 +546,7 @@ class Hub(Planning):
                 status = await self._answer(AskStatus(), ClusterStatus)
                 names = {member.member.life: member.member.name for member in status.members}
             view = JobView.of(info, names)
-            if view.id in views:  # two tasks may have jobs to which one id was given
+            if view.id in views:  # jobs of different tasks can have the same caller-chosen id
                 view = JobView.of(replace(info, key=""), names)
             views[view.id] = view
             if not len(views) % VIEWS_PER_TURN:
@@ -480,24 +565,18 @@ class Hub(Planning):
 
 
 def _queue(name: Queue | str) -> Queue:
-    """Raises:
-    ValueError: there is no such queue.
-    """
+    """Return the queue with this name, or raise a `ValueError` that lists the valid names."""
     try:
         return Queue(name)
     except ValueError:
         known = ", ".join(known.value for known in Queue)
-        raise ValueError(f"there is no queue {name!r}, only {known}") from None
+        raise ValueError(f"there is no queue {name!r}; expected one of {known}") from None
 
 
 def _place_of(more: str) -> Place:
-    """Where a page ended.
-
-    Raises:
-        ParamsInvalid: it is no `more` of a list.
-    """
+    """Parse the `more` cursor of a page into the sort key of its last job. Raise `ParamsInvalid` if it is invalid."""
     at_ms, _, digits = str(more).partition(".")
     job = job_from_text(digits)
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
-        raise ParamsInvalid(f"after={more!r}: give what `more` of the page before says")
+        raise ParamsInvalid(f"after={more!r}: expected the `more` value of the previous page")
     return int(at_ms), job

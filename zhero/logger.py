@@ -1,9 +1,8 @@
-"""The log `zhero`, which says what a node does, and what fails.
+"""The `zhero` logger, and helpers that make untrusted text safe to log.
 
-It is `logging.getLogger("zhero")` as far as levels, handlers and filters go. But `logging.config.dictConfig` disables,
-by default, every logger that exists by then and that it does not name, and so it would silence failures in any program
-that sets up its logging after its imports. So what is written comes from a logger of its own below that one, which no
-configuration knows.
+`LOG` uses the level, handlers and filters of `logging.getLogger("zhero")`, but is a separate, unregistered child of it.
+By default, `logging.config.dictConfig` disables every existing logger that it does not name. That would hide job
+failures in any program that configures logging after importing zhero. An unregistered logger is not affected.
 """
 
 from __future__ import annotations
@@ -24,24 +23,24 @@ def indented(text: str) -> str:
 
 
 class Log(logging.Logger):
-    """Writes as the logger of that name does, also where that was disabled."""
+    """A logger that follows the configuration of the registered logger `name`, even if that logger is disabled."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.parent = self._named = logging.getLogger(name)
 
     def isEnabledFor(self, level: int) -> bool:
-        """Whether it would be written; asked anew each time, as only registered loggers are told of new levels."""
+        """Return whether the level is enabled. Not cached, because `logging` clears only registered loggers' caches."""
         return self.manager.disable < level >= self._named.getEffectiveLevel()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Filters of the logger hold here."""
+        """Apply the filters of the registered logger."""
         return self._named.filter(record)
 
     def say(self, level: int, message: object, colour: str = "") -> None:
-        """Write what a task has to say to people: on stderr where nobody has set up any logging.
+        """Log a message from `api.log`, writing it to stderr if logging is not configured.
 
-        Python shows only warnings then, and whoever writes `api.log("done")` wants to see it.
+        Unconfigured logging shows only warnings and errors, but the author of `api.log("done")` expects to see it.
         """
         first, _, rest = str(message).partition("\n")
         text = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)

@@ -1,8 +1,7 @@
-"""A node: what an application starts, and through which it enqueues, asks and stops.
+"""The `Node`, which an application starts to take part in the cluster, and the built-in tasks of every node.
 
-`async with Node(...)` lives on the application's own loop. `start()` and `stop()` are the same for synchronous code: a
-loop of its own in a thread of its own; calls from other threads and loops find their way there. What decides stands in
-the engine, what waits in the driver; here are settings, tasks and actions. A node that has stopped stays stopped.
+This module holds a node's settings, tasks and actions. The engine makes the decisions, the driver does the I/O, and
+`Lifecycle` handles starting and stopping.
 """
 
 from __future__ import annotations
@@ -59,10 +58,10 @@ from .views.models import MemberView
 F = TypeVar("F", bound=Callable[..., Any])
 
 MEMBERS_PATIENCE_S = 10.0
-"""How long another thread waits for a turn of the node's loop."""
+"""How long `Node.members`, called from another thread, waits for the node's event loop."""
 
 COLOURS = ("black", "red", "green", "yellow", "blue", "magenta", "cyan", "white", "grey", "gray", "bold")
-"""The origin's colours, which its `log` took in the place of a severity."""
+"""The colour names that `Node.log` accepts instead of a severity."""
 SEVERITIES = {
     "debug": logging.DEBUG,
     "info": logging.INFO,
@@ -73,48 +72,75 @@ SEVERITIES = {
 
 
 class Node(Hub):
-    """One process of the cluster.
+    """A member of the cluster, which stores, replicates and runs jobs inside the application's process.
+
+    Use `async with` to run the node on the current event loop. In synchronous code, call `start` and `stop`, which run
+    it in a background thread. A running node can be used from any thread or event loop. A node that has stopped cannot
+    be restarted.
+
+    Arguments that are None are read from the environment or the project's configuration, or else have the defaults
+    given below. Durations are in seconds.
+
+    Example:
+        ```python
+        async with zhero.Node(tasks=[send_email], workers=16):
+            job = await send_email.enqueue("ann@example.com")
+            await job.result()
+        ```
 
     Args:
-        tasks: a folder or file, a module, a task, or an iterable of those.
-        name: shown to people; default: host and process id.
-        bind: where to listen; default: loopback, a free port.
-        join: endpoints of nodes to reach, also with names; default: the nodes of this user on this host.
-        advertise: where others reach this node, if that is not where it is bound.
-        profile: how fast members notice things: "fast", "lan" (the default) or "wan"; the same for all.
-        cluster: nodes with the same one work together; default: from the project.
-        workers: jobs run at once; 0: none. Default 8.
-        backups: copies of each job that have to be at other members before it is accepted, 0 to 2; as far as there are
-            others. Default 1.
-        accept_timeout: seconds that an enqueue waits for these copies; then `NotAccepted`. Default 10.
-        drain_timeout: seconds that work gets to end when the node stops. Default 25.
-        solo_after: seconds after which it works alone where no neighbour can be reached. Default 5.
-        stuck_after: seconds without a turn of its loop after which others give the node up. Default 60.
-        partition: in a network that falls apart both sides work on ("available", the default), or only the larger one
-            does ("majority"): elsewhere nothing starts, and an enqueue raises `NoMajority`. The same for all.
-        quorum: with "majority": so many members have to see one another. Default: more than half of those seen last.
-        max_running: jobs of all tasks that run at once in the whole cluster. Default: any number. The same for all.
-        max_jobs, max_bytes, max_payload: limits; beyond them an enqueue is refused.
-        id_ttl: seconds for which an id of the caller's own is remembered after its job has ended. The same for all.
-            Default: 24 hours.
-        data_dir: a directory of this node's own, for the journal of what has to survive the process; "auto": the first
-            that is free of those of this project, `.zhero/CLUSTER/0, 1, ...`; "none": no journal. Default: as "auto",
-            but the node never refuses a job or fails to start for its sake.
-        durability: what an accepted job survives: "process" (the default): the death of every process; "power": a power
-            cut too, at the price of a sync; "memory": nothing is kept.
-        runtime_dir: where processes find one another; default: the user's own.
-        secret: keeps out whoever does not hold it, see `zhero keygen`; several, the current one first, while it is
-            changed. Default: one of this user on this host, and only this host reaches the node.
-        secret_file: holds it, one a line.
-        insecure: no secret and no encryption, on any bind: only in a network that is trusted wholly.
-        key_file: holds a key of this node's own, see `zhero keygen --node`; in place of a secret, and with `allow`.
-        allow: public keys of all that may take part, or files with one a line.
-        middleware: what is around each run of a task, and each enqueue, the first one outermost: functions that return
-            a context manager, or objects like `zhero.Middleware`. Not around runs in child processes
-            (`executor="process"`): there only that of the task is.
+        tasks: The tasks that this node can run: a task, a module, the path of a folder or file, or an iterable of
+            these.
+        name: A display name. Defaults to the host name and process id.
+        bind: The address to listen on. Defaults to a free port on the loopback interface.
+        join: The endpoints of other nodes, which may contain DNS names. Defaults to this user's nodes on this host.
+        advertise: The address at which other nodes reach this node, if it differs from `bind`.
+        profile: The timing of failure detection: "fast", "lan" (the default) or "wan". Must be the same on all nodes.
+        cluster: The name of the cluster. Only nodes with the same name work together. Derived from the project by
+            default.
+        workers: The number of jobs that this node runs at once. With 0, it runs none. Defaults to 8.
+        backups: How many other nodes (0 to 2) must store a replica of a job before it is accepted, as far as other
+            nodes exist. Defaults to 1.
+        accept_timeout: How long an enqueue waits for replication before it raises `NotAccepted`. Defaults to 10.
+        drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25.
+        solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 5.
+        stuck_after: How long this node's event loop may be blocked before other nodes declare it dead. Defaults to 60.
+        partition: The behaviour during a network partition. With "available" (the default), all sides keep working.
+            With "majority", only the larger side does; elsewhere no job starts, and an enqueue raises `NoMajority`.
+            Must be the same on all nodes.
+        quorum: With `partition="majority"`, the number of members that must reach one another. Defaults to more than
+            half of the last known members.
+        max_running: The maximum number of jobs, of all tasks, that run at once in the whole cluster. Unlimited by
+            default. Must be the same on all nodes.
+        max_jobs: The number of jobs that this node holds before it refuses enqueues with `QueueFull`.
+        max_bytes: The total size of the jobs that this node holds before it refuses enqueues with `QueueFull`.
+        max_payload: The maximum size, in bytes, of one job's encoded arguments.
+        id_ttl: How long a caller-chosen job id is remembered after its job has finished. Defaults to 24 hours. Must be
+            the same on all nodes.
+        data_dir: The directory for this node's journal, which lets jobs survive a restart. "auto" uses the first free
+            directory among `.zhero/CLUSTER/0`, `1` and so on in the project, and "none" disables the journal. The
+            default is like "auto", except that a journal problem never makes the node refuse a job or fail to start.
+        durability: The failures that an accepted job survives. "process" (the default) covers the death of every
+            process. "power" also covers a power loss, at the cost of a disk sync. "memory" writes nothing to disk.
+        runtime_dir: The directory in which processes on this host discover one another. Defaults to a private directory
+            of this user.
+        secret: The shared secret that every member and client must have; see `zhero keygen`. To rotate it, pass several
+            secrets, with the current one first. By default, the node uses this user's secret on this host and is
+            reachable only from this host.
+        secret_file: A file that contains the secrets, one per line.
+        insecure: Whether to disable authentication and encryption on any address. Use this only in a fully trusted
+            network.
+        key_file: A file with this node's own private key; see `zhero keygen --node`. Use it with `allow`, instead of a
+            shared secret.
+        allow: The public keys of all permitted nodes and clients, or files that contain one key per line.
+        middleware: `zhero.Middleware` objects, or functions that return a context manager, which wrap each enqueue and
+            each run. The first is outermost. Runs in child processes (`executor="process"`) use only the task's own
+            middleware.
 
     Raises:
-        ConfigError, TaskInvalid, TaskDuplicate: before anything is started.
+        ConfigError: A setting is invalid.
+        TaskInvalid: A task's definition is invalid, or a task file cannot be imported.
+        TaskDuplicate: Two tasks have the same name.
     """
 
     def __init__(
@@ -187,7 +213,7 @@ class Node(Hub):
         self._log = LOG
         self._actions: dict[str, Task] = {}
         self._tasks: dict[str, Task] = {}
-        self._handlers: dict[str, Handler] = {}  # since the start its loop's alone
+        self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
         self._tasks_lock = threading.RLock()
         self._driver: Driver | None = None
         self._place: DataDir | None = None
@@ -201,10 +227,14 @@ class Node(Hub):
     # --- tasks and actions ----------------------------------------------------------------------------------------
 
     def set_tasks(self, tasks: Iterable[Any]) -> None:
-        """These are the tasks from now on, besides the core ones; running jobs keep the code they have.
+        """Replace the node's tasks. The built-in tasks remain, and running jobs keep their old code.
+
+        Args:
+            tasks: Tasks, modules, or paths of folders or files.
 
         Raises:
-            TaskInvalid, TaskDuplicate: the tasks stay as they were.
+            TaskInvalid: A definition is invalid. The node keeps its previous tasks.
+            TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
         found = {it.name: it for it in load([run_action, run_flow, run_plan, *tasks])}
         found.update(starts_of([*found.values()]))
@@ -216,8 +246,8 @@ class Node(Hub):
             driver, specs = self._driver, self._specs()
             if driver is None or driver.is_here:
                 self._use(handlers, specs)
-            else:  # the engine is its loop's alone; whatever this thread enqueues comes after it
-                with contextlib.suppress(RuntimeError):  # that loop is closed
+            else:  # only the loop may use the engine; later enqueues from this thread are ordered after this call
+                with contextlib.suppress(RuntimeError):  # the loop is closed
                     driver.loop.call_soon_threadsafe(self._use, handlers, specs)
 
     def _use(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:
@@ -227,34 +257,53 @@ class Node(Hub):
             self._driver.define(specs)
 
     def _specs(self) -> list[TaskSpec]:
-        """What members are told of the tasks."""
+        """Return the task descriptions that are sent to the other members."""
         tasks = [internals(it) for it in self._tasks.values()]
         specs = [replace(it.spec, function=it.function_name, definition=it.job_options.definition) for it in tasks]
         return [with_all_tasks(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
-        """A job in the origin's form, by the name of its task: `name`, `runAt`, `params`, `toAnnounce`.
+        """Create a job draft from a dict. To define a task, use the decorator `zhero.task` instead.
+
+        Args:
+            fields: The task's `name` and, optionally, `params`, `run_at` and the other fields that `Draft` lists.
+
+        Returns:
+            A draft that can be enqueued, run inline or cancelled.
 
         Raises:
-            TaskNotFound, ParamsInvalid: see `Draft`.
+            TaskNotFound: This node has no task with that name.
+            ParamsInvalid: A field is unknown or invalid, or the arguments do not match the task.
         """
         return Draft(self, self.find_task, fields)
 
     @property
     def tasks(self) -> dict[str, Task]:
-        """The tasks of this node by name."""
+        """A new dict of this node's tasks, by name."""
         return dict(self._tasks)
 
     def action(self, function: F) -> F:
-        """Register a function as an action, which the core task `runAction` runs by its name."""
+        """Register a function as an action, which the built-in task `runAction` can run by name.
+
+        Example:
+            ```python
+            @node.action
+            async def clear_cache(region: str) -> None: ...
+
+            await node.enqueue("runAction", {"action": "clear_cache", "region": "eu"})
+            ```
+
+        Returns:
+            The function, unchanged.
+        """
         self._actions[function.__name__] = task(name=function.__name__)(function)
         return function
 
     async def run_named_action(self, name: str, params: dict[str, Any]) -> Any:
-        """Run an action here.
+        """Run a registered action in this process, and return its result.
 
         Raises:
-            TaskNotFound: there is none of that name.
+            TaskNotFound: This node has no action with that name.
         """
         it = self._actions.get(name)
         if it is None:
@@ -263,27 +312,39 @@ class Node(Hub):
         return await result if asyncio.iscoroutine(result) else result
 
     def log(self, message: str, severity: str = "info") -> None:
-        """Write a line to the log `zhero`, with a severity or a colour. Sensitive params of the job are redacted."""
+        """Write a message to the `zhero` logger. Sensitive arguments of the current job are redacted.
+
+        Args:
+            message: The text to log.
+            severity: "debug", "info", "notice", "warning" or "error". A colour name, such as "green", logs at level
+                INFO.
+
+        Raises:
+            ParamsInvalid: `severity` is unknown.
+        """
         if severity not in SEVERITIES and severity not in COLOURS:
             known = ", ".join([*SEVERITIES, *COLOURS])
-            raise ParamsInvalid(f"log: no severity or colour {severity!r}; known are {known}")
+            raise ParamsInvalid(f"log: unknown severity or colour {severity!r}; expected one of {known}")
         self._log.say(SEVERITIES.get(severity, logging.INFO), redacted(str(message)), severity)
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- starting and stopping ----------------------------------------------------------------------------------------
 
     @property
     def state(self) -> str:
-        """Where it is in its life: "new", "starting", "running", "draining", "closing", "closed"; "forked": it lives in
-        the process that this one was forked from."""
+        """The node's state: "new", "starting", "running", "draining", "closing", "closed" or "forked".
+
+        "forked" means that this process is a forked child, and the node runs in its parent.
+        """
         return self._life.state.value
 
     @property
     def failure(self) -> str | None:
-        """Why it has stopped by itself; None: it has not."""
+        """The reason why the node stopped on its own, or None if it has not failed."""
         return self._life.failure
 
     async def __aenter__(self) -> Self:
-        refuse_while_imported()  # here, as what it raises ends the import, and not a task of the loop
+        # called here, so that its exception aborts the import and not a background asyncio task
+        refuse_while_imported()
         await self._life.enter()
         return self
 
@@ -293,7 +354,7 @@ class Node(Hub):
         await self.aclose()
 
     async def _open(self, stack: AsyncExitStack) -> Driver:
-        self._log.disabled = False  # `logging.config` silences all loggers before it, and failures are always told
+        self._log.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
         self.settings = it = self.settings.renamed()
         self.name = self._life.name = it.name
         refuse_greenlets()
@@ -301,7 +362,7 @@ class Node(Hub):
         self.renew_ids()
         wrong = "" if it.secret_file is None else who_reads(it.secret_file)
         if wrong:
-            self._log.warning("! %s: chmod 600 it, if this host has other users", wrong)
+            self._log.warning("! %s: run chmod 600 on the file if this host has other users", wrong)
         cluster = it.as_cluster()
         place = self._place = self._data_dir()
         if place is not None:
@@ -324,7 +385,7 @@ class Node(Hub):
         driver = Driver(setup, self._handlers, self._log)
         stack.callback(self._retire)
         for other in list(running_nodes):
-            if isinstance(other, Node) and other._life.is_forked:  # it stayed behind in the process that forked
+            if isinstance(other, Node) and other._life.is_forked:  # that node runs in the parent process
                 running_nodes.remove(other)
         await driver.open(stack)
         with self._tasks_lock:
@@ -345,9 +406,9 @@ class Node(Hub):
         return driver
 
     async def _leave_to_child(self) -> None:
-        """A process that serves by `app.run(debug=True)` only watches files from then on, and its child serves."""
+        """Stop the node if this process becomes a file watcher whose child serves, as with `app.run(debug=True)`."""
         if await until_reloader():
-            self._log.info("· node %s stops: this process only watches files now, and its child serves", self.name)
+            self._log.info("· stopping, because this process is now only a reloader for its child node=%s", self.name)
             self._life.stop_within(self.settings.drain_timeout)
 
     def _clock(self) -> Clock:
@@ -360,10 +421,11 @@ class Node(Hub):
             events.end()
 
     def _data_dir(self) -> DataDir | None:
-        """The data directory, which is this node's from now on; None: it keeps nothing.
+        """Lock and return this node's data directory, or return None if the node has no journal.
 
         Raises:
-            DataDirLocked, DataDirInvalid: and how to mend it.
+            DataDirLocked: Another process is using the directory.
+            DataDirInvalid: The directory cannot be used.
         """
         it = self.settings
         if it.data_dir is None or it.durability == "memory":
@@ -376,24 +438,27 @@ class Node(Hub):
         except DataDirInvalid as error:
             if not it.is_journal_optional:
                 raise
-            self._log.warning("! node %s works without a journal: %s", it.name, error)
+            self._log.warning("! running without a journal node=%s error=%s", it.name, error)
             return None
         for text in warnings:
             self._log.warning("! %s", text)
         return found
 
     async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
-        """Stop: take nothing new, let work end for at most `drain_timeout` seconds. From any loop.
+        """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.
 
-        Whoever is cancelled meanwhile waits no longer, and the node goes on stopping. Of several calls the one whose
-        time is up first counts.
-        In a job of this node it does not wait, as the node waits for that job.
+        Cancelling this call ends the wait but not the shutdown. If it is called several times, the earliest deadline
+        applies. Inside a job of this node, it returns immediately, because the node waits for that job.
+
+        Args:
+            drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
+                node's setting.
 
         Returns:
-            How many accepted jobs will not run, as nobody else has them.
+            The number of accepted jobs that will not run, because no other node has them.
 
         Raises:
-            ConfigError: that is no span of time; the node runs on.
+            ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
         ended = self._life.stop_within(self._drain_s(drain_timeout))
         return 0 if ended is None or self._is_in_job() else await self._life.wait_ended()
@@ -405,31 +470,43 @@ class Node(Hub):
         return self._driver is not None and self._driver.is_in_job
 
     async def wait_stopped(self) -> None:
-        """Until the node has stopped, for whatever reason; on any loop.
+        """Wait until the node has stopped, for any reason. Safe to call from any event loop.
 
         Raises:
-            NotRunning: it has not been started.
+            NotRunning: The node has not been started in this process.
         """
         if self.state in ("new", "forked"):
             raise self._life.refusal()
         await self._life.wait_ended()
 
     def start(self) -> None:
-        """Start it from synchronous code, on a loop of its own in a thread of its own. If it runs already: nothing.
+        """Start the node from synchronous code, in a background thread with its own event loop.
 
-        If nobody stops it, it is stopped when the program ends.
+        This method does nothing if the node is already running. The node stops automatically when the program exits.
 
         Raises:
-            BindFailed, RuntimeDirInvalid: as when entered with `async with`; it may be started again then.
-            NotRunning: it has been stopped.
+            NodeError: The node could not start, for example with `BindFailed` or `RuntimeDirInvalid`. You can call
+                `start` again.
+            NotRunning: The node has been stopped.
         """
         refuse_while_imported()
         self._life.start()
 
     def stop(self, drain_timeout: float | timedelta | None = None) -> int:
-        """The same as `aclose` for synchronous code, from any thread.
+        """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
 
-        On the node's own loop, and in a job of the node, it does not wait, as the node could not end then.
+        Safe to call from any thread. On the node's event loop, or inside one of its jobs, this method returns
+        immediately, because waiting would deadlock.
+
+        Args:
+            drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the
+                node's setting.
+
+        Returns:
+            The number of accepted jobs that will not run, because no other node has them.
+
+        Raises:
+            ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
         limit_s = self._drain_s(drain_timeout)
         if self._is_in_job():
@@ -438,7 +515,7 @@ class Node(Hub):
         return self._life.stop(limit_s)
 
     def _on_fork(self) -> None:
-        """In a child that was forked: keep nothing open that has to end with the parent."""
+        """Close inherited sockets and locks in a forked child, so that they do not outlive the parent."""
         if self._driver is not None:
             self._driver.let_go()
         if self._place is not None:
@@ -449,13 +526,13 @@ class Node(Hub):
     # --- members and events ---------------------------------------------------------------------------------------
 
     def members(self) -> list[MemberView]:
-        """Who is in the cluster, as this node believes now: dead and departed members as long as they are remembered.
+        """Return this node's current view of the cluster's members, including recently dead or departed ones.
 
-        From another thread than that of the node's loop it waits for a turn of that loop.
+        Called from another thread, this method blocks until the node's event loop can reply.
 
         Raises:
-            NotRunning: the node does not run.
-            TimeoutError: from another thread: the node's loop is blocked.
+            NotRunning: The node is not running.
+            TimeoutError: The call came from another thread, and the node's event loop is blocked.
         """
         driver = self._running()
         if driver.is_here:
@@ -470,7 +547,7 @@ class Node(Hub):
 
         try:
             driver.loop.call_soon_threadsafe(look)
-        except RuntimeError:  # its loop is closed
+        except RuntimeError:  # the loop is closed
             raise NotRunning(f"node {self.name} is not running") from None
         return found.result(MEMBERS_PATIENCE_S)
 
@@ -479,26 +556,36 @@ class Node(Hub):
 
     @property
     def owner(self) -> MemberView | None:
-        """The member that holds the delayed queue, as this node believes: any of them. See `members`.
+        """The owner of the delayed queue, which is the cluster's elected leader, as far as this node knows.
 
-        None while it is not known: before the node has joined, and for a moment after the owner has died.
+        None before the node has joined, and briefly after the owner has died. Raises the same errors as `members`.
         """
         return next((member for member in self.members() if member.owner), None)
 
     @property
     def is_owner(self) -> bool:
-        """Whether this node holds the delayed queue. See `members`."""
+        """True if this node is the owner of the delayed queue. Raises the same errors as `members`."""
         owner = self.owner
         return owner is not None and owner.is_me
 
     def events(self, buffer: int = BUFFER_MAX_COUNT) -> Events:
-        """What happens from now on: to members, to this node, and to the jobs and tasks that it is in charge of.
+        """Subscribe to future events about members, this node, and the jobs and tasks that this node manages.
+
+        Example:
+            ```python
+            async for event in node.events():
+                print(event)
+            ```
 
         Args:
-            buffer: so many unread events are kept; then the oldest are dropped, and `EventsDropped` says how many.
+            buffer: The maximum number of unread events. Beyond it, the oldest events are dropped, and an
+                `EventsDropped` event reports how many.
+
+        Returns:
+            An async iterator of events, which ends when the node stops.
 
         Raises:
-            NotRunning: the node does not run.
+            NotRunning: The node is not running.
         """
         driver = self._running()
         events = Events(buffer)
@@ -516,7 +603,7 @@ class Node(Hub):
             driver.listen()
 
     def _on_fact(self, fact: Fact) -> None:
-        """What the engine tells; on the loop."""
+        """Publish an engine event to subscribers, and react to fatal errors and departed peers. Runs on the loop."""
         if self._events:
             event = event_of(fact)
             if event is not None:
@@ -525,21 +612,21 @@ class Node(Hub):
         if isinstance(fact, IdentityTaken):
             self._life.fail("another process has taken its identity")
         elif isinstance(fact, DiskFailed):
-            self._life.fail("its journal can't be written")
+            self._life.fail("its journal cannot be written")
         elif isinstance(fact, PeerDied | PeerLeft) and self._adoption is not None:
             self._adoption.look_soon()
 
-    # --- the hub --------------------------------------------------------------------------------------------------
+    # --- sending calls ------------------------------------------------------------------------------------------------
 
     def find_task(self, name: str) -> Task | None:
-        """This node's own task of a name."""
+        """Return this node's task with the given name, or None."""
         return self._tasks.get(name)
 
     async def ask(self, call: Call) -> Answer:
-        """Put a call to the engine, from this node's loop or any other.
+        """Send a call to the engine and wait for its reply. Safe to call from any event loop.
 
         Raises:
-            NotRunning: the node does not run.
+            NotRunning: The node is not running.
         """
         driver = self._running()
         if asyncio.get_running_loop() is driver.loop:
@@ -547,7 +634,7 @@ class Node(Hub):
         return await asyncio.wrap_future(driver.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """The same from any thread."""
+        """Send a call to the engine from any thread, and return a future of its reply."""
         return self._running().ask_soon(call)
 
     def _running(self) -> Driver:
@@ -557,43 +644,45 @@ class Node(Hub):
         return driver
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """While a job awaits another's result, its slot is another's."""
+        """Return a context manager that frees the current job's slot while the job awaits another job."""
         driver = self._running()
         here = asyncio.get_running_loop() is driver.loop
         return driver.waiting() if here else contextlib.nullcontext()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        """The same for a job in a thread."""
+        """Return a context manager that frees the current job's slot while its thread waits for another job."""
         return self._running().waiting_sync()
 
 
 def _drain_seconds(given: object) -> float:
     span = given.total_seconds() if isinstance(given, timedelta) else given
     if not isinstance(span, int | float) or isinstance(span, bool) or math.isnan(span):
-        raise ConfigError(f"drain_timeout = {given!r}: must be a number of seconds, or a timedelta; the node runs on")
+        raise ConfigError(
+            f"drain_timeout = {given!r}: must be a number of seconds or a timedelta; the node keeps running"
+        )
     return min(max(0.0, span), BOUNDS["drain_timeout"][1])
 
 
 @task(name="runAction", description="run the action named in params")
 async def run_action(api: Node, action: str, **params: Any) -> Any:
-    """The core task: an action is a function registered with `@node.action`; one that fails is a failed job."""
+    """Run a function that was registered with `@node.action`. If the function raises, the job fails."""
     return await api.run_named_action(action, params)
 
 
 @task(name=FLOWS, description="wait for the steps of a flow")
 async def run_flow(flow: str) -> None:
-    """The core task of `zhero.Flow`: its jobs wait, and end with their flows. One that runs all the same waits on."""
+    """Represent a workflow. This job normally finishes with its steps and never runs; if it does run, it snoozes."""
     raise Snooze(run_in=3600)
 
 
 @task(
     name=PLANS,
-    description="enqueue what a schedule made at runtime is to enqueue",
+    description="enqueue the due job of a runtime schedule",
     announce=False,
     result_ttl=0,
-    retries=10**9,  # a schedule does not end because something went wrong
+    retries=10**9,  # an error must not end the schedule
 )
 async def run_plan(api: Node, order: dict[str, Any]) -> None:
-    """The core task of `node.plan`."""
+    """Handle one due time of a runtime schedule that `node.plan` created."""
     running = RUNNING.get()
     await api.follow_plan(Order.of({"order": order}), running.run.job)

@@ -40,11 +40,16 @@ _BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 
 
 
 class Tracing(Middleware):
-    """Record spans and metrics for enqueues and runs.
+    """Middleware that records OpenTelemetry spans and metrics for enqueues and runs.
+
+    Example:
+        ```python
+        node = zhero.Node(tasks, middleware=[Tracing()])
+        ```
 
     Args:
-        provider: the tracer provider; by default the global one.
-        meter_provider: the meter provider; by default the global one.
+        provider: The tracer provider. Defaults to the global one.
+        meter_provider: The meter provider. Defaults to the global one.
     """
 
     def __init__(
@@ -142,7 +147,7 @@ def _inject(context: EnqueueContext) -> None:
 
 
 def _record_error(span: trace.Span, error: BaseException) -> str:
-    """Record an exception without the values of sensitive params, and return its `error.type`."""
+    """Record an exception without the values of sensitive arguments, and return its `error.type`."""
     try:
         message = str(error)
     except Exception:

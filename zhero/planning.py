@@ -1,4 +1,4 @@
-"""Schedules that are made at runtime, as nodes and clients make and change them. What one is, `tasks/plans.py` says."""
+"""The methods with which nodes and clients manage runtime schedules. `RuntimeSchedule` is their stored state."""
 
 from __future__ import annotations
 
@@ -27,27 +27,29 @@ if TYPE_CHECKING:
     from .tasks.task import Task
 
 BUSY_S = 0.05
-"""How long a schedule may be at it, until it is looked at again."""
+"""The interval at which a lookup polls a schedule whose own job is currently running."""
 TRIES = 100
 PLANS_PER_TURN = 200
-"""So many are read in one turn of the loop."""
+"""The number of schedules that `plans` decodes before it yields to the event loop."""
 LATER_S = 30
-"""The longest time that a schedule waits before it tries again to enqueue a job that was not accepted."""
+"""The longest delay before a schedule tries again to enqueue a job that was not accepted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A schedule that was made at runtime, as it was when it was asked for.
+    """A snapshot of a runtime schedule, as returned by `plan` and `plans`.
 
     Attributes:
-        name: of the schedule.
-        task, params: what it enqueues.
-        cron, tz: when, by the calendar; None: by `frequency`.
-        frequency: in ms; 0: by `cron`.
-        until: when it ends; None: never.
-        times: how often it is still to run; None: without end.
-        next_at: what its next job stands for; None: it is paused.
-        paused: it enqueues nothing until it is resumed.
+        name: The name of the schedule.
+        task: The name of the task that it enqueues.
+        params: The arguments of each job.
+        cron: The cron expression, or None if the schedule uses `frequency`.
+        tz: The time zone of `cron`, or None if the schedule uses `frequency`.
+        frequency: The period in milliseconds, or 0 if the schedule uses `cron`.
+        until: The time at which the schedule ends, or None.
+        times: The number of remaining runs, or None for no maximum.
+        next_at: The due time of the next job, or None if the schedule is paused.
+        paused: Whether the schedule is paused.
     """
 
     name: str
@@ -63,23 +65,23 @@ class Plan:
     _hub: Planning = field(repr=False, compare=False)
 
     def to_dict(self) -> dict[str, Any]:
-        """The same for JSON."""
+        """Return the fields as a dict that can be serialized to JSON."""
         return {it.name: plain(getattr(self, it.name)) for it in fields(self) if it.name != "_hub"}
 
     async def pause(self) -> None:
-        """As `node.pause_plan(name)`."""
+        """Pause the schedule. Equivalent to `node.pause_plan(name)`."""
         await self._hub.pause_plan(self.name)
 
     async def resume(self) -> None:
-        """As `node.resume_plan(name)`."""
+        """Resume the schedule. Equivalent to `node.resume_plan(name)`."""
         await self._hub.resume_plan(self.name)
 
     async def run_now(self) -> Job[Any]:
-        """As `node.run_plan(name)`."""
+        """Enqueue an extra job now, and return its handle. Equivalent to `node.run_plan(name)`."""
         return await self._hub.run_plan(self.name)
 
     async def remove(self) -> None:
-        """As `node.remove_plan(name)`."""
+        """Remove the schedule. Equivalent to `node.remove_plan(name)`."""
         await self._hub.remove_plan(self.name)
 
 
@@ -105,10 +107,10 @@ def _shown(order: Order, hub: Planning) -> Plan:
 
 
 class Planning(Channel):
-    """What can be done about schedules."""
+    """The methods of nodes and clients that create, list and change runtime schedules."""
 
     def find_task(self, name: str) -> Task | None:
-        """The task of a name where it is at hand, so that params are checked before they are sent."""
+        """Return the local task with this name, or None. It is used to check arguments before they are sent."""
         return None
 
     async def plan(
@@ -123,23 +125,35 @@ class Planning(Channel):
         until: float | datetime | timedelta | None = None,
         times: int | None = None,
     ) -> Plan:
-        """Enqueue a job again and again, from now on: a schedule for the whole cluster, by its name.
+        """Create or replace a named schedule that enqueues a job repeatedly, once for the whole cluster.
 
-        The same again changes nothing; anything else takes its place, and it stays paused if it was. It lives as a
-        delayed job does: as long as a node does, or in a journal.
+        Calling this method again with the same arguments changes nothing. Different arguments replace the schedule,
+        which stays paused if it was paused. A schedule is stored like a delayed job, so it survives as long as a node
+        or a journal does.
+
+        Example:
+            ```python
+            await node.plan("sync-acme", sync, {"customer": 7}, cron="0 * * * *")
+            ```
 
         Args:
-            name: of the schedule, up to 200 characters.
-            task: or its name.
-            params: of each job.
-            cron, tz: when, as the options of a task.
-            frequency: in place of `cron`: in milliseconds or as a timedelta; the first job comes after one.
-            until: when it ends: an aware datetime, ms since the Unix epoch, or a timedelta from now.
-            times: it ends after so many jobs.
+            name: The name of the schedule, at most 200 characters.
+            task: A task or its name.
+            params: The keyword arguments of each job. Sensitive arguments are not allowed.
+            cron: A cron expression, as for the task option `cron`.
+            tz: The time zone of `cron`, as a name or a `ZoneInfo`.
+            frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
+                after one period.
+            until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
+                now.
+            times: The number of jobs after which the schedule ends.
+
+        Returns:
+            A snapshot of the schedule.
 
         Raises:
-            TaskNotFound: nobody has such a task.
-            ParamsInvalid: naming what is wrong.
+            TaskNotFound: No node has the task.
+            ParamsInvalid: An argument is invalid. The message names it.
         """
         now_ms = self.time_of_day_ms()
         known = self.find_task(task) if isinstance(task, str) else task
@@ -160,7 +174,7 @@ class Planning(Channel):
         found = await self._find_plan(name)
         if found is not None:
             old = found[1]
-            # What was said as a span is another instant each time; that alone is no other schedule.
+            # A relative `until` yields a different end time on every call, which must not count as a change.
             order = replace(order, until_ms=old.until_ms) if isinstance(until, timedelta) and old.until_ms else order
             if order.bare == old.bare:
                 return _shown(old, self)
@@ -168,13 +182,13 @@ class Planning(Channel):
         if order.cron:
             at_ms = order.after(now_ms)
             if at_ms is None:
-                raise ParamsInvalid(f"plan {name}: cron={cron!r} has no time before until={until!r}")
+                raise ParamsInvalid(f"plan {name}: cron={cron!r} is never due before until={until!r}")
             order = replace(order, at_ms=at_ms)
         await self._put_plan(order)
         return _shown(order, self)
 
     async def plans(self) -> list[Plan]:
-        """All schedules that were made at runtime, by name."""
+        """Return a snapshot of every runtime schedule, sorted by name."""
         answer = await self.ask(ListJobs(PLANS))
         if not isinstance(answer, Listed):
             raise _unexpected(answer)
@@ -184,24 +198,30 @@ class Planning(Channel):
             if order is not None:
                 found[order.name] = _shown(order, self)
             if number % PLANS_PER_TURN == 0:
-                await asyncio.sleep(0)  # the program of this node goes on
+                await asyncio.sleep(0)  # let the application's other coroutines run
         return [found[name] for name in sorted(found)]
 
     async def pause_plan(self, name: str) -> None:
-        """Have a schedule enqueue nothing until it is resumed; what would have been due is left out.
+        """Pause a runtime schedule. Runs that become due during the pause are skipped.
+
+        Args:
+            name: The name of the schedule.
 
         Raises:
-            JobNotFound: there is no such schedule.
+            JobNotFound: No schedule has this name.
         """
         order = (await self._plan_of(name))[1]
         if not order.paused:
             await self._put_plan(replace(order, paused=True, params_were_stored=True))
 
     async def resume_plan(self, name: str) -> None:
-        """Have a paused schedule go on with what comes next.
+        """Resume a paused runtime schedule from its next due time.
+
+        Args:
+            name: The name of the schedule.
 
         Raises:
-            JobNotFound: there is no such schedule.
+            JobNotFound: No schedule has this name.
         """
         order = (await self._plan_of(name))[1]
         if order.paused:
@@ -212,19 +232,28 @@ class Planning(Channel):
                 await self._put_plan(replace(order, paused=False, at_ms=at_ms, params_were_stored=True))
 
     async def run_plan(self, name: str) -> Job[Any]:
-        """Enqueue a job of a schedule now, besides those that it enqueues itself.
+        """Enqueue an extra job of a runtime schedule now. The regular runs are not affected.
+
+        Args:
+            name: The name of the schedule.
+
+        Returns:
+            A handle to the job.
 
         Raises:
-            JobNotFound: there is no such schedule.
+            JobNotFound: No schedule has this name.
         """
         order = (await self._plan_of(name))[1]
         return await enqueue_encoded(self, order.task, encode_params(self, order.task, order.params), JobOptions())
 
     async def remove_plan(self, name: str) -> None:
-        """End a schedule; a job that it has enqueued goes on.
+        """Remove a runtime schedule. Jobs that it has already enqueued still run.
+
+        Args:
+            name: The name of the schedule.
 
         Raises:
-            JobNotFound: there is no such schedule.
+            JobNotFound: No schedule has this name.
         """
         job, _ = await self._plan_of(name)
         answer = await self.ask(Cancel(job))
@@ -232,21 +261,26 @@ class Planning(Channel):
             raise _unexpected(answer)
 
     async def follow_plan(self, order: Order, job: JobId) -> None:
-        """What the job of a schedule does at its time.
+        """Enqueue the due job of a schedule, and store the schedule's next state. For internal use by `runPlan`.
 
         Args:
-            job: its own.
+            order: The current state of the schedule.
+            job: The id of the schedule's own job, which is the one running.
 
         Raises:
-            Snooze: not yet: its time has not come here, or nobody can take the job.
+            Snooze: The schedule is not yet due on this node's clock, or the cluster cannot accept the job now.
         """
         now_ms = self.time_of_day_ms()
         if order.at_ms > now_ms:
-            raise Snooze("its time has not come", run_in=timedelta(milliseconds=order.at_ms - now_ms))
+            raise Snooze("the schedule is not due yet", run_in=timedelta(milliseconds=order.at_ms - now_ms))
         instant_ms, last = order.latest(now_ms), order.last
         ran = not (last and await self._is_live(last))
         if not ran:
-            LOG.warning("! left out %s: %s is not over", order.job_id(instant_ms), last)
+            LOG.warning(
+                "! scheduled run skipped, the previous job has not finished id=%r previous=%r",
+                order.job_id(instant_ms),
+                last,
+            )
         else:
             last = order.job_id(instant_ms)
             data = encode_params(self, order.task, order.params)
@@ -264,23 +298,24 @@ class Planning(Channel):
         over = (State.ABSENT, State.DEAD)
         return isinstance(answer, Listed) and any(it.state not in over for it in answer.jobs)
 
-    # --- inside ---------------------------------------------------------------------------------------------------
+    # --- private ------------------------------------------------------------------------------------------------------
 
     async def _must_be_known(self, task: str) -> None:
-        """A schedule of a task that nobody has would do nothing, and nobody would hear of it."""
+        """Raise `TaskNotFound` if no node has the task, because its schedule would silently do nothing."""
         (job,) = self.take_ids(1)
-        answer = await self.ask(Enqueue(task, [(job, NO_PARAMS)], PRIORITY_MAX + 1))  # refused in any case
+        # the invalid priority ensures a refusal
+        answer = await self.ask(Enqueue(task, [(job, NO_PARAMS)], PRIORITY_MAX + 1))
         if isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_TASK:
             raise TaskNotFound(f"no task {task!r} in the cluster")
 
     async def _plan_of(self, name: str) -> tuple[JobId, Order]:
         found = await self._find_plan(name)
         if found is None:
-            raise JobNotFound(f"there is no schedule {name!r} that was made at runtime")
+            raise JobNotFound(f"there is no runtime schedule named {name!r}")
         return found
 
     async def _find_plan(self, name: str) -> tuple[JobId, Order] | None:
-        """The job of a schedule, and what it says; one that is just at it is waited for."""
+        """Return the job id and state of a schedule, or None. If its job is running, wait briefly for the successor."""
         found: list[JobInfo] = []
         waiting: list[JobInfo] = []
         for _ in range(TRIES):
@@ -297,7 +332,12 @@ class Planning(Channel):
         return None if order is None else (it.job, order)
 
     async def _put_plan(self, order: Order, follows: JobId = NO_JOB) -> bool:
-        """It is the schedule of that name from now on. False: another one is, which `follows` had not seen."""
+        """Store a schedule, replacing any with the same name.
+
+        Returns:
+            False if `follows` is given and is no longer the schedule's job, because the schedule has been changed or
+            removed.
+        """
         (job,) = self.take_ids(1)
         data = encode_params(self, PLANS, order.to_params())
         delay_ms = order.delay_ms(self.time_of_day_ms())
@@ -313,10 +353,10 @@ class Planning(Channel):
 def _read(
     name: object, task: str, params: dict[str, Any], cron: object, tz: object, frequency: object, times: object
 ) -> Order:
-    """What was said of a schedule.
+    """Validate the arguments of `plan`, and return the schedule without its timestamps.
 
     Raises:
-        ParamsInvalid: naming the field.
+        ParamsInvalid: An argument is invalid. The message names it.
     """
     field_name, value = "name", name
     try:
@@ -326,12 +366,12 @@ def _read(
         field_name, value = "cron", cron
         fields = "" if cron is None else expression(cron)
         if bool(fields) == bool(every_ms):
-            raise ValueError("give either cron or frequency")
+            raise ValueError("pass exactly one of cron and frequency")
         field_name, value = "tz", tz
         zone = zone_name(tz)
         field_name, value = "times", times
         if times is not None and (not isinstance(times, int) or isinstance(times, bool) or times < 1):
-            raise ValueError("give a whole number of 1 or more; None: without end")
+            raise ValueError("expected an integer of at least 1, or None for no maximum")
     except ValueError as error:
         raise ParamsInvalid(f"plan {name}: {field_name}={value!r}: {error}") from None
     return Order(read_name, task, params, f"{fields} {zone}" if fields else "", every_ms, times=times or 0)
@@ -343,4 +383,4 @@ def _order_of(info: JobInfo) -> Order | None:
 
 
 def _unexpected(answer: object) -> Exception:
-    return error_of(answer) if isinstance(answer, Refused) else Bug(f"an answer that nobody asked for: {answer}")
+    return error_of(answer) if isinstance(answer, Refused) else Bug(f"unexpected reply: {answer}")

@@ -1,9 +1,10 @@
-"""Fixtures for the tests of an application: `pytest_plugins = ["zhero.pytest_plugin"]` in its `conftest.py`.
+"""Pytest fixtures for an application's tests.
 
-In a test that has one of them the application has no other node (`substitute`).
+Enable them with `pytest_plugins = ["zhero.pytest_plugin"]` in `conftest.py`. The plugin does not register itself,
+because pytest would then import it in every test run of every project that has zhero installed.
 
-They are asked for there and not found by themselves: a plugin that pytest finds is imported in every run of everybody
-who has zhero installed.
+In a test that uses one of these fixtures, the application's own nodes are redirected to the test's node (see
+`redirect_nodes_to`).
 """
 
 from __future__ import annotations
@@ -23,24 +24,25 @@ from .tasks.loader import load
 from .testing import TestNode
 
 Enqueued = Callable[..., list[dict[str, Any]]]
-"""Takes a task (zhero's or Django's), the name of a task, or nothing."""
+"""The type of the `zhero_enqueued` fixture: a function that takes a zhero or Django task, a task name, or nothing."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """`zhero_tasks` in the configuration of pytest."""
+    """Register the `zhero_tasks` configuration option."""
     parser.addini("zhero_tasks", "modules, files or folders with the tasks of zhero_node", type="linelist", default=[])
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The mark `zhero_tasks`."""
-    config.addinivalue_line("markers", "zhero_tasks(tasks): a list of what the node of this test can run")
+    """Register the `zhero_tasks` marker."""
+    config.addinivalue_line("markers", "zhero_tasks(tasks): the list of tasks that the node of this test can run")
 
 
 def _tasks(request: pytest.FixtureRequest) -> list[Any]:
-    """Those of the mark `zhero_tasks`, else those of the configuration."""
+    """Return the tasks from the test's `zhero_tasks` marker, or else from the configuration."""
     marked = request.node.get_closest_marker("zhero_tasks")
     if marked is not None:
-        return [task for tasks in marked.args for task in tasks]  # pytest takes a mark of one function for a decorator
+        # The marker takes a list, because pytest treats a marker called with a single function as a decorator.
+        return [task for tasks in marked.args for task in tasks]
     return [task for place in request.config.getini("zhero_tasks") for task in load([_module_or_path(place)])]
 
 
@@ -54,7 +56,7 @@ def _started(
 ) -> Generator[TestNode]:
     node = TestNode(_tasks(request), workers=workers, inline=inline)
     if inspect.iscoroutinefunction(request.function):
-        Node.start(node)  # plain functions run in threads: that of the test has a loop to turn
+        Node.start(node)  # run plain functions in worker threads, because the test's thread runs an event loop
     else:
         node.start()
     try:
@@ -66,14 +68,14 @@ def _started(
 
 @pytest.fixture
 def zhero_node(request: pytest.FixtureRequest) -> Iterator[TestNode]:
-    """A node for this test, whose time is moved on with `advance`. See `zhero.testing.TestNode`."""
+    """Provide a running `zhero.testing.TestNode`, whose clock the test can move with `advance`."""
     with _started(request) as node:
         yield node
 
 
 @pytest.fixture
 def zhero_inline(request: pytest.FixtureRequest) -> Iterator[TestNode]:
-    """Like `zhero_node`, but an enqueue runs its job and all jobs that it enqueues. Delayed jobs and retries wait."""
+    """Provide a `TestNode` on which an enqueue runs its job and all jobs that it enqueues. Delayed jobs still wait."""
     with _started(request, inline=True) as node:
         yield node
 
@@ -85,7 +87,7 @@ def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
 
         def enqueued(name: Any = None) -> list[dict[str, Any]]:
             if hasattr(name, "module_path"):  # a Django task
-                name.get_backend().process.hub()  # the test's node learns the tasks, even before the first enqueue
+                name.get_backend().process.hub()  # makes the test's node adopt the tasks, even before the first enqueue
                 name = name.module_path
             return node.enqueued(name)
 

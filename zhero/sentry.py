@@ -45,13 +45,18 @@ _FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", 
 
 
 class Sentry(Middleware):
-    """Report each failed run to Sentry once. The application calls `sentry_sdk.init(...)` itself.
+    """Middleware that reports each failed run to Sentry once. The application must call `sentry_sdk.init(...)`.
 
-    `Retry`, `Snooze` and `Discard` are not errors. Frame variables are not sent, and the values of `sensitive` params
-    are redacted from every event that a job captures.
+    `Retry`, `Snooze` and `Discard` are not reported. Frame variables are not sent, and the values of `sensitive`
+    arguments are redacted from every event that a job captures.
+
+    Example:
+        ```python
+        node = zhero.Node(tasks, middleware=[Sentry()])
+        ```
 
     Args:
-        monitors: whether runs of periodic tasks and of `node.plan` schedules send check-ins to Sentry Crons.
+        monitors: Whether runs of periodic tasks and of `node.plan` schedules send check-ins to Sentry Crons.
     """
 
     def __init__(self, *, monitors: bool = True) -> None:
@@ -155,7 +160,7 @@ def _capture_report(report: FailureReport) -> None:
 
 
 def _redact_event(running: Running, event: Any, hint: Any) -> Any:
-    """Remove frame variables, which hold params, and redact the fields that hold the application's text."""
+    """Remove frame variables, which hold arguments, and redact the fields that hold the application's text."""
     has_stack = event.keys() & {"exception", "stacktrace", "threads"}
     if not has_stack and sentry_sdk.get_client().options["attach_stacktrace"]:
         # The SDK would add this stack, with its variables, after all processors have run.
@@ -251,7 +256,7 @@ def _process_span(job: Context, running: Running) -> Generator[None]:
 
 @contextmanager
 def _check_in(monitor: Mapping[str, object], running: Running) -> Generator[None]:
-    # Not `capture_checkin`: unless "threads" is set, version 2 can attach the stack, with params in its variables.
+    # Not `capture_checkin`: unless "threads" is set, version 2 can attach the stack, with arguments in its variables.
     check_in: dict[str, Any] = {**monitor, "type": "check_in", "check_in_id": uuid.uuid4().hex, "threads": {}}
     _sdk.capture_event({**check_in, "status": "in_progress"})
     started, is_ok = time.monotonic(), False

@@ -1,11 +1,7 @@
-"""A program of one's own: it works until it is told to stop, lets its jobs end, and returns.
+"""`zhero.run` and `zhero.serve`, which run a node until a signal stops it.
 
-The first SIGTERM or Ctrl-C drains the node: nothing new is taken, running jobs end, up to a limit. The second one ends
-them at once, the third one the process. Supervisors tell a process and its group at once, so signals that come within
-`SAME_S` are one.
-
-The handlers are Python's own, not the loop's: they run also while a job blocks the loop. And they are there from the
-first moment: process 1 of a container gets no signal that it has no handler for.
+The first SIGTERM or Ctrl-C starts a graceful shutdown. The second interrupts the running jobs, and the third terminates
+the process.
 """
 
 from __future__ import annotations
@@ -25,38 +21,65 @@ from .logger import LOG
 from .node import Node
 from .runtime.execution import forks
 
+# A supervisor may signal both a process and its group, so signals within this interval count as one.
 SAME_S = 0.5
-NUMBERS = (signal.SIGINT, signal.SIGTERM)  # whoever waits for the second has both
+NUMBERS = (signal.SIGINT, signal.SIGTERM)  # SIGTERM last: once its handler is visible, both are installed
 
 _log = LOG
 
 
 def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
-    """Run a node until SIGTERM or Ctrl-C, let its jobs end, and return: the last line of a program of one's own.
+    """Run a node until SIGTERM or Ctrl-C, and then shut it down gracefully. Call this from the main thread.
 
-    Other threads may enqueue all the while, if the node was started before them: `node.start()`.
+    After the first signal, the node takes no new jobs and lets its running jobs finish. A second signal interrupts
+    them, and a third terminates the process.
+
+    To enqueue from other threads in the meantime, call `node.start()` before you start those threads.
+
+    Example:
+        ```python
+        if __name__ == "__main__":
+            zhero.run(zhero.Node(tasks=[send_email]))
+        ```
 
     Args:
-        drain_timeout: seconds that work gets to end; default: as the node is set.
+        node: The node to run. It is started if necessary.
+        drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the node's
+            setting.
 
     Returns:
-        How many accepted jobs will not run.
+        The number of accepted jobs that will not run.
 
     Raises:
-        NodeError: this is not the main thread, or a loop runs in it: `await zhero.serve(node)` there.
-        NotRunning: the node has stopped by itself, and its log says why.
-        BindFailed, RuntimeDirInvalid: and others, from starting the node.
+        NodeError: This is not the main thread, or an event loop is running in it (use `await zhero.serve(node)`).
+            Subclasses such as `BindFailed` mean that the node could not start.
+        NotRunning: The node stopped because of a failure, which its log describes.
     """
     _refuse_other_threads()
     with contextlib.suppress(RuntimeError):
         asyncio.get_running_loop()
-        raise NodeError("a loop runs in this thread, which zhero.run() would block: await zhero.serve(node) there")
+        raise NodeError("zhero.run() would block the event loop of this thread: use `await zhero.serve(node)`")
     with _Signals() as signals, asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_serve(node, signals, drain_timeout))
 
 
 async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
-    """The same for a program that has a loop; its other tasks go on. See `run`."""
+    """Run a node on the current event loop until SIGTERM or Ctrl-C, and then shut it down gracefully.
+
+    This is the asynchronous form of `zhero.run`. Other asyncio tasks keep running.
+
+    Args:
+        node: The node to run. It is started if necessary.
+        drain_timeout: How long running jobs may take to finish, in seconds or as a `timedelta`. Defaults to the node's
+            setting.
+
+    Returns:
+        The number of accepted jobs that will not run.
+
+    Raises:
+        NodeError: This is not the main thread, or the node could not start.
+        NotRunning: The node stopped because of a failure, which its log describes.
+    """
     _refuse_other_threads()
     with _Signals() as signals:
         return await _serve(node, signals, drain_timeout)
@@ -67,23 +90,25 @@ async def _serve(node: Node, signals: _Signals, drain_timeout: float | timedelta
         await node.__aenter__()
     ended = asyncio.ensure_future(node.wait_stopped())
     if await _first(signals.wait(1), ended):
-        _log.info("· draining: running jobs finish; once more to stop at once")
+        _log.info("· draining: waiting for running jobs; signal again to stop immediately")
         draining = asyncio.ensure_future(node.aclose(drain_timeout))
         if await _first(signals.wait(2), draining):
             await node.aclose(0)
     elif node.failure is not None:
-        raise NotRunning(f"node {node.name} has stopped by itself, and its log says more: {node.failure}")
+        raise NotRunning(f"node {node.name} stopped because of a failure (see its log): {node.failure}")
     await ended
     return await node.aclose()
 
 
 def _refuse_other_threads() -> None:
     if threading.current_thread() is not threading.main_thread():
-        raise NodeError("only the main thread gets signals: run the node there, or use node.start() and node.stop()")
+        raise NodeError(
+            "only the main thread receives signals: run the node there, or use node.start() and node.stop()"
+        )
 
 
 async def _first(signalled: Coroutine[Any, Any, object], ended: asyncio.Future[Any]) -> bool:
-    """Until one of them comes. Returns whether it is the signal."""
+    """Wait until `signalled` or `stopped` completes, and return whether `signalled` did."""
     waiting = asyncio.ensure_future(signalled)
     try:
         await asyncio.wait([waiting, ended], return_when=asyncio.FIRST_COMPLETED)
@@ -93,7 +118,11 @@ async def _first(signalled: Coroutine[Any, Any, object], ended: asyncio.Future[A
 
 
 class _Signals:
-    """Counts the signals that end a program, from before there is a loop; the third one ends the process."""
+    """A context manager that counts stop signals, and terminates the process on the third.
+
+    It uses `signal.signal`, not the event loop's handlers, so that it also works while a job blocks the loop. It is
+    installed before the loop exists, because PID 1 in a container ignores signals for which it has no handler.
+    """
 
     def __init__(self) -> None:
         self._seen, self._last = 0, -SAME_S
@@ -112,7 +141,7 @@ class _Signals:
             signal.signal(number, handler)
 
     async def wait(self, count: int) -> None:
-        """Until so many have come."""
+        """Wait until `count` signals have arrived."""
         changed = asyncio.Event()
         self._changed = asyncio.get_running_loop(), changed
         while self._seen < count:
@@ -129,7 +158,7 @@ class _Signals:
                 loop, changed = self._changed
                 with contextlib.suppress(RuntimeError):  # the loop has just been closed
                     loop.call_soon_threadsafe(changed.set)
-        elif os.getpid() == 1:  # the system's own way ends all others
+        elif os.getpid() == 1:  # the default action of a signal does not terminate PID 1
             os._exit(128 + number)
         else:
             signal.signal(number, signal.SIG_DFL)
@@ -137,7 +166,7 @@ class _Signals:
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """A quicker loop, where it is installed."""
+    """Return uvloop's faster event loop factory, or None if uvloop is not installed."""
     try:
         import uvloop
     except ImportError:

@@ -1,4 +1,4 @@
-"""Which known word somebody may have meant."""
+"""Suggestions for misspelled names, for "did you mean" hints in error messages."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 
 def nearest(word: str, known: Iterable[str], likeness_min: float = 0.6) -> str | None:
-    """The known word that is most like this one; None: none is like it enough (1: the same)."""
+    """Return the known word most similar to `word`, or None if none reaches `min_similarity` (0 to 1)."""
     try:
-        from difflib import get_close_matches  # here, as a program without mistakes need not wait for it
-    except (ImportError, OSError):  # no descriptor is left, or the program ends: the mistake is told without a hint
+        from difflib import get_close_matches  # imported here, so that only a program with a typo pays for it
+    except (ImportError, OSError):  # out of file descriptors, or the interpreter is exiting: omit the hint
         return None
     return next(iter(get_close_matches(word, list(known), 1, likeness_min)), None)

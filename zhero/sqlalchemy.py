@@ -59,15 +59,25 @@ def enqueue_after_commit(
 ) -> None:
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
 
-    If the job cannot be submitted then, because no node is running for example, `commit()` raises that error although
-    the data is committed.
+    If the job cannot be submitted at that time, for example because no node is running, `commit()` raises that error
+    although the data is committed.
+
+    Example:
+        ```python
+        with Session(engine) as session, session.begin():
+            session.add(User(email=email))
+            enqueue_after_commit(session, send_email, to=email)
+        ```
 
     Args:
-        args, kwargs: the task's arguments, as for `task.enqueue`. They are encoded at this call.
+        session: A sync, async or scoped session.
+        task: The task to enqueue.
+        *args: Positional arguments for the task. They are encoded during this call.
+        **kwargs: Keyword arguments for the task. They are encoded during this call.
 
     Raises:
         TaskInvalid: `task` is not a task.
-        ParamsInvalid: the arguments do not fit the task, cannot be encoded or are too large.
+        ParamsInvalid: The arguments do not match the task, cannot be encoded or are too large.
     """
     if not isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
         raise TaskInvalid(f"enqueue_after_commit needs a task, not {task!r}: decorate the function with @zhero.task")
@@ -173,7 +183,7 @@ class _OuterTransaction:
 
     def __init__(self, connection: Connection) -> None:
         self.held: list[_Held] = []
-        self._savepoints: list[int] = []  # The length of `held` at the start of each open savepoint.
+        self._savepoints: list[int] = []  # The length of `deferred` at the start of each open savepoint.
         event.listen(connection, "savepoint", self._on_savepoint)
         event.listen(connection, "release_savepoint", self._on_release)
         event.listen(connection, "rollback_savepoint", self._on_rollback_to_savepoint)

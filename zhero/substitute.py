@@ -1,8 +1,8 @@
-"""A test's node in the place of those that the application has.
+"""Redirection of an application's nodes to a `TestNode` during a test.
 
-An application has a node of its own: in a module, in the extension for Flask, in the lifespan of FastAPI. In a test it
-would join a cluster, and run jobs in threads that do not see the rows of the test. So until the test is over no node of
-the application starts, and what is asked of it is asked of the `TestNode`, which learns its tasks and middleware.
+An application creates its own node: in a module, in the Flask extension or in the FastAPI lifespan. In a test, that
+node would join a cluster and run jobs in threads that cannot see the test's database transaction. This module patches
+`Node` so that such nodes do not start. Their calls go to the `TestNode`, which adopts their tasks and middleware.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from .node import Node
 from .testing import TestNode
 
 ASKED = ("ask", "ask_soon", "run_sync", "wait", "waiting", "waiting_sync", "wall_ms", "time_of_day_ms", "_running")
-"""What a node does once it runs: all else stands on these."""
+"""The methods that are forwarded to the test node. All other operations of a running node are built on them."""
 
 
 @contextmanager
 def substituted(node: TestNode) -> Generator[None]:
-    """Around a test whose application is to use that node, which runs, as its own."""
+    """Redirect every `Node` that is not a `TestNode` to the given running node, for the duration of the block."""
     originals = {name: getattr(Node, name) for name in (*ASKED, *_LIFE, "state")}
     known: list[Node] = []
 
@@ -52,7 +52,7 @@ def substituted(node: TestNode) -> Generator[None]:
             learn(self)
         return str(originals["state"].fget(node))
 
-    setattr(Node, "state", property(state))  # noqa: B010  # it is no attribute that may be set
+    setattr(Node, "state", property(state))  # noqa: B010  # type checkers reject assignment to a property
     for name in ASKED:
         setattr(Node, name, asked(name, originals[name]))
     for name, instead in _LIFE.items():
@@ -78,4 +78,4 @@ _LIFE: dict[str, Callable[[Node], Any]] = {
     "start": lambda node: None,
     "stop": lambda node: 0,
 }
-"""How a node of the application lives meanwhile: not at all."""
+"""Replacements for the methods that start and stop a node. They do nothing."""

@@ -1,9 +1,8 @@
-"""For the tests of applications: a node of its own for each test, whose time passes at once.
+"""`TestNode`, an isolated node with a controllable clock for an application's tests.
 
-A reminder that is due in a week, a retry after ten minutes, a report every night: `TestNode.advance` goes from one
-moment at which something is due to the next, and lets all run that is due then, so a week takes milliseconds. It is the
-node that runs in production, with the same engine and executor; only its clock is moved. What handlers do takes the
-time that it takes, and between two calls time passes as ever.
+`TestNode.advance` jumps from one due time to the next and runs the jobs that are due, so a week of delays, retries and
+schedules takes milliseconds. The engine and the executor are the ones used in production; only the clock differs. Task
+code still takes real time, and the clock runs normally between calls of `advance`.
 """
 
 from __future__ import annotations
@@ -43,31 +42,41 @@ __all__ = ["TestNode"]
 T = TypeVar("T")
 ENDS = frozenset({"succeeded", "failed", "timed_out", "crashed", "discarded", "cancelled", "lost", "skipped"})
 QUIET_TURNS = 3
-"""Turns of the loop in a row without anything to do: a job that was told the result of another goes on in the next."""
+"""Consecutive idle loop iterations after which the node counts as idle. A waiting job needs one to wake up."""
 SPINS = 50
-"""So often it is looked in each turn whether all has ended; then every `LOOK_S`."""
+"""The number of idle checks that are made once per loop iteration, before slowing down to one every `POLL_S`."""
 LOOK_S = 0.001
 ENDS_KEPT = 1_000_000
 ANSWER_S = 10.0
 
 
 class TestNode(Node):
-    """A node for one test: it works alone, keeps nothing, and its time can be moved on.
+    """A node for a single test. It runs alone, writes no journal, and has a clock that the test can advance.
 
-    No other node or client finds it, whatever the project's settings say; the rest of them holds. Results are kept as
-    long as it runs, where they are kept at all.
+    Other nodes and clients cannot find it, regardless of the project's settings; the remaining settings still apply.
+    Results do not expire, except for tasks with `result_ttl=0`.
+
+    Example:
+        ```python
+        async with TestNode([send_reminder]) as node:
+            job = await send_reminder.options(run_in=timedelta(days=7)).enqueue("ann")
+            await node.advance(timedelta(days=7))
+            assert await job.result() == "sent"
+        ```
 
     Args:
-        tasks: as those of `Node`.
-        name: as handlers see it.
-        workers: jobs run at once; 0: none, so that what is enqueued can be looked at with `all_jobs`.
-        now: the time of day at which it starts, as an aware datetime; from there `advance` moves it on, and `run_at` is
-            measured by it. None: the real one, for `run_at` also after an `advance`.
-        middleware: as that of `Node`.
-        inline: an enqueue returns when its job has ended, with all that this has enqueued; but what is due later.
+        tasks: The tasks that the node can run, as for `Node`.
+        name: The name of the node.
+        workers: The number of jobs that run at once. With 0, no job runs, so that you can inspect the queue with
+            `all_jobs` or `enqueued`.
+        now: The initial time, as an aware `datetime`. `advance` moves it forward, and `run_at` is relative to it. With
+            None, the node starts at the real time, and `run_at` stays relative to the real time even after `advance`.
+        middleware: Middleware for enqueues and runs, as for `Node`.
+        inline: Whether an enqueue returns only after its job, and all jobs that it enqueues, have finished. Jobs that
+            are due later still wait.
     """
 
-    __test__ = False  # for pytest, which takes classes of such names for tests
+    __test__ = False  # keeps pytest from collecting this class as a test
 
     def __init__(
         self,
@@ -98,13 +107,14 @@ class TestNode(Node):
         )
         self._lock = threading.Lock()
         self._enqueue_order: dict[str, None] = {}  # Job IDs, as an ordered set.
-        self._asking: Counter[str] = Counter()  # job -> its questions that have no answer yet
-        self._caller: CallerThread | None = None  # of a synchronous test
+        self._asking: Counter[str] = Counter()  # the number of unanswered calls, by the id of the calling job
+        self._caller: CallerThread | None = None  # set by `start`, in a synchronous test
 
     def start(self) -> None:
-        """As that of `Node`. Plain functions run in this thread, when it waits for a job or lets time pass.
+        """Start the node for a synchronous test.
 
-        So they see what the test has written in a database transaction of its own.
+        Tasks that are plain functions run in the calling thread, while it waits for a job or advances the clock. They
+        can therefore see the test's uncommitted database transaction.
         """
         caller = CallerThread()
         super().start()
@@ -114,52 +124,53 @@ class TestNode(Node):
             driver.loop.call_soon_threadsafe(driver.run_threads_in, caller)
 
     def learn(self, other: Node) -> None:
-        """Have the tasks and the middleware of that node, too."""
+        """Add the tasks and middleware of another node to this one. Tasks that this node already has are kept."""
         self._middleware = (*self._middleware, *other._middleware)
         self.around = around_enqueues(self._middleware)
         own = self.tasks
         self.set_tasks([*own.values(), *[task for name, task in other.tasks.items() if name not in own]])
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        """As that of `Node`; in the thread that started this one jobs run meanwhile."""
+        """Block until the future completes. In the thread that started the node, run jobs while waiting."""
         return future.result(timeout) if self._caller is None else self._caller.wait(future, timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, T]) -> T:
-        """As that of `Node`; it runs on the node's loop, so that jobs can run in this thread meanwhile."""
+        """Run a coroutine on the node's event loop and return its result, so that this thread is free to run jobs."""
         return self.wait(asyncio.run_coroutine_threadsafe(question, self._running().loop), None)
 
     def _clock(self) -> Clock:
         return Clock(begins_ms=self._begins_ms)
 
     def wall_ms(self) -> float:
-        """As that of `Node`; by the test's own time, where it has one."""
+        """Return the time against which `run_at` is measured: the test's clock if `now` was given, else real time."""
         return super().wall_ms() if self._begins_ms is None else self._running().clock.now_ms()
 
     def time_of_day_ms(self) -> int:
-        """As that of `Node`; it passes with `advance`."""
+        """Return the time that schedules use, which `advance` moves forward."""
         return self._running().clock.now_ms()
 
     def _specs(self) -> list[TaskSpec]:
-        """Results are kept to the end, or after a day that took no time they would be gone."""
+        """Return the task specs with the longest result TTL, because advancing the clock would expire results."""
         return [replace(spec, result_ttl_ms=SPAN_MAX_MS) if spec.result_ttl_ms else spec for spec in super()._specs()]
 
     async def advance(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
-        """Let time pass at once: what is due by then runs, each at its time, and has ended when this returns.
+        """Advance the clock, run each job at its due time, and wait until those jobs have finished.
 
-        So have the jobs that these enqueue, retries, and each round of periodic tasks. A job that waits for the result
-        of one that is due later still waits.
+        This includes retries, runs of periodic tasks, and jobs that other jobs enqueue. A job that waits for the result
+        of a job that is due later keeps waiting.
 
         Args:
-            seconds: how long; 0: only what is due now.
-            timeout: seconds, as they really pass, that whatever is due at one moment may take.
+            seconds: How far to advance, in seconds or as a `timedelta`. With 0, only the jobs that are due now run.
+            timeout: The real time, in seconds, that the jobs of any one due time may take.
 
         Returns:
-            How jobs have ended meanwhile, in that order: `name`, `kind` ("succeeded", "failed", ...), `error`.
+            One event for each job that finished, in order. Each has `name`, `kind` (such as "succeeded" or "failed")
+            and `error`.
 
         Raises:
-            NotRunning: the node does not run.
-            ValueError: that is no span, or less than nothing.
-            TimeoutError: something runs for longer; it says what.
+            NotRunning: The node is not running.
+            ValueError: `seconds` is negative or is not a duration.
+            TimeoutError: Some jobs took longer than `timeout`. The message names them.
         """
         driver = self._running()
         if not driver.is_here:
@@ -172,10 +183,10 @@ class TestNode(Node):
         return [event for event in events.take() if isinstance(event, JobEvent) and event.kind in ENDS]
 
     def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
-        """The same for synchronous tests, whose node was started with `start()`.
+        """Advance the clock like `advance`, in a synchronous test whose node was started with `start()`.
 
         Raises:
-            RuntimeError: called on the node's own loop, which would have to turn meanwhile.
+            RuntimeError: The call came from the node's event loop, which it would block.
         """
         driver = self._running()
         if driver.is_here:
@@ -204,7 +215,7 @@ class TestNode(Node):
         periodic = {spec.name for spec in self._specs() if spec.is_periodic}
         with self._lock:
             ordered = [jobs.pop(job) for job in self._enqueue_order if job in jobs]
-        # What remains was created by the node: workflow steps and scheduled runs.
+        # The remaining jobs were created by the node: workflow steps and scheduled runs.
         ordered += [job for _, job in sorted(jobs.items()) if job.name not in periodic]
         return [dict(job.params) for job in ordered]
 
@@ -220,7 +231,7 @@ class TestNode(Node):
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)
 
     async def ask(self, call: Call) -> Answer:
-        """As that of `Node`; it is known which jobs wait for an answer."""
+        """Send a call like `Node.ask`, and record that the current job is waiting for a reply."""
         asker = _asker()
         self._count(asker, 1)
         self._record(call)
@@ -233,7 +244,7 @@ class TestNode(Node):
         return answer
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """The same from any thread."""
+        """Send a call like `Node.ask_soon`, and record that the current job is waiting for a reply."""
         asker = _asker()
         self._count(asker, 1)
         self._record(call)
@@ -244,7 +255,7 @@ class TestNode(Node):
         return future
 
     def _runs_inline(self, call: Call) -> bool:
-        """Whether its jobs are to run first. What a job enqueues has run when the enqueue of that one returns."""
+        """Return whether the call must wait for its jobs. Inside a job it need not: the outermost enqueue waits."""
         return self._inline and isinstance(call, Enqueue) and not _asker()
 
     def _count(self, asker: str, more: int) -> None:
@@ -254,7 +265,7 @@ class TestNode(Node):
                 del self._asking[asker]
 
     async def _rest(self, driver: Driver, timeout: float) -> int:
-        """Until there is nothing to do; returns when there will be, on the node's clock."""
+        """Wait until the node is idle, and return the next due time on the node's clock."""
         late_s, quiet = time.monotonic() + timeout, 0
         for look in itertools.count():
             next_ms = driver.rests_until_ms()
@@ -264,12 +275,13 @@ class TestNode(Node):
             if time.monotonic() > late_s:
                 break
             await asyncio.sleep(0 if look < SPINS else LOOK_S)
-        jobs = (await self.all_jobs()).values()  # on a busy machine one may not have begun yet
+        # not only the running ones: on a busy machine, a job may not have started
+        jobs = (await self.all_jobs()).values()
         running = [f"{job.name} ({job.id})" for job in jobs if job.state != "delayed"]
-        raise TimeoutError(f"after {timeout} s these still run: {', '.join(running)}")
+        raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
 
     async def _goes_on(self) -> bool:
-        """Whether any job that has waited for another was told the result, and has not woken up yet."""
+        """Return whether a running job can make progress, because it is not waiting for a reply."""
         if not await self.queue_length("processing"):
             return False
         return any(not self._asking[job.id] for job in await self._running_jobs())
@@ -279,6 +291,6 @@ class TestNode(Node):
 
 
 def _asker() -> str:
-    """Id of the job that this code is in; empty: none."""
+    """Return the id of the current job, or an empty string outside a job."""
     running = RUNNING.get(None)
     return "" if running is None else shown_id(running.run.job, running.run.header.key)
