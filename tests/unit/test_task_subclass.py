@@ -5,11 +5,13 @@ import asyncio
 import pytest
 
 import zhero
+from zhero.tasks.task import TaskInternals
 from zhero.testing import TestNode
 
 
 def test_subclass_may_reuse_every_name_of_task():
-    methods = [name for name, value in vars(zhero.Task).items() if hasattr(value, "__get__") and name[:2] != "__"]
+    attributes = {**vars(TaskInternals), **vars(zhero.Task)}
+    methods = [name for name, value in attributes.items() if hasattr(value, "__get__") and name[:2] != "__"]
     names = {*methods, "_function", "_signature", "_definition", "_hub", "function_name"} - {"run", "enqueue"}
 
     def run(self, number):
