@@ -1,0 +1,1 @@
+"""Administrative actions that the command line and the dashboard share."""

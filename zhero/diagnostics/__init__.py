@@ -1,0 +1,1 @@
+"""Reporting of problems to users: the `zhero` logger, and suggestions for misspelled names."""
