@@ -1,1 +1,1 @@
-"""What a user sets."""
+"""Configuration of nodes and clients: sources, validation and defaults."""

@@ -1,8 +1,8 @@
-"""What a value of each setting may be, and what it then is: one *reader* per setting.
+"""Validation of individual settings.
 
-A reader takes what was given, by an argument or a file, and returns what is meant by it, or says in `Wrong` what would
-be right. Which place gave it is not its business: paths are relative to the `base` that it is told. The environment has
-only text, from which numbers, switches and lists are made first (`FROM_TEXT`).
+Each setting has a *validator*: a function that takes the setting's name, its raw value and a base directory for
+relative paths. It returns the normalized value, or raises `InvalidSetting`. Environment variables are strings, so
+`ENV_PARSERS` first converts them to numbers, booleans and lists.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, wrong_with
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
 
 AUTO, NO_DATA = "auto", "none"
-"""Values of `data_dir`: a slot of the project's, and no journal at all."""
+"""Special values of `data_dir`: the first free journal slot of the project, and no journal."""
 SLOTS = ".zhero"
-"""The folder of a project in which its nodes keep their journals, by cluster."""
+"""The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
 PARTITIONS = ("available", "majority")
 DURABILITIES = ("memory", "process", "power")
 JOIN_MAX_COUNT = 100
 STUCK_AFTER_S = (2, 24 * 3600)
-"""Least and most of `stuck_after`; below it a loop is merely lagging."""
+"""The minimum and maximum of `stuck_after`. A shorter delay only means that the event loop is lagging."""
 
 
 class Wrong(Exception):
-    """A value that can't be; the text completes "must be ..."."""
+    """An invalid setting value. The message completes the phrase "must be ..."."""
 
 
 def _label(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and raw.isprintable() and raw == raw.strip() and 0 < len(raw) <= NAME_MAX_LENGTH:
         return raw
-    raise Wrong(f"a text of 1 to {NAME_MAX_LENGTH} printable characters, with no space at its ends")
+    raise Wrong(f"a string of 1 to {NAME_MAX_LENGTH} printable characters, without leading or trailing spaces")
 
 
 def _cluster(name: str, raw: object, base: Path) -> str:
     if isinstance(raw, str) and re.fullmatch(CLUSTER_PATTERN, raw):
         return raw
-    raise Wrong(f"1 to {NAME_MAX_LENGTH} of A-Z a-z 0-9 . _ -, the first a letter or digit")
+    raise Wrong(f"1 to {NAME_MAX_LENGTH} characters from A-Z a-z 0-9 . _ -, starting with a letter or digit")
 
 
 def _integer(name: str, raw: object, base: Path) -> int:
@@ -73,14 +73,14 @@ def _bind(name: str, raw: object, base: Path) -> str:
     host, _ = (isinstance(raw, str) and address_of(raw)) or ("", 0)
     if isinstance(raw, str) and (host in ("*", "localhost") or is_ip(host)):
         return raw
-    raise Wrong("an address of this host, as tcp://127.0.0.1:7040 (port 0: a free one)")
+    raise Wrong("an address of this host, such as tcp://127.0.0.1:7040 (port 0 picks a free port)")
 
 
 def _advertise(name: str, raw: object, base: Path) -> str:
     host, port = (isinstance(raw, str) and address_of(raw)) or ("", 0)
     if isinstance(raw, str) and host and host not in ANY_HOST and port < PORT_MAX:
         return raw
-    raise Wrong("where others reach this node, as tcp://203.0.113.5:7040")
+    raise Wrong("an address at which peers can reach this node, such as tcp://203.0.113.5:7040")
 
 
 def _profile(name: str, raw: object, base: Path) -> str:
@@ -97,7 +97,7 @@ def _partition(name: str, raw: object, base: Path) -> str:
 
 def _data_dir(name: str, raw: object, base: Path) -> Path | None:
     if raw == AUTO:
-        return Path(SLOTS)  # `resolve` knows the rest
+        return Path(SLOTS)  # `resolve` completes the path.
     if raw == NO_DATA:
         return None
     return _path(name, raw, base)
@@ -114,7 +114,7 @@ def _secret(name: str, raw: object, base: Path) -> Secret:
         return raw
     listed = _list(raw, str)
     if listed is None or not 1 <= len(listed) <= SECRETS_MAX_COUNT:
-        raise Wrong(f"a text, or up to {SECRETS_MAX_COUNT} of them, the current one first")
+        raise Wrong(f"a string, or a list of up to {SECRETS_MAX_COUNT} strings with the current secret first")
     for text in listed:
         wrong = wrong_with(text)
         if wrong is not None:
@@ -125,14 +125,14 @@ def _secret(name: str, raw: object, base: Path) -> Secret:
 def _endpoints(name: str, raw: object, base: Path) -> tuple[str, ...]:
     listed = _list(raw, str)
     if listed is None or len(listed) > JOIN_MAX_COUNT or not all(_is_reachable(it) for it in listed):
-        raise Wrong(f"endpoints such as tcp://10.0.0.7:7040, {JOIN_MAX_COUNT} at most")
+        raise Wrong(f"at most {JOIN_MAX_COUNT} endpoints such as tcp://10.0.0.7:7040")
     return tuple(listed)
 
 
 def _allow(name: str, raw: object, base: Path) -> tuple[str, ...]:
     listed = _list(raw, str)
     if not listed or not all(it.strip() for it in listed):
-        raise Wrong("public keys of `zhero keygen --node`, or files with one a line")
+        raise Wrong("public keys from `zhero keygen --node`, or files with one key per line")
     return tuple(it if it.startswith(PUBLIC_PREFIX) else str(_path(name, it, base)) for it in listed)
 
 
@@ -140,7 +140,7 @@ def _path(name: str, raw: object, base: Path) -> Path:
     if isinstance(raw, str | Path) and str(raw):
         try:
             return base / Path(raw).expanduser()
-        except RuntimeError:  # there is no such user
+        except RuntimeError:  # `~user` names an unknown user.
             pass
     raise Wrong("a path")
 
@@ -153,7 +153,7 @@ def _paths(name: str, raw: object, base: Path) -> tuple[Path, ...]:
 
 
 def _list(raw: object, of: type[Any] | UnionType) -> list[Any] | None:
-    """One value or several, as a list; None: some are of another type."""
+    """Return a single value or a sequence as a list. Return None if any item has the wrong type."""
     listed = [*cast("Iterable[object]", raw)] if isinstance(raw, list | tuple) else [raw]
     return listed if all(isinstance(it, of) for it in listed) else None
 
@@ -163,22 +163,22 @@ def _is_reachable(endpoint: str) -> bool:
     return address is not None and address[0] != "*" and address[1] > 0
 
 
-# --- the environment has only text --------------------------------------------------------------------------------
+# --- environment variables --------------------------------------------------------------------------------------------
 
 
 def is_service_link(variable: str, text: str) -> bool:
-    """Whether a variable says where a service is, and is no setting.
+    """Return whether an environment variable is a Kubernetes service link and not a setting.
 
-    Kubernetes gives each container such variables for every service of its namespace. Those of a service that is called
-    `zhero` or `zhero-web` begin as settings do.
+    Kubernetes gives each container such variables for every service in its namespace. For a service named `zhero` or
+    `zhero-web`, they have the same prefix as zhero's settings.
     """
     if re.search(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?$", variable):
         return True
-    return variable.endswith("_PORT") and "://" in text  # a bare number is what a person means by it
+    return variable.endswith("_PORT") and "://" in text  # A person would set a bare port number.
 
 
 def number_of(text: str) -> object:
-    """A number; other text goes on as it is, to be refused with the name of the setting."""
+    """Parse an int or a float. Return other text unchanged, so that the validator can reject it by name."""
     for kind in (int, float):
         try:
             return kind(text)
@@ -229,7 +229,7 @@ READERS: dict[str, Callable[[str, object, Path], object]] = {
     "key_file": _path,
     "allow": _allow,
 }
-"""Setting -> what checks a value of it; in the order in which people see them."""
+"""The validator of each setting, in display order."""
 
 FROM_TEXT: dict[Callable[[str, object, Path], object], Callable[[str], object]] = {
     _paths: _paths_of,
@@ -240,4 +240,4 @@ FROM_TEXT: dict[Callable[[str, object, Path], object], Callable[[str], object]] 
     _allow: _endpoints_of,
     _flag: _flag_of,
 }
-"""Reader -> what makes a value for it from the text of a variable; others take the text."""
+"""The parser for environment variables, by validator. Validators that are not listed receive the string."""

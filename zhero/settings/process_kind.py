@@ -1,4 +1,8 @@
-"""Processes that have the code of an application, and are not to take part in it where it runs on the same machine."""
+"""Detection of test runners and debug reloaders.
+
+These processes load the application's code, but must not join the cluster of the application that runs on the same
+machine.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +13,11 @@ import time
 
 RELOADER = "werkzeug._reloader"
 BECOMES_S = 60.0
-"""A program that has served for so long does not begin to watch files."""
+"""The time after which a serving process is no longer expected to turn into a reloader."""
 LOOK_S = 0.1
 DJANGO = ("manage.py", "django-admin", "django")
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
-"""Passes the id of a test run to subprocesses. It is not a setting, so it does not start with `ZHERO_`."""
+"""The variable that passes the id of a test run to subprocesses. It is not a setting, so it has no `ZHERO_` prefix."""
 
 
 def is_test() -> bool:
@@ -62,15 +66,19 @@ def _proc(pid: int, name: str) -> bytes:
 
 
 def django_command() -> str | None:
-    """The management command that this process runs; empty: none was named. None: it was not begun by `manage.py`."""
+    """Return the Django management command that this process runs.
+
+    The result is "" if no command was given, and None if the program is not `manage.py` or `django-admin`.
+    """
     return (sys.argv[1:2] or [""])[0] if _command() in DJANGO else None
 
 
 def is_reloader() -> bool:
-    """Whether this process only watches files, and a child of it serves: of `flask run --debug`, `manage.py runserver`.
+    """Return whether this process is a debug reloader, which watches files while its child process serves requests.
 
-    Both load the application, and each reloader tells its child who it is. `app.run(debug=True)` turns a process into
-    one; it alone imports Werkzeug's reloader.
+    `flask run --debug` and `manage.py runserver` work this way. Parent and child both load the application, and an
+    environment variable marks the child. `app.run(debug=True)` turns a running process into a reloader; only such a
+    process imports Werkzeug's reloader module.
     """
     words = sys.argv[1:]
     if _is_reloaded():
@@ -86,7 +94,7 @@ def is_reloader() -> bool:
 
 
 async def until_reloader() -> bool:
-    """Wait until this process has become the parent of a debug reloader; False: that is not to be expected any more."""
+    """Wait until this process turns into a debug reloader. Return False once that can no longer be expected."""
     until = time.monotonic() + BECOMES_S
     while "werkzeug" in sys.modules and not _is_reloaded() and time.monotonic() < until:
         if RELOADER in sys.modules:
@@ -96,16 +104,16 @@ async def until_reloader() -> bool:
 
 
 def _is_reloaded() -> bool:
-    """Whether it is the child of a debug reloader."""
+    """Return whether a debug reloader started this process."""
     return "true" in (os.environ.get("WERKZEUG_RUN_MAIN"), os.environ.get("RUN_MAIN"))
 
 
 def _command() -> str:
-    """What was typed: of `python -m flask` it is the name of the package."""
+    """Return the name of the running program. For `python -m flask`, that is the name of the package."""
     folder, name = os.path.split(sys.argv[0] if sys.argv else "")
     return os.path.basename(folder) if name == "__main__.py" else name.removesuffix(".exe")
 
 
-# On import, because a test may start a subprocess before it reads any settings.
+# Set the id on import, because a test may start a subprocess before it reads any settings.
 if _is_unittest():
     os.environ.setdefault(RUN_VARIABLE, str(os.getpid()))

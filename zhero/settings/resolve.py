@@ -1,25 +1,14 @@
-"""What a user sets, and where it was set; `readers` say whether it is right.
+"""Resolution of settings from arguments, the environment, the project file and defaults.
 
-A setting is looked for in this order; the first place that has it wins, and is remembered as its *origin*:
+The first of these sources that has a setting wins, and is recorded as the setting's *origin*:
 
-    1. an argument (of `Node`, `Client` or the command line); None is as good as not given
-    2. the environment: `ZHERO_WORKERS=4`; an empty text is as good as not set
-    3. the project: `[tool.zhero]` in `pyproject.toml`, or `zhero.toml`
-    4. the default
+1. An argument of `Node`, `Client` or the command line. None counts as not given.
+2. An environment variable, such as `ZHERO_WORKERS=4`. An empty string counts as not set.
+3. The project file: `[tool.zhero]` in `pyproject.toml`, or `zhero.toml`. Its paths are relative to its folder.
+4. The default.
 
-Which project that is, and what it is called, `cluster.project` tells. Paths in its file are relative to its folder.
-
-A journal is kept where nobody has said anything about it, too: in a folder that outlives the releases of the project,
-or among the user's own files where that one can't be written. But `is_journal_optional` then: it never makes a node
-worse than one without. There is none in a test run, and where it is not known which program this is.
-
-The tests of an application must not become part of it where it runs on the same machine. So in a test run (`is_test`)
-what the project's file says about neighbours and journals (`OF_THE_APPLICATION`) does not hold, and the cluster is that
-process's own, unless an argument or the environment names one. The parent of a debug reloader, which loads the
-application and serves nothing, is alone and runs no job, whatever anybody says.
-
-All that is wrong is a `ConfigError` that names setting, origin and what would be right. An unknown name is an error
-too, with the nearest known one: a misspelt setting must not be silently the default.
+An invalid value raises a `ConfigError` that names the setting, its origin and the valid values. An unknown name raises
+too, so that a misspelled setting cannot silently fall back to its default.
 """
 
 from __future__ import annotations
@@ -52,56 +41,62 @@ PROTECTION = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""
 JOURNAL_WAIT_MS = 1_000
-"""How long an enqueue waits for the disk under a journal that nobody has asked for."""
+"""The maximum time that an enqueue waits for the disk when the journal is the optional default one."""
 OF_THE_APPLICATION = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
-"""Settings in the project's file that a test run does not take."""
+"""The settings that tie a process to the running application. A test run ignores them in the project file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """All settings of one process, checked. `resolve` makes them.
+    """The validated settings of one process, as returned by `resolve`.
 
     Attributes:
-        name: of the node, for people.
-        tasks: folders or files to load tasks from; None: not said.
-        bind: where the node listens; port 0: a free one.
-        cluster: nodes with the same one work together.
-        workers: jobs run at once here; 0: none, others run them.
-        backups: copies of each job at other members before it is accepted, as far as there are others.
-        accept_timeout: seconds that an enqueue waits for these copies.
-        join: endpoints of nodes to reach, also with names (each address of one is tried); empty: those of this user on
-            this host.
-        advertise: where others reach this node, if that is not where it is bound (a proxy, a container's host); its
-            beats one port above. Port 0: the ports that are bound.
-        profile: how fast members notice things: "fast", "lan" or "wan". All members need the same.
-        solo_after: seconds after which a node whose neighbours do not answer works alone; till then enqueues wait.
-        stuck_after: seconds without a turn of the event loop after which others give this node up.
-        partition: what happens in a network that falls apart: "available", both sides work on, and a job may run on
-            both; or "majority", only the larger side starts and accepts anything. All members need the same.
-        quorum: with "majority", so many members have to see one another: more than half of a cluster of fixed size;
-            0: more than half of those that were here.
-        drain_timeout: seconds that running jobs get to finish when the node stops.
-        max_running: jobs of all tasks that run at once in the whole cluster; 0: any number. All members need the same.
-        max_jobs: live jobs that are held; beyond it, or once more than 95 % of it are, `QueueFull`.
-        max_bytes: bytes of their params; the same.
-        max_payload: bytes of one job's params, and of its result.
-        id_ttl: seconds for which an id of the caller's own is remembered after its job has ended: till then the same id
-            is the same job.
-        data_dir: where the journal is kept; None: there is none. Default: in the project.
-        durability: what an accepted job survives: "memory", "process" or "power".
-        runtime_dir: where nodes find one another; None: the user's own place.
-        secret: keeps out whoever does not hold it; several: the first is listened with, all are let in. None: that of
-            the user on this host, and only this host reaches the node.
-        secret_file: it stands there, one a line.
-        insecure: no secret and no encryption: whoever reaches the node can read and enqueue.
-        key_file: holds a key of this node's own, in place of a secret.
-        allow: public keys of all that may take part then, or files with one a line.
-        identity: what these two say, read.
-        takes_a_slot: the journal is kept below `data_dir`, in the first free place: that is "auto".
-        is_journal_optional: nobody has asked for one: the node works on without where there can't be one, and never
-            refuses a job, or lets one wait for long, for its sake.
-        project: which program this is; `title`: what its file calls it.
-        origins: setting -> where it was set.
+        name: The display name of the node.
+        tasks: The folders or files to load tasks from.
+        bind: The address that the node listens on. Port 0 picks a free port.
+        cluster: The name of the cluster. Nodes with the same cluster name work together.
+        workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
+        backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
+            that many.
+        accept_timeout: The time in seconds that an enqueue waits for replication.
+        join: The endpoints of nodes to join. Every address of a host name is tried. If empty, the node joins this
+            user's nodes on this host.
+        advertise: The address at which peers reach this node, if it differs from `bind`, as behind a proxy or in a
+            container. Heartbeats use the next port. Port 0 advertises the bound ports.
+        profile: The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.
+        solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueues wait until then.
+        stuck_after: The time in seconds for which the event loop may be blocked before peers declare this node dead.
+        partition: The behaviour during a network partition. With "available", both sides keep working and a job may run
+            on both. With "majority", only the larger side starts and accepts jobs. It must be equal on all members.
+        quorum: With "majority", the number of members that must see each other. Use more than half of a fixed cluster
+            size, or 0 for more than half of the known members.
+        drain_timeout: The time in seconds that running jobs get to finish when the node stops.
+        max_running: The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all
+            members.
+        max_jobs: The maximum number of unfinished jobs on this node. An enqueue raises `QueueFull` if it would exceed
+            the limit, or if more than 95% of the limit is already in use.
+        max_bytes: The maximum total size in bytes of the arguments of those jobs. It is enforced like `max_jobs`.
+        max_payload: The maximum size in bytes of one job's arguments, and of its result.
+        id_ttl: The time in seconds for which a caller-supplied job id is remembered after the job finishes. Until then,
+            enqueuing the same id returns the same job.
+        data_dir: The journal folder, or None for no journal. The default is a folder in the project.
+        durability: The kind of failure that an accepted job survives: "memory", "process" or "power".
+        runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
+            user.
+        secret: The shared secret that peers and clients must have. With several, the node listens with the first and
+            accepts all. The default is the user's secret on this host, and limits the node to this host.
+        secret_file: A file that contains the secrets, one per line.
+        insecure: Whether to disable authentication and encryption. Anyone who reaches the node can then read and
+            enqueue jobs.
+        key_file: A file with this node's own private key, used instead of a shared secret.
+        allow: With `key_file`, the public keys that may connect, or files with one key per line.
+        identity: The keys that were read from `key_file` and `allow`.
+        uses_journal_slot: Whether the journal is in the first free subfolder of `data_dir`, as with "auto".
+        is_journal_optional: Whether the journal exists only by default. The node then works without it if necessary,
+            and never refuses a job or delays one for long because of it.
+        project: The project that this process belongs to.
+        title: The project's name in `pyproject.toml`, if it has one.
+        origins: The source of each setting's value, by setting name.
     """
 
     name: str
@@ -140,13 +135,13 @@ class Settings:
     origins: Mapping[str, str] = field(repr=False, compare=False)
 
     def as_cluster(self) -> Cluster:
-        """Who belongs together, as these settings have it."""
+        """Return the description of the cluster that these settings select."""
         former: tuple[str, ...] = ()
         why = doubt = ""
         if is_reloader():
-            why = "the parent of a debug reloader is alone"
+            why = "the parent of a debug reloader has its own cluster"
         elif self.origins["cluster"] == "default" and is_test():
-            why = "a test run is alone"
+            why = "a test run has its own cluster"
         elif self.origins["cluster"] == "default":
             former = tuple(dict.fromkeys(name for _, name in self.project.former(self.title)))
             why, doubt = f"project {self.project.title(self.title)} in {self.project.site.path}", self.project.doubt
@@ -154,13 +149,13 @@ class Settings:
         return Cluster(self.cluster, self.join, self.runtime_dir, *protection, former, why, doubt)
 
     def slots(self) -> list[Path]:
-        """Directories in which nodes of this project may have left their journals, where this one takes a slot."""
+        """Return the directories that may hold journal slots of this project, or [] if this node uses no slot."""
         return [self.data_dir, *self.former_slots()] if self.takes_a_slot and self.data_dir is not None else []
 
     def former_slots(self) -> list[Path]:
-        """Directories in which nodes of earlier releases may have left their journals, where this one takes a slot.
+        """Return the existing directories in which earlier deployments may have left journal slots.
 
-        zhero 0.1.0 kept them in the folder of the release, and called the cluster after that one.
+        zhero 0.1.0 kept journals in the folder of each deployed release, and named the cluster after that folder.
         """
         if not self.takes_a_slot or is_test():
             return []
@@ -172,7 +167,7 @@ class Settings:
 
     @property
     def limits(self) -> Limits:
-        """What an engine has to keep to."""
+        """The limits that the engine must enforce."""
         return Limits(
             jobs_max=self.max_jobs,
             jobs_max_bytes=self.max_bytes,
@@ -188,22 +183,23 @@ class Settings:
         )
 
     def renamed(self) -> Settings:
-        """The same in the process that asks, maybe a fork of the one that read them: a default name is its own."""
+        """Return these settings with the default node name recomputed, because a fork has a new process id."""
         return replace(self, name=_default_name()) if self.origins["name"] == "default" else self
 
     def explain(self) -> list[tuple[str, object, str]]:
-        """Each setting with its value and its origin, in a fixed order."""
+        """Return the name, value and origin of each setting, in display order."""
         return [(name, getattr(self, name), self.origins[name]) for name in READERS]
 
 
 def resolve(**given: object) -> Settings:
-    """The settings of this process.
+    """Resolve and validate the settings of this process.
 
     Args:
-        given: arguments by the names of `Settings`; None: not given.
+        arguments: Explicit values, named like the fields of `Settings`. None counts as not given.
 
     Raises:
-        ConfigError: an unknown setting, a value that can't be, or a file that makes no sense. No key is in its text.
+        ConfigError: A setting is unknown or invalid, or the project file is malformed. Secret keys in the message are
+            redacted.
     """
     try:
         return _resolve(given)
@@ -235,6 +231,7 @@ def _resolve(given: Mapping[str, object]) -> Settings:
         _be_alone(values, origins)
     _choose_protection(values, origins, sources)
     is_asked_for = origins["durability"] != "default" and values["durability"] != "memory"
+    # The journal is on by default, except in a test run or when the project cannot be identified reliably.
     is_optional = origins["data_dir"] == origins["durability"] == "default" and not (is_test() or project.it.doubt)
     if is_optional or (is_asked_for and origins["data_dir"] == "default"):
         values["data_dir"] = Path(SLOTS)
@@ -243,11 +240,11 @@ def _resolve(given: Mapping[str, object]) -> Settings:
         values["data_dir"] = _journals_of(project.it) / values["cluster"]
     if values["data_dir"] is None and is_asked_for:
         raise ConfigError(
-            f"durability = {values['durability']!r} ({origins['durability']}): needs a place for the journal, and "
-            f"data_dir ({origins['data_dir']}) says that there is none: leave that out, or name one"
+            f"durability = {values['durability']!r} ({origins['durability']}): needs a journal, but "
+            f"data_dir ({origins['data_dir']}) disables it: remove that setting, or set it to a folder"
         )
     if values["quorum"] and values["partition"] != "majority":
-        raise ConfigError(f'quorum = {values["quorum"]} ({origins["quorum"]}): goes with partition = "majority" only')
+        raise ConfigError(f'quorum = {values["quorum"]} ({origins["quorum"]}): requires partition = "majority"')
     settings = Settings(
         **values,
         takes_a_slot=takes_a_slot,
@@ -266,7 +263,10 @@ def _default_name() -> str:
 
 
 def _be_alone(values: dict[str, Any], origins: dict[str, str]) -> None:
-    """For a process beside the application: its port and its journal are those of others, and so are the jobs."""
+    """Override the settings of a debug reloader's parent process, which loads the application but serves nothing.
+
+    The port, the journal and the jobs belong to its child, whatever the configuration says.
+    """
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
     values["workers"] = 0
@@ -274,10 +274,10 @@ def _be_alone(values: dict[str, Any], origins: dict[str, str]) -> None:
 
 
 def _journals_of(project: Project) -> Path:
-    """Where the nodes of a project keep their journals.
+    """Choose the folder in which the nodes of a project keep their journals.
 
-    In the folder that outlives its releases; where this user can't write there, among the files that are the user's own
-    (as XDG has them, or the service's as systemd does); else in the release.
+    Prefer the project folder that survives deployments. If it is not writable, use the systemd or XDG state directory.
+    As a last resort, use the folder of the current release.
     """
     own = [
         Path(it) for name in ("STATE_DIRECTORY", "XDG_STATE_HOME") for it in os.environ.get(name, "").split(":") if it
@@ -329,10 +329,10 @@ def _defaults(project: _Found) -> dict[str, Any]:
 
 
 def _choose_protection(values: dict[str, Any], origins: dict[str, str], sources: list[_Source]) -> None:
-    """A secret, a file with it, or none: the first place that says one of them decides, and may say one only.
+    """Select one of the security settings, and read its files. The first source that sets any of them decides.
 
     Raises:
-        ConfigError: it says two, or the file can't be.
+        ConfigError: One source sets two of them, a file is invalid, or only one of `key_file` and `allow` is set.
     """
     for source in sources:
         said = [name for name in PROTECTION if values[name] and origins[name] == source.origin(name)]
@@ -357,11 +357,12 @@ def _choose_protection(values: dict[str, Any], origins: dict[str, str], sources:
         values["identity"] = read_identity(values["key_file"], values["allow"])
     elif values["allow"] and origins["key_file"] == "default":
         raise ConfigError(
-            f"allow ({origins['allow']}): needs key_file, a key of this node's own: `zhero keygen --node`"
+            f"allow ({origins['allow']}): needs key_file, this node's private key from `zhero keygen --node`"
         )
 
 
 def _refuse_open_door(settings: Settings) -> None:
+    """Raise `ConfigError` if other hosts can reach a node that has no secret, no key and no `insecure` flag."""
     if settings.insecure or settings.secret is not None or settings.identity is not None:
         return
     for name in ("bind", "advertise"):
@@ -369,29 +370,35 @@ def _refuse_open_door(settings: Settings) -> None:
         if not is_loopback(host):
             raise ConfigError(
                 f"{name} = {getattr(settings, name)!r} ({settings.origins[name]}): other hosts reach this address, and "
-                "without a secret only nodes of this host can be told from strangers. Give all nodes one secret "
-                "(`zhero keygen` makes it; ZHERO_SECRET or secret_file), or, in a network that you trust wholly, set "
+                "without a secret the node can authenticate only peers on this host. Give all nodes the same secret "
+                "(create it with `zhero keygen`; set ZHERO_SECRET or secret_file), or, in a fully trusted network, set "
                 "insecure = true"
             )
 
 
 def _refuse_unknown_port(settings: Settings) -> None:
-    """Nobody can lead a port to one that is chosen only at the start."""
+    """Raise `ConfigError` if `advertise` has a fixed port but `bind` has none, as nothing could forward to it."""
     _, port = address_of(settings.bind) or ("", 0)
     _, advertised = address_of(settings.advertise or "") or ("", 0)
     if advertised and not port:
         raise ConfigError(
-            f"advertise = {settings.advertise!r} ({settings.origins['advertise']}): names a port, and bind = "
-            f"{settings.bind!r} takes any free one. Bind to a port too, or advertise port 0: the one that is bound"
+            f"advertise = {settings.advertise!r} ({settings.origins['advertise']}): has a fixed port, but bind = "
+            f"{settings.bind!r} picks any free port. Bind to a fixed port too, or advertise port 0 for the bound port"
         )
 
 
-# --- where settings come from -------------------------------------------------------------------------------------
+# --- sources of settings ----------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """Settings from one place. `origin`: what people call it, by setting; `base`: what its paths are relative to."""
+    """The raw settings from one source.
+
+    Attributes:
+        values: The raw values, by setting name.
+        origin: A function that returns the origin to display for a setting name.
+        base: The directory against which relative paths are resolved.
+    """
 
     values: Mapping[str, object]
     origin: Callable[[str], str]
@@ -400,7 +407,7 @@ class _Source:
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A project and what its file says."""
+    """A project, with the name and the settings from its configuration file."""
 
     it: Project
     title: str | None
@@ -428,7 +435,7 @@ def _environment() -> _Source:
 
 
 def _read_project() -> _Found:
-    """The project, with what its file holds."""
+    """Find the project and read its configuration file."""
     project = find_project()
     pyproject, own = (project.folder / name for name in FILES)
     told = _read_toml(pyproject)
@@ -437,11 +444,12 @@ def _read_project() -> _Found:
     origin = f"[tool.zhero] in {pyproject}"
     if os.path.isfile(own):
         if table:
-            raise ConfigError(f"settings stand both in {origin} and in {own}: keep one of the two")
+            raise ConfigError(f"there are settings both in {origin} and in {own}: keep one of the two")
         table, origin = _read_toml(own), str(own)
     _refuse_unknown(table, READERS, "setting", f" ({origin})")
     if "secret" in table:
-        raise ConfigError(f"secret stands in {origin}, which others read: set ZHERO_SECRET, or name a secret_file")
+        raise ConfigError(f"secret must not be in {origin}, which others can read: use ZHERO_SECRET or secret_file")
+    # Tests must not join the application that runs on the same machine, or use its journal.
     if is_test():
         table = {name: value for name, value in table.items() if name not in OF_THE_APPLICATION}
     return _Found(project, title if isinstance(title, str) else None, _Source(table, lambda _: origin, project.folder))
@@ -450,13 +458,13 @@ def _read_project() -> _Found:
 def _read_toml(file: Path) -> dict[str, Any]:
     try:
         text = decoded(file.read_bytes())
-        import tomllib  # here, as a start without such a file need not wait for it
+        import tomllib  # Imported late: a project without such a file starts faster.
 
         return tomllib.loads(text)
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError) as error:  # bad TOML is a ValueError, too
-        raise ConfigError(f"can't read settings from {file}: {error}") from error
+    except (OSError, ValueError) as error:  # Invalid TOML raises a ValueError too.
+        raise ConfigError(f"cannot read settings from {file}: {error}") from error
 
 
 def _table(of: dict[str, Any], key: str, file: Path) -> dict[str, Any]:
@@ -471,5 +479,5 @@ def _refuse_unknown(found: Iterable[str], known: Iterable[str], what: str, where
     for name in found:
         if name not in known:
             near = nearest(name, known)
-            hint = f"did you mean {near}?" if near else f"there are {', '.join(known)}"
+            hint = f"did you mean {near}?" if near else f"valid names are {', '.join(known)}"
             raise ConfigError(f"unknown {what} {name}{where}: {hint}")

@@ -1,7 +1,6 @@
-"""The JSON schema of the settings, as `[tool.zhero]` of `pyproject.toml` and `zhero.toml` have them.
+"""The JSON schema of `zhero.toml` and of `[tool.zhero]` in `pyproject.toml`, for editors.
 
-It is made of what there is: the types and the documentation of `Settings`, and the bounds that `fields` checks. Editors
-complete and check the file with it; what it says is never more than what a node takes.
+The schema is generated from the types and the docstring of `Settings`, and from the bounds that the validators enforce.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _TYPES: Mapping[object, dict[str, Any]] = {
 
 
 def schema() -> dict[str, Any]:
-    """The schema, as JSON has it."""
+    """Return the JSON schema as a dict."""
     hints, told = get_type_hints(Settings), _descriptions()
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -46,7 +45,7 @@ def schema() -> dict[str, Any]:
 
 def _type_of(name: str, hint: Any) -> dict[str, Any]:
     kind = next((it for it in get_args(hint) if it is not type(None)), hint) if type(None) in get_args(hint) else hint
-    found = dict(_TYPES.get(kind, _TEXTS))  # the others are lists, of which one text is the shortest
+    found = dict(_TYPES.get(kind, _TEXTS))  # All other settings are lists, and accept a single string too.
     if name in _CHOICES:
         found["enum"] = list(_CHOICES[name])
     if name == "cluster":
@@ -57,7 +56,7 @@ def _type_of(name: str, hint: Any) -> dict[str, Any]:
 
 
 def _descriptions() -> dict[str, str]:
-    """Setting -> what the documentation of `Settings` says of it; nothing where Python leaves documentation out."""
+    """Return the description of each setting from the docstring of `Settings`. Under `python -OO` there are none."""
     _, _, attributes = (Settings.__doc__ or "").partition("Attributes:\n")
     found: dict[str, str] = {}
     for name, text in re.findall(r"^ {8}(\w+): (.*(?:\n {12}.*)*)", attributes, re.M):
