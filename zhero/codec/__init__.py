@@ -1,1 +1,1 @@
-"""Values and messages as bytes."""
+"""Serialization of task arguments, results, wire messages and journal records."""

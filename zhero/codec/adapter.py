@@ -1,4 +1,7 @@
-"""What an `Adapter` is: it makes plain data of the values of one type, and builds them again (`annotations`)."""
+"""The `Adapter` protocol, which converts the values of one annotated type to plain data and back.
+
+*Plain data* consists of the types that `values` can encode. `annotations` creates the adapters.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ from ..errors import ParamsInvalid
 
 
 class Misfit(ValueError):
-    """A value does not fit its annotation.
+    """An error for a value that does not match its annotation.
 
     Attributes:
-        steps: the way to it, the last one first.
+        reason: A description of the mismatch.
+        path: The keys and indexes that lead to the value, innermost first.
     """
 
     def __init__(self, why: str) -> None:
@@ -21,47 +25,45 @@ class Misfit(ValueError):
         self.steps: list[str] = []
 
     def told(self, name: str) -> str:
-        """Args:
-        name: of what was given.
-        """
+        """Return the error message, with the path to the value starting at `name`."""
         return f"{name}{''.join(reversed(self.steps))}: {self.why}"
 
 
 class ParamsUnfit(ParamsInvalid):
-    """Params of a job that do not fit the annotations of its task: another run would not mend that."""
+    """An error for job arguments that do not match the task's annotations. A retry cannot fix it."""
 
 
 class Adapter(Protocol):
-    """How values of one annotation travel."""
+    """A converter between the values of one annotation and plain data."""
 
     def owns(self, value: object) -> bool:
-        """Whether a value is of that type already, and no plain data."""
+        """Return whether the value already has the annotated type, as opposed to being plain data."""
         ...
 
     def dump(self, value: Any) -> Any:
-        """What is sent.
+        """Convert a value to plain data.
 
         Raises:
-            Misfit: it does not fit.
+            AnnotationMismatch: The value does not match the annotation.
         """
         ...
 
     def load(self, value: Any) -> Any:
-        """What the annotation says, of what was sent.
+        """Convert plain data to the annotated type. A value that already has that type is accepted too.
 
         Raises:
-            Misfit: it does not fit.
+            AnnotationMismatch: The value does not match the annotation.
         """
         ...
 
 
 def dumped(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """A part of a value; errors name the way to it."""
+    """Convert one part of a value to plain data. If that fails, add `step` to the path in the error."""
     return value if adapter is None else _at(step, adapter.dump, value)
 
 
 def loaded(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """The same in the other direction."""
+    """Convert one part of a value from plain data. If that fails, add `step` to the path in the error."""
     return value if adapter is None else _at(step, adapter.load, value)
 
 
@@ -74,5 +76,5 @@ def _at(step: str, work: Callable[[Any], Any], value: Any) -> Any:
 
 
 def named(value: object) -> str:
-    """The type of a value, for errors: they show no values."""
+    """Return the name of a value's type. Errors show the type because the value may be sensitive."""
     return type(value).__name__

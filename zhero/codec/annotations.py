@@ -1,22 +1,21 @@
-"""Models, enums, paths and the like as params and results: annotations say what is sent as plain data, and built again.
+"""Adapters that let tasks take and return models, enums, paths and other annotated types.
 
-Only the annotation decides what is built, never a name from the wire. So a job needs nothing but dicts, lists and what
-`values` has, whoever reads it, and a task gets the type that it names:
+Such a value is sent as plain data and rebuilt by the receiver. Only the annotation decides which type is built, never a
+name from the wire. A job therefore contains only the types that `values` supports, and any process can read it.
 
-| annotation                                   | what is sent                                        |
-|----------------------------------------------|-----------------------------------------------------|
-| an `Enum`                                    | the value of the member                             |
-| `Path`                                       | its text                                            |
-| a dataclass, a class of attrs or msgspec     | a dict of its fields (`models`)                     |
-| a `NamedTuple`                               | a tuple                                             |
-| whatever has a pydantic model in it          | what pydantic's `TypeAdapter` makes of it (`models`)|
-| a `TypedDict`, `list[...]`, `dict[...]`, ... | the same, of what was made of its parts             |
-| a class that derives from what `values` has  | as that; it is made again where that gives an equal |
-| a union                                      | as the first of its types that takes the value      |
+| annotation                                   | sent as                                                  |
+|----------------------------------------------|----------------------------------------------------------|
+| `Enum`                                       | the member's value                                       |
+| `Path`                                       | a string                                                 |
+| dataclass, attrs class or msgspec struct     | a dict of its fields (see `models`)                      |
+| `NamedTuple`                                 | a tuple                                                  |
+| any type that contains a pydantic model      | the output of pydantic's `TypeAdapter` (see `models`)    |
+| `TypedDict`, `list[...]`, `dict[...]`, ...   | the same container, with converted elements              |
+| subclass of a supported type                 | the base type; rebuilt if the result is equal            |
+| union                                        | the first alternative that accepts the value             |
 
-An `Adapter` makes plain data of a value (`dump`), and the value of plain data (`load`). Most annotations need none:
-`adapter_of` returns None, and the value is sent as it is, whatever it is. As plain data may be given in the place of a
-model, `load` takes both; `dump` begins with it, so what is sent has been validated.
+Most annotations need no adapter, and their values are sent unchanged. A caller may pass plain data in place of a model,
+so `load` accepts both forms. `dump` calls `load` first, so that the data is validated before it is sent.
 """
 
 from __future__ import annotations
@@ -37,13 +36,13 @@ from .models import RecordAdapter, arrives_as, has_pydantic, is_record, pydantic
 from .values import as_derived, supported_type
 
 _CHOICES_SHOWN = 10
-"""Members of an enum that an error names."""
+"""The maximum number of enum values that an error lists."""
 
-_derives: Callable[[Any, Any], bool] = issubclass  # checkers would narrow each class to what it is asked for
-_type_of: Callable[[object], type[object]] = type  # so that checkers know what `type` of an `Any` is
+_derives: Callable[[Any, Any], bool] = issubclass  # The alias stops type checkers from narrowing the class.
+_type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 
 _MISSING_NAMES = (NameError, AttributeError, TypeError, SyntaxError)
-"""What evaluating an annotation raises where a name stands for nothing at run time."""
+"""The exceptions that evaluating an annotation raises if one of its names is undefined at runtime."""
 _WRAPPERS = tuple(
     getattr(typing, name)
     for name in ("Annotated", "Required", "NotRequired", "ReadOnly", "Final")
@@ -53,17 +52,17 @@ _SEQUENCES = (list, tuple, set, frozenset)
 
 
 class Scope:
-    """Where the names of annotations are looked up, and the adapters made so far: a type may contain itself."""
+    """The module in which annotations are evaluated, and a cache of adapters that lets types be recursive."""
 
     def __init__(self, module: str | None) -> None:
         self.module = module
         self.known: dict[Any, Adapter] = {}
 
     def evaluated(self, hint: object) -> Any:
-        """An annotation that may be text.
+        """Evaluate an annotation if it is a string or a forward reference.
 
         Raises:
-            NameError, AttributeError, TypeError, SyntaxError: nothing has that name at run time.
+            NameError, AttributeError, TypeError, SyntaxError: The annotation cannot be evaluated at runtime.
         """
         if isinstance(hint, ForwardRef):
             hint = hint.__forward_arg__
@@ -72,14 +71,14 @@ class Scope:
         return eval(hint, dict(vars(sys.modules[self.module])) if self.module in sys.modules else {})
 
     def within(self, module: str) -> Scope:
-        """The same for a class of another module."""
+        """Return a scope for another module that shares this scope's adapter cache."""
         scope = Scope(module)
         scope.known = self.known
         return scope
 
 
 def adapter_of(hint: Any, scope: Scope) -> Adapter | None:
-    """How values of an annotation are sent; None: as they are."""
+    """Return the adapter for an annotation, or None if its values are sent unchanged."""
     try:
         hint = scope.evaluated(hint)
     except _MISSING_NAMES as error:
@@ -91,23 +90,23 @@ def adapter_of(hint: Any, scope: Scope) -> Adapter | None:
         return adapter_of(parts[0], scope)
     if kind is typing.Union or kind is types.UnionType:
         return _union(parts, scope)
-    for inner in ("__supertype__", "__value__"):  # of a NewType, of a `type` statement
+    for inner in ("__supertype__", "__value__"):  # Unwrap a `NewType` or a `type` alias.
         if not isinstance(kind, type) and hasattr(kind, inner):
             return adapter_of(getattr(kind, inner), scope)
     return _adapter_of_class(kind, parts, scope) if isinstance(kind, type) else None
 
 
 def is_data(hint: Any, scope: Scope) -> bool:
-    """Whether values of an annotation can be sent, as far as it says what they are."""
+    """Return whether an annotation names at least one class, other than None, whose values can be sent."""
     kinds = kinds_of(hint, scope)
     return any(_adapter_of_class(kind, (), scope) or supported_type(kind) for kind in kinds if kind is not type(None))
 
 
 def never_data(hint: Any, scope: Scope) -> str | None:
-    """The name of what an annotation says, if no value of it can ever be sent."""
+    """Return the name of the annotated type if none of its values can ever be sent, and otherwise None."""
     kinds = [kind for kind in kinds_of(hint, scope) if kind is not type(None)]
     for kind in kinds:
-        if kind is Any or getattr(kind, "_is_protocol", False):  # a class, too
+        if kind is Any or getattr(kind, "_is_protocol", False):  # `Any` is a class too.
             return None
         if _derives(kind, collections.abc.Awaitable) or is_data(kind, scope):
             return None
@@ -117,7 +116,7 @@ def never_data(hint: Any, scope: Scope) -> str | None:
 
 
 def takes_dict(hint: Any, scope: Scope) -> bool:
-    """Whether a dict fits an annotation, or it does not say."""
+    """Return whether an annotation allows a dict, or names no class at all."""
     kinds = kinds_of(hint, scope)
     return not kinds or any(_derives(kind, collections.abc.Mapping) for kind in kinds)
 
@@ -171,13 +170,13 @@ def _adapter_of_class(kind: Any, parts: tuple[Any, ...], scope: Scope) -> Adapte
 
 
 def _parts_of(kind: type[Any], scope: Scope) -> dict[str, Adapter]:
-    """Attribute of a class -> its adapter, for those that need one."""
+    """Return the adapter of each field of a class that needs one, by attribute name."""
     found = {name: adapter_of(hint, scope) for name, hint in _hints_of(kind).items()}
     return {name: adapter for name, adapter in found.items() if adapter is not None}
 
 
 def _hints_of(kind: type[Any]) -> dict[str, Any]:
-    """The annotations of a class and of those that it derives from; text where a name of it can't be found."""
+    """Return the annotations of a class and its bases. They stay unevaluated if any of them cannot be resolved."""
     try:
         return typing.get_type_hints(kind, include_extras=True)
     except _MISSING_NAMES:
@@ -192,11 +191,11 @@ def _hints_of(kind: type[Any]) -> dict[str, Any]:
 
 
 class _Unknown:
-    """An annotation that means nothing at run time: what needs none is sent all the same."""
+    """The adapter for an annotation that cannot be evaluated at runtime. Plain data still passes through."""
 
     def __init__(self, hint: object, why: str) -> None:
         self._why = (
-            f"its annotation {hint!r} can't be resolved ({why}): define and import it at the top level of the module"
+            f"its annotation {hint!r} cannot be resolved ({why}): define and import it at the top level of the module"
         )
 
     def owns(self, value: object) -> bool:
@@ -204,7 +203,7 @@ class _Unknown:
 
     def dump(self, value: Any) -> Any:
         if supported_type(_type_of(value)) is None:
-            raise Misfit(f"this {named(value)} can't be sent, as {self._why}")
+            raise Misfit(f"this {named(value)} cannot be sent, because {self._why}")
         return value
 
     def load(self, value: Any) -> Any:
@@ -227,7 +226,7 @@ class _EnumAdapter:
         except ValueError:
             choices = [repr(member.value) for member in self._kind]
             shown = ", ".join(choices[:_CHOICES_SHOWN]) + (", ..." if len(choices) > _CHOICES_SHOWN else "")
-            raise Misfit(f"no member of {self._kind.__name__} has this value; there are {shown}") from None
+            raise Misfit(f"no member of {self._kind.__name__} has this value; valid values are {shown}") from None
 
 
 class _PathAdapter:
@@ -244,12 +243,12 @@ class _PathAdapter:
         if isinstance(value, self._kind):
             return value
         if not isinstance(value, str | PurePath):
-            raise Misfit(f"give a path or its text, not a {named(value)}")
+            raise Misfit(f"expected a path or a string, got {named(value)}")
         return self._kind(value)
 
 
 class _DerivedAdapter:
-    """A class that derives from a supported type, as a `str` of the application's own."""
+    """The adapter for a subclass of a supported type, such as an application's own `str` subclass."""
 
     def __init__(self, kind: type[Any]) -> None:
         self._kind = kind
@@ -264,11 +263,11 @@ class _DerivedAdapter:
         return as_derived(self._kind, value)
 
 
-# --- what has parts -----------------------------------------------------------------------------------------------
+# --- containers -------------------------------------------------------------------------------------------------------
 
 
 class _ElementsAdapter:
-    """A list, a set, or a tuple of any length."""
+    """The adapter for a list, a set, or a tuple of variable length."""
 
     def __init__(self, kind: type[Any], element: Adapter | None) -> None:
         self._kind = kind
@@ -286,16 +285,16 @@ class _ElementsAdapter:
 
     def _made(self, value: Any, work: Callable[[Adapter | None, Any, str], Any], kind: type[Any]) -> Any:
         if not isinstance(value, _SEQUENCES):
-            raise Misfit(f"give a list, not a {named(value)}")
+            raise Misfit(f"expected a list, got {named(value)}")
         parts = [work(self._element, part, f"[{index}]") for index, part in enumerate(cast("Iterable[Any]", value))]
         try:
             return kind(parts)
-        except TypeError:  # a set of what has become dicts
+        except TypeError:  # The set's elements have become dicts, which are unhashable.
             return parts
 
 
 class _TupleAdapter:
-    """A tuple of fixed length."""
+    """The adapter for a tuple of fixed length."""
 
     def __init__(self, parts: list[Adapter | None]) -> None:
         self._parts = parts
@@ -311,7 +310,7 @@ class _TupleAdapter:
 
     def _pairs(self, value: Any) -> Iterator[tuple[Adapter | None, Any]]:
         if not isinstance(value, tuple | list) or len(cast("list[Any]", value)) != len(self._parts):
-            raise Misfit(f"give a tuple of {len(self._parts)}")
+            raise Misfit(f"expected a tuple of length {len(self._parts)}")
         return zip(self._parts, cast("list[Any]", value), strict=True)
 
 
@@ -339,7 +338,7 @@ class _NamedTupleAdapter:
         elif isinstance(value, tuple | list) and len(cast("list[Any]", value)) <= len(self._parts):
             given = dict(zip(self._parts, cast("list[Any]", value), strict=False))
         else:
-            raise Misfit(f"give a {self._kind.__name__}, or its {len(self._parts)} values")
+            raise Misfit(f"expected a {self._kind.__name__}, or its {len(self._parts)} values")
         parts = {name: loaded(self._parts.get(name), one, f".{name}") for name, one in given.items()}
         try:
             return self._kind(**parts)
@@ -364,12 +363,12 @@ class _DictAdapter:
 
     def _made(self, value: Any, work: Callable[[Adapter | None, Any, str], Any]) -> dict[Any, Any]:
         if not isinstance(value, Mapping):
-            raise Misfit(f"give a dict, not a {named(value)}")
+            raise Misfit(f"expected a dict, got {named(value)}")
         items = cast("Mapping[object, object]", value).items()
         try:
             return {work(self._of_key, key, " (a key)"): work(self._of_value, one, f"[{key!r}]") for key, one in items}
         except TypeError:
-            raise Misfit("a key is sent as a dict, which can't be one: take another type for keys") from None
+            raise Misfit("a key would be sent as a dict, which is unhashable: use another key type") from None
 
 
 class _TypedDictAdapter:
@@ -387,7 +386,7 @@ class _TypedDictAdapter:
 
     def _made(self, value: Any, work: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
         if not isinstance(value, Mapping):
-            raise Misfit(f"give a dict, not a {named(value)}")
+            raise Misfit(f"expected a dict, got {named(value)}")
         items = cast("Mapping[str, Any]", value).items()
         return {name: work(self.parts.get(name), one, f"[{name!r}]") for name, one in items}
 
@@ -405,7 +404,7 @@ def _typed_dict(kind: type[Any], scope: Scope) -> Adapter | None:
 
 
 class _UnionAdapter:
-    """One of several types. What is sent as it is comes first: a text for `Colour | str` stays a text."""
+    """The adapter for a union. Types that need no adapter take priority, so `Colour | str` keeps a string as is."""
 
     def __init__(self, plain: list[Any], adapters: list[Adapter]) -> None:
         self._plain = plain
@@ -421,7 +420,7 @@ class _UnionAdapter:
             return value
         plain = _first(adapter.dump for adapter in owners)(value)
         back = self.load(plain)
-        # Who takes a path and a text takes either for the other.
+        # A task that accepts both paths and strings treats them as interchangeable.
         if type(back) is not type(value) and back != value and not isinstance(value, PurePath):
             raise Misfit(arrives_as(value, named(back)))
         return plain
@@ -434,7 +433,7 @@ class _UnionAdapter:
 
 
 def _first(works: Iterable[Callable[[Any], Any]]) -> Callable[[Any], Any]:
-    """What the first of these makes that takes the value; the error is that of the first."""
+    """Return a converter that tries each given one in turn. If all fail, it raises the first error."""
     tried = list(works)
 
     def work(value: Any) -> Any:
@@ -456,17 +455,17 @@ def _union(parts: tuple[Any, ...], scope: Scope) -> Adapter | None:
 
 
 def list_of(adapter: Adapter | None) -> Adapter:
-    """A list of any length of these; None: of anything."""
+    """Return an adapter for a list whose elements use the given adapter, or are unconverted if it is None."""
     return _ElementsAdapter(list, adapter)
 
 
 def optional(adapter: Adapter) -> Adapter:
-    """The same, or None."""
+    """Return an adapter that also accepts None."""
     return _UnionAdapter([type(None)], [adapter])
 
 
 def _is_of(value: object, hint: Any) -> bool:
-    """Whether a value is of a type that is sent as it is."""
+    """Return whether a value matches an annotation that needs no adapter."""
     if hint is Any or isinstance(hint, TypeVar):
         return True
     kind = typing.get_origin(hint) or hint
@@ -478,5 +477,5 @@ def _is_of(value: object, hint: Any) -> bool:
         return isinstance(value, dict)
     try:
         return isinstance(kind, type) and isinstance(value, kind)
-    except TypeError:  # a Protocol that can't be asked for
+    except TypeError:  # The class is a Protocol that is not runtime-checkable.
         return False

@@ -1,18 +1,17 @@
-"""How values are written for msgpack, and read and checked again: a `Form` for each type, made of those of its parts.
+"""Building blocks that convert typed values to msgpack data, and validate and convert it back.
 
-Which form a type has is for `records` to say: nothing here looks at a type hint. A form is made once, and its two
-closures then run for every value. A call is most of what a value costs: so a record looks at its plain and its empty
-places itself, and what can't change is remembered from one time to the next (`remembering`).
+An `Encoding` is a pair of closures for one type, composed from the encodings of its parts. `records` selects them from
+type hints. Function calls dominate the cost, so a record handles its plain and empty fields inline, and immutable
+values cache their last conversion (`cache_last`).
 
-Lists that grow with the number of jobs have forms whose price is per list, as far as that can be:
+Lists that grow with the number of jobs have compact encodings:
 
-- **ids** (`ids`): one bin, of 17 bytes per run of ids that follow one another: the first one, and how many come after
-  it (at most `RUN_MAX - 1`, so that what is declared stays bounded by what was received).
-- **tables** (`table`): an array of columns, each as a list of its type would be. A column may have one place where all
-  its values are equal, but not one of bytes, which may be large.
-- **repeats** (`repeats`): nil stands for the same as the one before.
+- `ids`: one binary string with 17 bytes for each run of consecutive ids: the first id, and the number that follow.
+- `table`: an array of columns. A column whose values are all equal may be stored as one value, unless they are bytes,
+  which may be large.
+- `repeats`: an array in which nil repeats the previous element.
 
-Whatever the bytes, reading raises nothing but a `WireError`: types, lengths, numbers and values are all checked.
+Decoding checks every type, length and value, and raises only `WireError`, whatever the input.
 """
 
 from __future__ import annotations
@@ -27,35 +26,35 @@ from typing import Any, NamedTuple, NoReturn
 from ..errors import ZheroError
 
 RUN_MAX = 32
-"""Ids in one run: as much memory for 17 bytes as empty arrays take."""
+"""The maximum number of ids in one run. It bounds the memory that 17 received bytes can expand to."""
 
 _ID_BYTES = 16
 _RUN_BYTES = _ID_BYTES + 1
 _ID_END = 1 << 8 * _ID_BYTES
 _NOTHING: Any = object()
-"""Equals no value."""
+"""A sentinel that equals no other value."""
 
-type_of: Callable[[object], type[object]] = type  # so that checkers know what `type` of an `Any` is
-_call: Callable[[Callable[[Any], Any], Any], Any] = call  # pyright: ignore[reportAssignmentType] can't solve it
+type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
+_call: Callable[[Callable[[Any], Any], Any], Any] = call  # pyright: ignore[reportAssignmentType]  # pyright cannot infer it
 
 
 class WireError(ZheroError):
-    """Bytes that are no frame for us."""
+    """The base class of errors for bytes that this node cannot accept as a frame."""
 
 
 class WireInvalid(WireError):
-    """They are no frame at all, or it is beyond a limit; of a frame to be sent: it can't be."""
+    """An error for a frame that is malformed, exceeds a limit, or cannot be encoded."""
 
 
 class Form(NamedTuple):
-    """How a type is written.
+    """The conversion of one type to and from msgpack data.
 
     Attributes:
-        pack: to what msgpack takes; None: it takes it as it is.
-        unpack: checks, and back.
-        folds: a column of a table whose values are all equal may be written once, and is one object then.
-        kind: the type of what msgpack gives, where nothing else is checked.
-        blank: a value that both closures leave as it is, so that nobody need call them for it.
+        pack: Converts a value to data that msgpack accepts. None if msgpack accepts the value unchanged.
+        unpack: Validates data from msgpack and converts it to a value.
+        is_collapsible: Whether a table column of equal values may be stored once and decoded as one shared object.
+        raw_type: The type that msgpack must return, if that is the only check that `unpack` makes.
+        passthrough: A value that `pack` and `unpack` leave unchanged, so that callers can skip them for it.
     """
 
     pack: Callable[[Any], Any] | None
@@ -66,7 +65,7 @@ class Form(NamedTuple):
 
 
 def refuse(where: str, what: str) -> NoReturn:
-    """Raise a `WireInvalid`; `where`: the place, in the words of the code."""
+    """Raise `WireInvalid`. `where` names the class and field that contain the problem."""
     raise WireInvalid(f"{where}: {what}")
 
 
@@ -74,8 +73,8 @@ def refuse(where: str, what: str) -> NoReturn:
 
 
 def plain(kind: type, where: str) -> Form:
-    """What msgpack has a type for."""
-    what = f"no {kind.__name__}"
+    """Return the encoding of a type that msgpack supports directly."""
+    what = f"expected {kind.__name__}"
 
     def unpack(raw: Any) -> Any:
         if type_of(raw) is not kind:
@@ -86,32 +85,32 @@ def plain(kind: type, where: str) -> Form:
 
 
 def node_id(where: str) -> Form:
-    """An id that is bytes."""
+    """Return the encoding of a node id, which is 16 bytes."""
 
     def unpack(raw: Any) -> Any:
         if type_of(raw) is not bytes or len(raw) != _ID_BYTES:
-            refuse(where, "no id")
+            refuse(where, "expected a 16-byte id")
         return raw
 
     return Form(None, unpack, folds=True)
 
 
 def job_id(where: str) -> Form:
-    """An id that is a number."""
+    """Return the encoding of a job id, which is a 128-bit integer sent as 16 bytes."""
 
     def pack(job: int) -> bytes:
         return job.to_bytes(_ID_BYTES)
 
     def unpack(raw: Any) -> int:
         if type_of(raw) is not bytes or len(raw) != _ID_BYTES:
-            refuse(where, "no id")
+            refuse(where, "expected a 16-byte id")
         return int.from_bytes(raw)
 
     return Form(pack, unpack, folds=True)
 
 
 def choice(values: dict[str, Any], where: str, pack: Callable[[Any], str] | None = None) -> Form:
-    """One of a few: text -> what it stands for."""
+    """Return the encoding of an enum or a literal. `values` maps each wire string to its value."""
 
     def unpack(raw: Any) -> Any:
         if type_of(raw) is not str or raw not in values:
@@ -122,7 +121,7 @@ def choice(values: dict[str, Any], where: str, pack: Callable[[Any], str] | None
 
 
 def optional(form: Form) -> Form:
-    """The same, or None."""
+    """Extend an encoding to accept None."""
     unpack_one, pack_one = form.unpack, form.pack
 
     def unpack(raw: Any) -> Any:
@@ -137,19 +136,19 @@ def optional(form: Form) -> Form:
     return Form(pack, unpack, form.folds, blank=None)
 
 
-# --- what has places ----------------------------------------------------------------------------------------------
+# --- dicts, tuples and records ----------------------------------------------------------------------------------------
 
 
 def dict_of(form: Form, where: str) -> Form:
-    """Text -> values of one form."""
+    """Return the encoding of a dict with string keys and values in the given encoding."""
     unpack_one, pack_one = form.unpack, form.pack
 
     def unpack(raw: Any) -> dict[str, Any]:
         if type_of(raw) is not dict:
-            refuse(where, "no map")
+            refuse(where, "expected a map")
         for key in raw:
             if type_of(key) is not str:
-                refuse(where, "a key is no str")
+                refuse(where, "a key is not a str")
         return {key: unpack_one(one) for key, one in raw.items()}
 
     if pack_one is None:
@@ -162,23 +161,24 @@ def dict_of(form: Form, where: str) -> Form:
 
 
 def tuple_of(forms: list[Form], where: str, make: Callable[..., Any] = lambda *values: values) -> Form:
-    """A tuple or, with its class, a named one."""
+    """Return the encoding of a fixed-length tuple. For a named tuple, pass its class as `make`."""
 
     def unpack_other(raw: Any) -> NoReturn:
-        refuse(where, f"no array of {len(forms)}")
+        refuse(where, f"expected an array of length {len(forms)}")
 
     pack = None if all(form.pack is None for form in forms) else _pack_places(tuple, forms)
     return Form(pack, _unpack_places(make, forms, unpack_other), all(form.folds for form in forms))
 
 
 def record(kind: Any, forms: list[Form]) -> Form:
-    """A dataclass: the array of its fields, each in its form."""
+    """Return the encoding of a dataclass as an array of its fields."""
     unpacks = [form.unpack for form in forms]
 
     def unpack_other(raw: Any) -> Any:
         if type_of(raw) is not list or len(raw) < required_count(kind):
-            refuse(kind.__name__, f"no array of {required_count(kind)} or more")
-        return kind(*map(_call, unpacks, raw))  # ends with the shorter: unknown fields are left, missing ones default
+            refuse(kind.__name__, f"expected an array of length {required_count(kind)} or more")
+        # `map` stops at the shorter input: unknown fields are ignored, and missing ones take their defaults.
+        return kind(*map(_call, unpacks, raw))
 
     pack = _pack_places(_rows_of(kind.__match_args__), forms)
     return Form(pack, _unpack_places(kind, forms, unpack_other), kind.__hash__ is not None)
@@ -186,19 +186,19 @@ def record(kind: Any, forms: list[Form]) -> Form:
 
 @cache
 def required_count(kind: Any) -> int:
-    """How many of a record's fields have no default."""
+    """Return the number of dataclass fields that have no default."""
     return sum(field.default is MISSING and field.default_factory is MISSING for field in fields(kind))
 
 
 def _rows_of(names: tuple[str, ...]) -> Callable[[Any], Iterable[Any]]:
-    """Reads what a record has in these fields."""
+    """Return a function that reads the named attributes of a record as a sequence."""
     if len(names) < 2:
         return lambda value: [getattr(value, name) for name in names]
     return attrgetter(*names)
 
 
 def _pack_places(read: Callable[[Any], Iterable[Any]], forms: list[Form]) -> Callable[[Any], list[Any]]:
-    """Makes a list of a value, and packs in place what msgpack can't take as it is."""
+    """Return a function that reads a value's fields into a list, and packs those that msgpack cannot accept."""
     packed = [(place, form.pack, form.blank) for place, form in enumerate(forms) if form.pack is not None]
 
     def pack(value: Any) -> list[Any]:
@@ -212,7 +212,10 @@ def _pack_places(read: Callable[[Any], Iterable[Any]], forms: list[Form]) -> Cal
 
 
 def _unpack_places(make: Callable[..., Any], forms: list[Form], other: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Checks a row, which stays as it is, and makes a value of it; `other`: is given what is no row of that length."""
+    """Return a function that validates a list of fields and builds a value from it, without changing the list.
+
+    Input that is not a list of the expected length is passed to `fallback`.
+    """
     typed = [(place, form.kind) for place, form in enumerate(forms) if form.kind is not None]
     made = [(place, form.unpack, form.blank) for place, form in enumerate(forms) if form.kind is None]
     count = len(forms)
@@ -222,7 +225,7 @@ def _unpack_places(make: Callable[..., Any], forms: list[Form], other: Callable[
             return other(raw)
         for place, kind in typed:
             if type_of(raw[place]) is not kind:
-                forms[place].unpack(raw[place])  # says what is wrong
+                forms[place].unpack(raw[place])  # Raises the error for this field.
         row = raw[:]
         for place, unpack_one, blank in made:
             if row[place] != blank:
@@ -233,9 +236,10 @@ def _unpack_places(make: Callable[..., Any], forms: list[Form], other: Callable[
 
 
 def remembering(form: Form) -> Form:
-    """The same for what can't change, and is most of the time what it was the last time: who speaks, or a header.
+    """Wrap the encoding of an immutable type so that it caches its last conversion in each direction.
 
-    Each memory is one tuple, read and replaced at once, as any thread may be here.
+    This helps for values that rarely change, such as a frame's sender or a job's header. Each cache is one tuple that
+    is read and replaced atomically, so any thread may use it.
     """
     pack_new, unpack_new = form.pack, form.unpack
     packed = unpacked = _NOTHING, _NOTHING
@@ -263,7 +267,10 @@ def remembering(form: Form) -> Form:
 
 
 def kinds(numbers: Mapping[type, int], form_of: Callable[[type], Form], where: str) -> Form:
-    """A list of records of several kinds: of each its number, then its fields. `form_of`: asked when one is met."""
+    """Return the encoding of a list of mixed record types. Each element is its type id followed by its fields.
+
+    The encoding of each record type is looked up only when that type occurs.
+    """
     by_number = {number: kind for kind, number in numbers.items()}
 
     def pack(values: list[Any]) -> list[Any]:
@@ -276,13 +283,13 @@ def kinds(numbers: Mapping[type, int], form_of: Callable[[type], Form], where: s
 
     def unpack(raw: Any) -> list[Any]:
         if type_of(raw) is not list:
-            refuse(where, "no array")
+            refuse(where, "expected an array")
         values: list[Any] = raw[:]
         for place, row in enumerate(raw):
             if type_of(row) is not list or not row:
-                refuse(where, "no array that begins with a kind")
+                refuse(where, "expected an array that begins with a type id")
             if type_of(row[0]) is not int or row[0] not in by_number:
-                refuse(where, "unknown kind")
+                refuse(where, "unknown type id")
             values[place] = form_of(by_number[row[0]]).unpack(row[1:])
         return values
 
@@ -290,7 +297,7 @@ def kinds(numbers: Mapping[type, int], form_of: Callable[[type], Form], where: s
 
 
 def one_of(form: Form) -> Form:
-    """One value as it is in a list of that form."""
+    """Derive the encoding of a single value from the encoding of a list of such values."""
     pack_list, unpack_list = form.pack, form.unpack
     assert pack_list is not None
 
@@ -307,26 +314,27 @@ def one_of(form: Form) -> Form:
 
 
 def list_of(form: Form, where: str) -> Form:
-    """Values of one form."""
+    """Return the encoding of a list whose elements use the given encoding."""
     unpack_one, pack_one = form.unpack, form.pack
 
     def unpack(raw: Any) -> list[Any]:
         if type_of(raw) is not list:
-            refuse(where, "no array")
+            refuse(where, "expected an array")
         return list(map(unpack_one, raw))
 
     if pack_one is None:
         return Form(None, unpack, blank=[])
 
     def pack(value: list[Any]) -> list[Any]:
-        is_blank = form.blank is None and not any(map(is_not, value, repeat(None)))  # so are whole columns of tables
+        # Whole table columns are often None.
+        is_blank = form.blank is None and not any(map(is_not, value, repeat(None)))
         return value[:] if is_blank else list(map(pack_one, value))
 
     return Form(pack, unpack, blank=[])
 
 
 def as_tuple(form: Form) -> Form:
-    """A tuple of any length, for what has to be hashable, of the form of a list."""
+    """Derive the encoding of a variable-length tuple from that of a list, for values that must be hashable."""
     pack_list, unpack_list = form.pack, form.unpack
 
     def unpack(raw: Any) -> tuple[Any, ...]:
@@ -342,12 +350,12 @@ def as_tuple(form: Form) -> Form:
 
 
 def plain_list(kind: type, where: str) -> Form:
-    """Values that msgpack has a type for, which is compared for all of them at once."""
-    what, kinds = f"a place is no {kind.__name__}", {kind}
+    """Return the encoding of a list of a native msgpack type. It checks the types of all elements in one pass."""
+    what, kinds = f"expected only elements of type {kind.__name__}", {kind}
 
     def unpack(raw: Any) -> list[Any]:
         if type_of(raw) is not list:
-            refuse(where, "no array")
+            refuse(where, "expected an array")
         if raw and set(map(type_of, raw)) != kinds:
             refuse(where, what)
         made: list[Any] = raw
@@ -357,7 +365,7 @@ def plain_list(kind: type, where: str) -> Form:
 
 
 def repeats(form: Form, where: str) -> Form:
-    """Frozen records: nil for the same as the one before."""
+    """Return the encoding of a list of frozen records, in which nil repeats the previous element."""
     unpack_one, pack_one = form.unpack, form.pack
     assert pack_one is not None
 
@@ -374,9 +382,9 @@ def repeats(form: Form, where: str) -> Form:
 
     def unpack(raw: Any) -> list[Any]:
         if type_of(raw) is not list:
-            refuse(where, "no array")
+            refuse(where, "expected an array")
         if raw and raw[0] is None:
-            refuse(where, "nothing comes before a repeat")
+            refuse(where, "the first element cannot be a repeat")
         if raw and raw.count(None) == len(raw) - 1:
             return [unpack_one(raw[0])] * len(raw)
         made: list[Any] = []
@@ -391,15 +399,15 @@ def repeats(form: Form, where: str) -> Form:
 
 
 def _follow_one_another(jobs: list[int]) -> bool:
-    """Whether each is one more than the one before, and can be written."""
+    """Return whether the ids are consecutive and fit in 128 bits."""
     more = len(jobs) - 1
     if more < 1 or jobs[-1] - jobs[0] != more or jobs[-1] >= _ID_END:
         return more == 0
-    return all(map(lt, jobs, jobs[1:]))  # quicker than to count them up
+    return all(map(lt, jobs, jobs[1:]))  # Faster than comparing with a range.
 
 
 def ids(where: str) -> Form:
-    """Ids of jobs, as runs."""
+    """Return the encoding of a list of job ids as runs of consecutive ids."""
 
     def pack(jobs: list[int]) -> bytes:
         if len(jobs) == 1:
@@ -418,14 +426,14 @@ def ids(where: str) -> Form:
         if type_of(raw) is bytes and raw[_ID_BYTES:] == b"\x00":
             return [int.from_bytes(raw[:_ID_BYTES])]
         if type_of(raw) is not bytes or len(raw) % _RUN_BYTES:
-            refuse(where, "no ids")
+            refuse(where, "expected a list of ids")
         jobs: list[int] = []
         for place in range(0, len(raw), _RUN_BYTES):
             first, more = int.from_bytes(raw[place : place + _ID_BYTES]), raw[place + _ID_BYTES]
             if more:
                 if more >= RUN_MAX or first + more >= _ID_END:
-                    refuse(where, "no run of ids")
-                jobs += accumulate(repeat(1, more), initial=first)  # a range of such large numbers takes longer
+                    refuse(where, "invalid run of ids")
+                jobs += accumulate(repeat(1, more), initial=first)  # `range` is slower for such large numbers.
             else:
                 jobs.append(first)
         return jobs
@@ -434,7 +442,7 @@ def ids(where: str) -> Form:
 
 
 class Column(NamedTuple):
-    """One place of all rows of a table. `read`: takes it from a row."""
+    """One column of a table. `read` extracts the column's value from a row."""
 
     read: Callable[[Any], Any]
     form: Form
@@ -442,7 +450,7 @@ class Column(NamedTuple):
 
 
 def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any]], where: str) -> Form:
-    """Columns, of which the first one, with the ids, says how many rows there are."""
+    """Return the encoding of a list of rows as columns. The first column has the job ids and sets the row count."""
     (read_id, (pack_ids, unpack_ids, *_), _), *others = columns
     assert pack_ids is not None
 
@@ -460,14 +468,14 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
 
     def unpack(raw: Any) -> list[Any]:
         if type_of(raw) is not list:
-            refuse(where, "no array")
+            refuse(where, "expected an array")
         if not raw:
             return []
         if len(raw) < required:
-            refuse(where, f"no table of {required} or more columns")
+            refuse(where, f"expected a table of {required} or more columns")
         jobs = unpack_ids(raw[0])
         values: list[Any] = [jobs]
-        for (_, form, folds), told in zip(others, raw[1:], strict=False):  # unknown columns are left
+        for (_, form, folds), told in zip(others, raw[1:], strict=False):  # Unknown columns are ignored.
             column = form.unpack(told)
             if len(column) != len(jobs):
                 if not folds or len(column) != 1:
@@ -481,7 +489,7 @@ def table(columns: list[Column], required: int, make: Callable[..., Iterable[Any
 
 
 def jobs_table(form: Form) -> Form:
-    """A table of ids and params, where that of one job alone takes a tenth of the calls."""
+    """Add a fast path for a single job to the encoding of a table of ids and arguments. It saves 90% of the calls."""
     pack_many, unpack_many = form.pack, form.unpack
     assert pack_many is not None
 

@@ -1,21 +1,15 @@
-"""Messages <-> bytes.
+"""Encoding and decoding of frames. A *frame* is a batch of messages from one process to another.
 
-    +-------+---------+----------------------------------------------------------------------------+
-    | b"zh" | version | msgpack array: cluster tag (8 bytes), sender, to or nil, array of messages |
-    +-------+---------+----------------------------------------------------------------------------+
+    +-------+---------+-----------------------------------------------------------------------------+
+    | b"zh" | version | msgpack array: cluster tag (8 bytes), sender, recipient or nil, messages    |
+    +-------+---------+-----------------------------------------------------------------------------+
       2       1         bytes; the array takes the rest
 
-The header can be read whatever the version, so a stranger can be told what is wrong. The tag is a hash of the
-cluster's name: it keeps apart what does not belong together, it is no secret. How each value is written, and how a
-message may grow, is told in `records`.
+The header is the same in every protocol version, so a node can report a version mismatch. The *cluster tag* is a hash
+of the cluster's name. It keeps clusters apart and is not secret. `records` describes the encoding of messages.
 
-Whatever the bytes, decoding raises nothing but a `WireError`, and what was declared is bounded by what was received. An
-empty array is one byte and becomes 72, and the garbage collector goes through all of them again and again: so a frame
-has at most `ARRAYS_MAX_COUNT`, where an honest one has some per message, and lists of jobs are written by columns.
-Text that is no valid Unicode (an exception may carry some) is sent with escapes in the places where it is not.
-
-Cost: 3 us to encode and 5 us to decode a frame with one request to enqueue one job; of a frame with many jobs, less
-than 1 us a job.
+Decoding raises only `WireError`, whatever the input, and its memory use is bounded by the size of the input. A frame
+that enqueues one job takes about 3 us to encode and 5 us to decode. Large frames take less than 1 us per job.
 """
 
 from __future__ import annotations
@@ -35,45 +29,50 @@ __all__ = ["VERSION", "WireCluster", "WireError", "WireInvalid", "WireVersion", 
 
 VERSION = 1
 ARRAYS_MAX_COUNT = 200_000
-"""Arrays and maps in one frame."""
+"""The maximum number of arrays and maps in one frame.
+
+An empty array is 1 byte on the wire but 72 in memory, and the garbage collector scans it repeatedly. A valid frame has
+only a few for each message, because lists of jobs are encoded as columns.
+"""
 
 _MAGIC = b"zh"
 _HEADER = _MAGIC + bytes([VERSION])
 _HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
 _OPENING = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
-"""First bytes of msgpack's arrays and maps; they stand in texts and ids, too."""
+"""The first bytes of msgpack arrays and maps. They also occur in strings and ids, so their count is an upper bound."""
 
 
 class WireVersion(WireError):
-    """The frame is of another version of the protocol; what it says is unknown.
+    """An error for a frame that uses another protocol version and so cannot be read.
 
     Attributes:
-        version: the one seen.
+        version: The version in the frame's header.
     """
 
     def __init__(self, version: int) -> None:
-        super().__init__(f"protocol version {version} was spoken, {VERSION} is understood")
+        super().__init__(f"the peer uses protocol version {version}, but this process supports {VERSION}")
         self.version = version
 
 
 class WireCluster(WireError):
-    """The frame is of another cluster."""
+    """An error for a frame that belongs to another cluster."""
 
 
 def cluster_tag(name: str) -> bytes:
-    """What the frames of a cluster are marked with."""
+    """Return the tag that marks the frames of a cluster."""
     return blake2b(name.encode(), digest_size=_TAG_BYTES).digest()
 
 
 def encode(frame: Frame, cluster: bytes) -> bytes:
-    """The bytes of a frame.
+    """Encode a frame.
 
     Args:
-        cluster: its `cluster_tag`.
+        frame: The frame to send.
+        cluster: The result of `cluster_tag` for this cluster.
 
     Raises:
-        WireInvalid: the frame is too large, has too many messages, or an integer beyond 64 (of a job id: 128) bits.
+        WireInvalid: The frame is too large, has too many messages, or has an integer beyond 64 bits (128 for a job id).
     """
     if len(frame.messages) > MESSAGES_MAX_COUNT or len(frame.numbered) > MESSAGES_MAX_COUNT:
         _check_counts([frame.messages, frame.numbered])
@@ -87,36 +86,37 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
 
 
 def decode(data: bytes, cluster: bytes) -> Frame:
-    """The frame behind the bytes.
+    """Decode and validate a frame.
 
     Args:
-        cluster: the `cluster_tag` of the own cluster.
+        data: The received bytes.
+        cluster: The result of `cluster_tag` for this cluster.
 
     Raises:
-        WireInvalid: they are no frame, or it is beyond a limit.
-        WireVersion: another version of the protocol.
-        WireCluster: another cluster.
+        WireInvalid: The frame is malformed or exceeds a limit.
+        WireVersion: The frame uses another protocol version.
+        WireCluster: The frame belongs to another cluster.
     """
     size = len(data)
     if size > FRAME_MAX_BYTES:
         raise WireInvalid(f"{size} bytes; a frame has at most {FRAME_MAX_BYTES}")
     if data[:_HEADER_BYTES] != _HEADER:
         if size < _HEADER_BYTES or not data.startswith(_MAGIC):
-            raise WireInvalid("no frame of zhero")
+            raise WireInvalid("not a zhero frame")
         raise WireVersion(data[len(_MAGIC)])
     try:
         row = unpackb(data[_HEADER_BYTES:]) if size <= ARRAYS_MAX_COUNT else _unpack_large(data[_HEADER_BYTES:])
-    except Exception as error:  # whatever bytes may cause: too short, too deep, no text, no time
-        raise WireInvalid(f"no msgpack: {error or type(error).__name__}") from error
+    except Exception as error:  # Arbitrary bytes can raise many kinds of error.
+        raise WireInvalid(f"invalid msgpack: {error or type(error).__name__}") from error
     if type_of(row) is not list or not row:
-        raise WireInvalid("Frame: no array")
+        raise WireInvalid("Frame: expected an array")
     tag, *rest = row
     if tag != cluster:
         if type_of(tag) is not bytes or len(tag) != _TAG_BYTES:
-            raise WireInvalid("Frame: no cluster tag")
-        raise WireCluster("a frame of another cluster")
-    if size > MESSAGES_MAX_COUNT:  # each takes a byte at least
-        _check_counts(rest[2:4])  # before the work of unpacking them
+            raise WireInvalid("Frame: expected a cluster tag")
+        raise WireCluster("the frame belongs to another cluster")
+    if size > MESSAGES_MAX_COUNT:  # Each message takes at least one byte.
+        _check_counts(rest[2:4])  # Check before the expensive unpacking.
     return _unpack_frame(rest)
 
 

@@ -1,10 +1,4 @@
-"""Params and result of one function, as its annotations have them.
-
-Made when it is first needed: an annotation may name what is defined below the function. Most functions take and return
-only what is sent as it is; then nothing is done here (`is_plain`).
-
-Errors show no values of the params that are `sensitive`: not even those that a model's own check put into its text.
-"""
+"""Conversion of a task function's arguments and result according to its annotations."""
 
 from __future__ import annotations
 
@@ -20,17 +14,19 @@ from .annotations import Scope, adapter_of, list_of, never_data, optional
 
 
 class FunctionAdapter:
-    """Makes plain data of params and result, and the other way round.
+    """A converter between plain data and the arguments and result of one function.
 
-    Attributes:
-        is_plain: nothing has to be made of the params; False until the annotations have been read.
-        is_result_plain: the same of what the function returns.
-        sensitive: names of params whose values no error shows.
+    The annotations are read on first use, because they may refer to names that are defined below the function.
 
     Args:
-        function: it may be decorated.
-        parameters: those that take params.
-        takes_dict: the first of them takes all params.
+        function: The task function, which may be decorated.
+        parameters: The parameters that receive the job's arguments.
+        takes_dict: Whether the first parameter receives all arguments as one dict.
+
+    Attributes:
+        is_plain: Whether the arguments need no conversion, as is usual. False until the annotations are read.
+        is_result_plain: Whether the result needs no conversion. False until the annotations are read.
+        sensitive: The names of arguments whose values must not appear in errors.
     """
 
     __slots__ = (
@@ -52,13 +48,13 @@ class FunctionAdapter:
         self._function = function
         self._parameters = parameters
         self._takes_dict = takes_dict
-        self._named: dict[str, Adapter] | None = None  # until the annotations have been read
-        self._all: Adapter | None = None  # of the dict that they are in
-        self._others: Adapter | None = None  # of those that have no parameter of their own
+        self._named: dict[str, Adapter] | None = None  # None until the annotations are read.
+        self._all: Adapter | None = None  # Used if `takes_dict` is set.
+        self._others: Adapter | None = None  # Used for `**kwargs`.
         self._result: Adapter | None = None
 
     def read(self) -> None:
-        """Look at the annotations, if nobody has."""
+        """Build the adapters from the function's annotations, unless that is already done."""
         if self._named is not None:
             return
         scope = scope_of(self._function)
@@ -76,17 +72,20 @@ class FunctionAdapter:
         self.is_result_plain = self._result is None
 
     def result_never_sent(self) -> str | None:
-        """What it returns by its annotation, if that can't be sent; asked while the module is still being run."""
+        """Return the name of the annotated return type if it can never be sent, and otherwise None.
+
+        This method caches nothing, so it is safe to call while the function's module is still being imported.
+        """
         module = getattr(inspect.unwrap(self._function), "__module__", None)
         return never_data(inspect.signature(self._function).return_annotation, Scope(module))
 
     def hints(self) -> dict[str, tuple[Any, Scope]]:
-        """Annotations by the name of the param, and where their names are looked up."""
+        """Return each parameter's annotation and the scope in which to evaluate it, by parameter name."""
         scope = scope_of(self._function)
         return {} if self._takes_dict else {it.name: (it.annotation, scope) for it in self._parameters}
 
     def described(self) -> dict[str, tuple[str, str | None]]:
-        """Name of each param -> its annotation and its default, as texts for people; None: it has to be given."""
+        """Return each parameter's annotation and default as display text. The default is None if it is required."""
         return {
             it.name: (
                 "" if it.annotation is it.empty else inspect.formatannotation(it.annotation),
@@ -97,13 +96,14 @@ class FunctionAdapter:
         }
 
     def dumped(self, task: str, params: dict[str, Any]) -> dict[str, Any]:
-        """What is sent of these params; they have been tried, so whoever gets them can read them.
+        """Convert arguments to plain data, and check that a worker can convert them back.
 
         Args:
-            task: what errors call it.
+            task: The name of the task, for error messages.
+            params: The arguments, by name.
 
         Raises:
-            ParamsInvalid: one does not fit its annotation.
+            ParamsInvalid: An argument does not match its annotation.
         """
         self.read()
         if self.is_plain:
@@ -116,34 +116,36 @@ class FunctionAdapter:
         return plain
 
     def loaded(self, params: dict[str, Any]) -> dict[str, Any]:
-        """What the function is given.
+        """Convert received arguments to the types that the function expects.
 
         Raises:
-            ParamsUnfit: one does not fit its annotation: their sender had another one, or none.
+            ParamsUnfit: An argument does not match its annotation, because the sender had a different one or none.
         """
         return self._made(params, loaded)
 
     def result_dumped(self, value: Any) -> Any:
-        """What is sent of a result."""
+        """Convert a result to plain data. A result that does not match its annotation is returned unchanged."""
         try:
             return dumped(self._result, value, "")
         except Misfit:
             return value
 
     def result_loader(self) -> Callable[[Any], Any] | None:
-        """Makes a result of what was sent of it; None: it is that."""
+        """Return a function that converts a received result to its annotated type, or None if none is needed."""
         self.read()
         return None if self._result is None else self._result_loaded
 
     def _result_loaded(self, value: Any) -> Any:
-        """Raises:
-        ParamsInvalid: it does not fit the annotation: another version of the task has returned it.
+        """Convert a received result to its annotated type.
+
+        Raises:
+            ParamsInvalid: The result does not match the annotation, as when another version of the task returned it.
         """
         try:
             return loaded(self._result, value, "")
         except Misfit as misfit:
             why = misfit.told("result")
-            raise ParamsInvalid(f"{why} (`await node.result(job.id)` gives what was sent)") from None
+            raise ParamsInvalid(f"{why} (`await node.result(job.id)` returns the unconverted result)") from None
 
     def _made(self, params: dict[str, Any], work: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
         named, made, name = self._named or {}, params.copy(), ""
@@ -153,22 +155,23 @@ class FunctionAdapter:
             for name, value in params.items():
                 made[name] = work(named.get(name, self._others), value, f"[{name!r}]")
         except Misfit as misfit:
+            # A model's own validation may put the value into its message, so omit the message entirely.
             if name in self.sensitive or (self._all is not None and self.sensitive):
-                raise ParamsUnfit(f"params[{name!r}] does not fit its annotation") from None
+                raise ParamsUnfit(f"params[{name!r}] does not match its annotation") from None
             raise ParamsUnfit(misfit.told("params")) from None
         return made
 
 
 def scope_of(function: Callable[..., Any]) -> Scope:
-    """Where the names in a function's annotations are looked up."""
+    """Return the scope in which to evaluate a function's annotations."""
     written: Any = function
     while isinstance(written, partial):
-        written = written.func  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]  # of any function
+        written = written.func  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]  # any function
     return Scope(getattr(written, "__module__", None))
 
 
 def _adapter_of(parameter: Parameter, scope: Scope) -> Adapter | None:
-    """Of a parameter. A default of None makes None one of its values, whatever the annotation says."""
+    """Return the adapter for a parameter. A default of None allows None, whatever the annotation says."""
     adapter = None if parameter.annotation is Parameter.empty else adapter_of(parameter.annotation, scope)
     if parameter.kind is Parameter.VAR_POSITIONAL:
         return list_of(adapter)

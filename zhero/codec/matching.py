@@ -1,6 +1,6 @@
-"""What the engine asks about the params of a job, which it knows as bytes.
+"""Inspection of encoded job arguments on behalf of the engine, which treats them as opaque bytes.
 
-Are they those that somebody has named, and are they the same as those of another job?
+The engine needs this to match pauses, to apply per-argument limits, and to detect duplicate jobs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .values import decode, encode
 
 
 def matches(params: bytes, where: bytes) -> bool:
-    """Whether a job has all of these params, with these values; both encoded. What can't be read matches nothing."""
+    """Return whether the encoded arguments contain every name and value in `where`. Invalid data never matches."""
     wanted = _wanted(where)
     try:
         given: Any = decode(params)
@@ -37,7 +37,7 @@ def _wanted(where: bytes) -> dict[str, Any]:
 
 
 def read_param(params: bytes, name: str) -> bytes | None:
-    """The encoded value of one of the params of a job; None: it is not among them, or can't be read."""
+    """Return the encoded value of one argument, or None if it is absent or cannot be decoded."""
     try:
         given: Any = decode(params)
         if not isinstance(given, dict):
@@ -49,15 +49,15 @@ def read_param(params: bytes, name: str) -> bytes | None:
 
 
 def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
-    """A hash that is the same for jobs that count as one: of the task, and of the params that the rule compares.
+    """Return the deduplication key of a job: a hash of the task name and the arguments that the rule compares.
 
-    Params that a call has left out have their defaults. The order of keys makes no difference, nor whether a whole
-    number is an int or a float.
+    Omitted arguments take their default values. The order of dict keys does not matter, and a whole number has the same
+    hash as an int and as a float.
     """
     try:
         given: Any = {**_wanted(rule.defaults), **decode(params)}
         compared = encode([_in_order(given.get(name)) for name in rule.by] if rule.by else _in_order(given), "params")
-    except (ParamsInvalid, TypeError, RecursionError):  # no table, which no task takes, or hundreds of levels of lists
+    except (ParamsInvalid, TypeError, RecursionError):  # The arguments are not a dict, or are nested too deeply.
         compared = params
     hashed = blake2b(task.encode("utf-8", "surrogatepass"), digest_size=16)
     hashed.update("\0".join(("", *rule.by, "")).encode("utf-8", "surrogatepass"))
@@ -71,7 +71,7 @@ _IN_ORDER = frozenset((int, str, bytes, bool, type(None)))
 def _in_order(value: Any) -> Any:
     if type(value) in _IN_ORDER:
         return value
-    same: Any = value  # checkers know less of it once it was looked at
+    same: Any = value  # Prevent type checkers from narrowing the value.
     if isinstance(value, dict):
         return _table_in_order(same)
     if isinstance(value, list | tuple):

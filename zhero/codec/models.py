@@ -1,9 +1,9 @@
-"""Classes that consist of fields: dataclasses, those of attrs and msgspec, and pydantic models.
+"""Adapters for dataclasses, attrs classes, msgspec structs and pydantic models.
 
-The first three are sent as a dict of what their constructor takes, and built by it again: defaults fill in what a
-sender of another version did not know, and a field that is missing or unknown is named. Pydantic's validate themselves.
+The first three are sent as a dict of their constructor's arguments, and rebuilt by calling the constructor. Defaults
+fill in fields that a sender with another version did not know. Pydantic does its own conversion and validation.
 
-Nothing is imported here: where an application has a model its library is there, and where it has none it isn't needed.
+This module imports none of these libraries: an application that uses one has already imported it.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from ..spelling import nearest
 from .adapter import Adapter, Misfit, dumped, loaded, named
 from .values import supported_type
 
-_type_of: Callable[[object], type[object]] = type  # so that checkers know what `type` of an `Any` is
+_type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 
 _MISTAKES_SHOWN = 3
-"""Of those that pydantic finds, so many are told."""
+"""The maximum number of pydantic validation errors in one message."""
 
 
 def is_record(kind: type[Any]) -> bool:
-    """Whether it is built of fields by its constructor."""
+    """Return whether a class is a dataclass, an attrs class or a msgspec struct."""
     return dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__") or hasattr(kind, "__struct_fields__")
 
 
 def _attributes_of(kind: type[Any]) -> dict[str, str]:
-    """What the constructor takes -> the attribute that holds it."""
+    """Map each constructor parameter of a record class to the attribute that stores it."""
     if hasattr(kind, "__attrs_attrs__"):
         return {getattr(it, "alias", None) or it.name.lstrip("_"): it.name for it in kind.__attrs_attrs__ if it.init}
     if hasattr(kind, "__struct_fields__"):
@@ -42,18 +42,20 @@ def _attributes_of(kind: type[Any]) -> dict[str, str]:
 
 
 def arrives_as(value: object, other: str) -> str:
-    """What is wrong where plain data does not tell two types apart."""
+    """Return the error message for a value whose plain data would be rebuilt as a different type."""
     return (
         f"this {named(value)} would arrive as a {other}: annotate it with {named(value)}; "
-        f"if it is one type of a union, give each a field of its own, such as kind: Literal['{named(value).lower()}']"
+        f"in a union, give each type a distinguishing field, such as kind: Literal['{named(value).lower()}']"
     )
 
 
 class RecordAdapter:
-    """Of a dataclass, or of a class of attrs or msgspec.
+    """The adapter for a dataclass, an attrs class or a msgspec struct.
 
     Args:
-        find_parts: attribute -> its adapter; called at the first use, as a class may hold itself.
+        model: The class.
+        find_field_adapters: A function that returns the adapter of each field. It is called on first use, because the
+            class may be recursive.
     """
 
     def __init__(self, kind: type[Any], find_parts: Callable[[], dict[str, Adapter]]) -> None:
@@ -63,7 +65,7 @@ class RecordAdapter:
         self._attributes = _attributes_of(kind)
         takes = list(inspect.signature(kind).parameters.values())
         self._required = [it.name for it in takes if it.default is it.empty and it.kind is not it.VAR_KEYWORD]
-        self._or_none = {it.name for it in takes if it.default is None}  # whatever their annotation says
+        self._or_none = {it.name for it in takes if it.default is None}  # These accept None whatever their annotation.
 
     def owns(self, value: object) -> bool:
         return isinstance(value, self._kind)
@@ -75,7 +77,7 @@ class RecordAdapter:
         unheld = next((name for name in self._required if name not in self._attributes), None)
         if unheld is not None:
             raise Misfit(
-                f"a {named(value)} can't be built again: it does not keep {unheld!r}, which its constructor needs"
+                f"a {named(value)} cannot be rebuilt: it does not store {unheld!r}, which its constructor needs"
             )
         return {name: self._part(dumped, name, getattr(value, held)) for name, held in self._attributes.items()}
 
@@ -84,7 +86,7 @@ class RecordAdapter:
             return value
         name = self._kind.__name__
         if not isinstance(value, Mapping):
-            raise Misfit(f"give a {name}, or a dict of its fields, not a {named(value)}")
+            raise Misfit(f"expected a {name} or a dict of its fields, got {named(value)}")
         given = cast("Mapping[str, object]", value)
         for key in given:
             if key not in self._attributes:
@@ -96,8 +98,8 @@ class RecordAdapter:
         fields = {key: self._part(loaded, key, one) for key, one in given.items()}
         try:
             return self._kind(**fields)
-        except Exception as error:  # its own checks
-            raise Misfit(f"{name} refuses these fields: {type(error).__name__}: {error}") from error
+        except Exception as error:  # The class's own validation may raise anything.
+            raise Misfit(f"{name} rejected these fields: {type(error).__name__}: {error}") from error
 
     def _part(self, work: Callable[[Adapter | None, Any, str], Any], name: str, value: Any) -> Any:
         if self._parts is None:
@@ -111,7 +113,7 @@ class RecordAdapter:
 
 
 def has_pydantic(hint: Any) -> bool:
-    """Whether a model of pydantic's is in an annotation."""
+    """Return whether an annotation contains a pydantic model."""
     if "pydantic" not in sys.modules:
         return False
     if isinstance(hint, type) and hasattr(hint, "__pydantic_validator__"):
@@ -120,7 +122,7 @@ def has_pydantic(hint: Any) -> bool:
 
 
 def pydantic_adapter(hint: Any) -> Adapter:
-    """Of an annotation with a model of pydantic's in it."""
+    """Return the adapter for an annotation that contains a pydantic model."""
     return _PydanticAdapter(hint)
 
 
@@ -128,13 +130,13 @@ class _PydanticAdapter:
     def __init__(self, hint: Any) -> None:
         self._pydantic = sys.modules["pydantic"]
         self._adapter = self._pydantic.TypeAdapter(hint)
-        # Fields are sent by name; aliases are for those who give plain data. Before version 2.11 only one is possible.
+        # Fields are sent by name, but callers may pass plain data by alias. Before 2.11, pydantic cannot accept both.
         takes_names = "by_name" in inspect.signature(self._adapter.validate_python).parameters
         self._reading = {"by_name": True, "by_alias": True} if takes_names else {}
         self._writing = {"by_alias": not takes_names}
 
     def owns(self, value: object) -> bool:
-        return value is not None  # unions are pydantic's own, but for what a default of None adds
+        return value is not None  # Pydantic handles all unions except the one that a default of None adds.
 
     def dump(self, value: Any) -> Any:
         value = self.load(value)
@@ -155,7 +157,7 @@ class _PydanticAdapter:
 
 
 def _plain(value: Any) -> Any:
-    """What pydantic has left as it was, as plain data: it reads all of that again."""
+    """Convert the objects that remain in pydantic's output to plain data that pydantic can parse again."""
     if isinstance(value, Enum):
         return _plain(value.value)
     if isinstance(value, dict):
@@ -171,7 +173,10 @@ def _plain(value: Any) -> Any:
 
 
 def _other_type(sent: Any, received: Any) -> str:
-    """Where one model would arrive as another, as it derives from it or has the same fields; empty: nowhere."""
+    """Return an error message if a round trip changed the class of a model, and otherwise "".
+
+    That happens to a subclass of the annotated model, and to union alternatives with the same fields.
+    """
     if hasattr(_type_of(sent), "__pydantic_validator__") and _type_of(sent) is not _type_of(received):
         return arrives_as(sent, named(received))
     if isinstance(sent, Mapping) and isinstance(received, Mapping):

@@ -1,29 +1,23 @@
-"""Values <-> what msgpack takes, by their type hints: the forms of all that is said (`wire`) and kept (`journal`).
+"""Encodings for wire messages and journal records, compiled from the type hints of their dataclasses.
 
-A record (a dataclass: a message, call, answer, `Member`, ...) is the array of its fields in order. Where one of
-several may stand (`Message`, `Call`, `Answer`, `Entry`) the number of its kind comes first; all are in `kinds`.
+A *record* is a dataclass, encoded as an array of its fields in order. Where several record types are allowed, as in
+`Message` or `Entry`, the id from `TYPE_IDS` comes first.
 
-| type        | as            | type               | as                               |
-|-------------|---------------|--------------------|----------------------------------|
-| int         | int, 64 bits  | JobId              | bin of 16 bytes, big-endian      |
-| bool        | bool          | NodeId             | bin of 16 bytes                  |
-| str, bytes  | str, bin      | Enum, Literal      | its value                        |
-| X or None   | X or nil      | list               | array; three others are below    |
-| dict        | map           | tuple, also named  | array; its length is fixed       |
-|             |               | tuple[X, ...]      | as a list                        |
+| type          | encoded as        | type              | encoded as                  |
+|---------------|-------------------|-------------------|-----------------------------|
+| int           | 64-bit int        | JobId             | bin of 16 bytes, big-endian |
+| bool          | bool              | NodeId            | bin of 16 bytes             |
+| str, bytes    | str, bin          | Enum, Literal     | its value                   |
+| X or None     | X or nil          | list              | array, except as below      |
+| dict          | map               | tuple, NamedTuple | array of fixed length       |
+| tuple[X, ...] | like a list       |                   |                             |
 
-Lists that grow with the number of jobs have forms of their own, which `encodings` tells of: a `list[JobId]` is written
-as ids, a list of tuples or records that begin with a JobId as a table, one of other frozen records with repeats.
+Three kinds of list use the compact forms from `encodings`: `list[JobId]` uses `ids`, a list of tuples or records that
+begin with a JobId uses `table`, and a list of other frozen records uses `repeats`.
 
-Nobody writes this per message: the hints of the dataclasses are compiled into closures, each kind's when one is first
-met: all of them take longer than all the rest of a start, and a process meets few. To add a message: write the
-dataclass, name it in its union, give it the next free number in `KINDS`.
-
-Growing without a new version: a field may be added at the end of a record if it has a default, and so a column. Fields
-that the decoder does not know, at the end, are ignored; fields at its end that were not sent take their defaults. Any
-other change is a new version.
-
-Whatever the bytes, decoding raises nothing but a `WireError`: types, lengths, numbers and values are all checked.
+To add a message, write its dataclass, add it to its union, and give it the next free id in `TYPE_IDS`. You can add a
+field with a default at the end of a record without a new protocol version: decoders ignore extra trailing fields and
+use defaults for missing ones. Any other change requires a new version.
 """
 
 from __future__ import annotations
@@ -46,14 +40,14 @@ from .type_ids import KINDS
 
 _PLAIN = (int, bool, str, bytes)
 _BUFFER_BYTES = 512
-"""It grows where it has to; msgpack's own is so large that the system is asked for it."""
+"""The initial size of the packer's buffer. msgpack's default is so large that allocating it needs a system call."""
 
 
 def form_of(hint: Any, where: str) -> Form:
-    """The form of a type hint; `where`: what errors call the place.
+    """Return the encoding for a type hint. `where` names the field in error messages.
 
     Raises:
-        Bug: it has none.
+        Bug: The type has no encoding.
     """
     origin, args = get_origin(hint), get_args(hint)
     if hint in _PLAIN:
@@ -84,11 +78,11 @@ def form_of(hint: Any, where: str) -> Form:
     if hasattr(hint, "_fields"):
         forms = [form_of(its, f"{where}.{name}") for name, its in _hints_of(hint).items()]
         return encodings.remembering(encodings.tuple_of(forms, where, hint))
-    raise Bug(f"{where}: {hint} has no form on the wire")
+    raise Bug(f"{where}: {hint} has no wire encoding")
 
 
 def packed(row: Any) -> bytes:
-    """What a form has made, as bytes; text that is no valid Unicode gets escapes."""
+    """Serialize the output of an encoding with msgpack. Invalid Unicode in strings is escaped."""
     try:
         return Packer(buf_size=_BUFFER_BYTES).pack(row)
     except UnicodeEncodeError:
@@ -96,9 +90,9 @@ def packed(row: Any) -> bytes:
 
 
 def packer(hint: Any, where: str) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
-    """Values of one type as bytes, and back: the same forms for what is kept as for what is said.
+    """Return functions that convert values of one type to bytes and back, in the same format as on the wire.
 
-    The second raises `WireInvalid` where the bytes are no such value.
+    The decoding function raises `WireInvalid` for invalid input.
     """
 
     @cache
@@ -112,15 +106,16 @@ def packer(hint: Any, where: str) -> tuple[Callable[[Any], bytes], Callable[[byt
     def unpack(data: bytes) -> Any:
         try:
             raw = unpackb(data)
-        except Exception as error:  # whatever bytes may cause
-            raise WireInvalid(f"{where}: no msgpack: {error or type(error).__name__}") from error
+        except Exception as error:  # Arbitrary bytes can raise many kinds of error.
+            raise WireInvalid(f"{where}: invalid msgpack: {error or type(error).__name__}") from error
         return form().unpack(raw)
 
     return pack, unpack
 
 
 def _is_record(hint: Any) -> bool:
-    return isinstance(hint, type) and "__dataclass_fields__" in vars(hint)  # `is_dataclass` would have them made
+    # `is_dataclass` would force a lazy dataclass to be built.
+    return isinstance(hint, type) and "__dataclass_fields__" in vars(hint)
 
 
 @cache
@@ -130,7 +125,7 @@ def _evaluated(module: str, text: str) -> Any:
 
 @cache
 def _hints_of(kind: Any) -> dict[str, Any]:
-    """Field -> its type. Hints are text, and the same in many records: `get_type_hints` would compile each anew."""
+    """Return the type of each field. Many records share a hint, which `get_type_hints` would evaluate each time."""
     if not _is_record(kind):
         return get_type_hints(kind)
     return {name: _evaluated(kind.__module__, text) for name, text in kind.__annotations__.items()}
@@ -138,16 +133,16 @@ def _hints_of(kind: Any) -> dict[str, Any]:
 
 def _compile_record(kind: Any) -> Form:
     form = encodings.record(kind, [form_of(its, f"{kind.__name__}.{name}") for name, its in _hints_of(kind).items()])
-    if kind is Header:  # no part of it can change, and it comes with each job
+    if kind is Header:  # A header is immutable, and is sent with every job.
         return encodings.remembering(form)
     return _outcome(form) if kind is Outcome else form
 
 
 def _outcome(form: Form) -> Form:
-    """The same form, where a success takes one call: each job that returns something has an outcome of its own."""
+    """Add a fast path for successes to the encoding of `Outcome`, as every job with a result has its own outcome."""
     pack_any, unpack_any, status, nothing = form.pack, form.unpack, SUCCEEDED.status, SUCCEEDED.result
     assert pack_any is not None
-    assert Outcome.__match_args__ == ("status", "result", "failure")  # another field has to be written below
+    assert Outcome.__match_args__ == ("status", "result", "failure")  # A new field must be added below.
     word, *_ = pack_any(SUCCEEDED)
 
     def pack(value: Outcome) -> Any:
@@ -164,14 +159,14 @@ def _outcome(form: Form) -> Form:
 
 
 _record: Callable[[Any], Form] = cache(_compile_record)
-"""A dataclass: the array of its fields."""
+"""The encoding of a record type, compiled on first use. Compiling all types would more than double startup time."""
 
 
 def _kinds(kinds: tuple[type, ...], where: str) -> Form:
-    """A list of records of several kinds."""
+    """Return the encoding of a list of mixed record types."""
     for kind in kinds:
         if kind not in KINDS:
-            raise Bug(f"{kind.__name__} has no number in KINDS")
+            raise Bug(f"{kind.__name__} has no id in TYPE_IDS")
     return encodings.kinds({kind: KINDS[kind] for kind in kinds}, _record, where)
 
 

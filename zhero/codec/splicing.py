@@ -1,6 +1,7 @@
-"""Puts encoded values into others without decoding them: what a step of a flow returns becomes a param of the next one.
+"""Insertion of encoded values into other encoded values, without decoding them.
 
-Lists and params begin with how many there are (msgpack's array and map); their elements follow, one after the other.
+Workflows use this to pass the result of one step as an argument of the next. It works because a msgpack array or map is
+a header with a count, followed by its encoded elements.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ def _list_of(values: Sequence[bytes]) -> bytes:
 
 
 def _header(kind: str, count: int) -> bytes:
-    """How a list or a table with so many elements begins."""
-    packer: Any = Packer()  # checkers know nothing of these methods
+    """Return the msgpack header of an "array" or "map" with the given number of elements."""
+    packer: Any = Packer()  # Type checkers do not know the header methods.
     made: bytes = getattr(packer, f"pack_{kind}_header")(count)
     return made
 
 
 def _filled(params: bytes, given: Sequence[tuple[str, bytes]]) -> bytes:
-    """The params with these in place of what they have under the same names."""
+    """Add encoded values to encoded arguments, replacing arguments of the same name."""
     table = cast("dict[str, Any]", decode(params))
     names = dict(given)
     if not names.keys().isdisjoint(table):
@@ -38,7 +39,7 @@ def _filled(params: bytes, given: Sequence[tuple[str, bytes]]) -> bytes:
 
 
 def _elements(value: bytes) -> list[bytes] | None:
-    """Those of a list, tuple or set; None: it is none."""
+    """Split an encoded list, tuple or set into its encoded elements. Return None for any other value."""
     try:
         several: Any = decode(value)
         is_list = isinstance(several, list | tuple | set | frozenset)
@@ -48,4 +49,4 @@ def _elements(value: bytes) -> list[bytes] | None:
 
 
 VALUES = Values(_filled, _list_of, _elements)
-"""How the engine splices values."""
+"""The splicing operations that the engine uses for workflows."""

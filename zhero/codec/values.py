@@ -1,39 +1,29 @@
-"""Params and results <-> bytes: what a task receives equals what was passed, or the caller is told at once.
+"""Encoding of task arguments and results as msgpack.
 
-A value is encoded once, where it is enqueued or returned, and decoded once, where it is used; in between it is bytes.
-A task that runs inline gets the same round-tripped copy, so inline and queued runs can't differ. The bytes are
-msgpack, and what msgpack would change on the way (tuples into lists, sets, dates, integers beyond 64 bits) has a
-code of its own.
+A decoded value is always equal (`==`) to the original. A subclass of a supported type is sent as its base type: for
+example, a `StrEnum` member as a string. Any other value is rejected with the path to it, and is never converted to
+something similar. Two references to one object become two equal objects.
 
-What is received is equal (`==`) to what was sent. So a value whose type derives from one of those below travels as that
-one: a `FakeDatetime` of freezegun as a `datetime`, a member of a `StrEnum` as its text. Anything else is refused with
-the path to it, never turned into something alike.
+A value is encoded once, where it is enqueued or returned, and decoded once, where it is used. A task that runs inline
+gets a round-tripped copy too, so inline and queued runs behave the same.
+
+Types that msgpack would change or reject use extension codes:
 
 | code | type               | payload                                                                  |
 |------|--------------------|--------------------------------------------------------------------------|
 | 1    | int beyond 64 bits | two's complement, big-endian                                             |
 | 2    | tuple              | array of its elements                                                    |
-| 3, 4 | set, frozenset     | array of its elements, ordered by their bytes: equal sets are equal bytes |
-| 5, 7 | datetime, time     | array: ISO text, fold, offset in us or nil, zone key or nil, name or nil  |
+| 3, 4 | set, frozenset     | array of its elements sorted by encoding, so equal sets have equal bytes |
+| 5, 7 | datetime, time     | array: ISO text, fold, offset in us or nil, zone key or nil, name or nil |
 | 6    | date               | ISO text                                                                 |
 | 8    | timedelta          | array: days, seconds, microseconds                                       |
 | 9    | Decimal            | its text                                                                 |
 | 10   | UUID               | its 16 bytes                                                             |
-| -1   | datetime in UTC    | msgpack's own timestamp: read, never written                             |
+| -1   | datetime in UTC    | msgpack's own timestamp; read but never written                          |
 
-A zone travels as its key (`zones`) together with the offset of that moment. Where the key is unknown or has other
-rules, the moment stays right and the zone becomes that fixed offset. Two references to one object become two equal
-objects.
-
-Bounds: lists and dicts nest `LEVELS_MAX` deep (msgpack's own stack), tuples and sets `NESTED_MAX` deep in one
-another, because each of those costs a packer of its own and its C stack. Decoding preallocates at most 10,000 places
-a level (msgpack since 1.2.4), so hostile bytes can't ask for more than those levels hold. Numbers, and what is made of
-them, have hashes that anybody can work out: keys that all have one and the same would make a dict quadratic, so there
-are `SAME_HASH_MAX` of them at most. Texts and bytes have hashes that nobody knows; and of plain numbers alone, 64 bits
-long, no more than some 200 can share one, so only where there are others is it looked.
-
-Cost: 0.5 us to encode a small dict, 0.5 us to decode it. The happy path is one call into C; the path to a culprit is
-looked for only after a failure. A fresh packer per call costs 0.1 us and makes threads and nesting no concern.
+A small dict takes about 0.5 us to encode or decode. The common case is one call into C, and the search for an
+unsupported value runs only after a failure. Each call creates a packer, which costs 0.1 us and makes the functions
+thread-safe and reentrant.
 """
 
 from __future__ import annotations
@@ -55,25 +45,35 @@ from ..errors import ParamsInvalid
 from .zones import in_database, key_of
 
 LEVELS_MAX = 1024
-"""Levels of lists and dicts."""
+"""The maximum nesting depth of lists and dicts, which is msgpack's own limit.
+
+Since version 1.2.4, msgpack preallocates at most 10,000 elements per level, so this also bounds what hostile input can
+allocate.
+"""
 NESTED_MAX = 8
-"""Tuples and sets in one another; with `LEVELS_MAX` lists in each, they take 3 MiB of C stack."""
+"""The maximum nesting depth of tuples and sets.
+
+Each level needs its own packer. With lists of the maximum depth inside each level, they use 3 MiB of C stack.
+"""
 
 SAME_HASH_MAX = 100
-"""Keys of a dict, or elements of a set, that have the same hash."""
+"""The maximum number of dict keys or set elements that may share one hash.
 
-_SMALL_BYTES = 4_096  # at most some hundred keys, so nobody needs to look at their hashes
+The hashes of numbers are predictable, so hostile keys could make building a dict take quadratic time.
+"""
+
+_SMALL_BYTES = 4_096  # Too few keys fit in this size to need a hash check.
 _PATH_MAX_STEPS = 12
 _PATH_MAX_LENGTH = 200
 _KEY_MAX_LENGTH = 40
-_BUFFER_BYTES = 512  # to begin with; it grows
+_BUFFER_BYTES = 512  # The initial size; the buffer grows.
 _MICROSECOND = timedelta(microseconds=1)
 
-_INT_MIN, _INT_MAX = -(2**63), 2**64 - 1  # what msgpack has a type for
+_INT_MIN, _INT_MAX = -(2**63), 2**64 - 1  # The range of msgpack's own integers.
 
 _INT, _TUPLE, _SET, _FROZENSET, _DATETIME, _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID = range(1, 11)
 
-_type_of: Callable[[object], type[object]] = type  # so that checkers know what `type` of an `Any` is
+_type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 _values_of: Callable[[Any], Iterable[object]] = dict[object, object].values
 
 _PLAIN = frozenset(
@@ -82,43 +82,44 @@ _PLAIN = frozenset(
 _HASHED = frozenset((dict, set, frozenset))
 _SUPPORTED = (
     "None, bool, int, float, str, bytes, list, tuple, dict, set, frozenset, "
-    "datetime, date, time, timedelta, Decimal and UUID; and where a task is annotated with them models, enums and paths"
+    "datetime, date, time, timedelta, Decimal and UUID, and also models, enums and paths if the task's annotations "
+    "name them"
 )
 
 
 def encode(value: object, name: str) -> bytes:
-    """The bytes of a value.
+    """Encode a value.
 
     Args:
-        value: what a task is to receive, or has returned.
-        name: what errors call it, such as "params".
+        value: The arguments or the result of a job.
+        name: The name of the value in error messages, such as "params".
 
     Raises:
-        ParamsInvalid: it holds what can't be sent; the message names the path to it.
+        ParamsInvalid: The value contains something that cannot be sent. The message gives the path to it.
     """
     try:
         data: bytes = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
-    except Exception as error:  # a foreign tzinfo may raise anything
+    except Exception as error:  # A third-party tzinfo may raise anything.
         why = _explain(value, name)
-        if why:  # says all; what lies below is up to a thousand frames of the packer
+        if why:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
             raise ParamsInvalid(why) from None
-        raise ParamsInvalid(f"{name} can't be sent: {error}") from error
+        raise ParamsInvalid(f"{name} cannot be sent: {error}") from error
     if data.translate(None, _STRANGE) != data and not _is_supported(value):
         raise ParamsInvalid(_explain(value, name))
     return data
 
 
 def encode_all(values: Iterable[object], name: str) -> list[bytes]:
-    """The bytes of each; with one packer, whose making costs as much as a small value.
+    """Encode several values with one packer. Creating a packer costs as much as encoding a small value.
 
     Raises:
-        ParamsInvalid: as `encode`, for the first that can't be sent.
+        ParamsInvalid: One of the values cannot be sent.
     """
     given = [*values]
     pack: Callable[[object], bytes] = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack
     try:
         encoded = [*map(pack, given)]
-    except Exception:  # which one it was, and why, is found below
+    except Exception:  # The slow path below finds the value and the reason.
         pass
     else:
         pairs = () if _are_flat(given) else zip(given, encoded, strict=True)
@@ -128,21 +129,23 @@ def encode_all(values: Iterable[object], name: str) -> list[bytes]:
 
 
 def decode(data: bytes) -> Any:
-    """The value behind `encode`.
+    """Decode a value that `encode` produced.
 
     Raises:
-        ParamsInvalid: the bytes are not what `encode` makes.
+        ParamsInvalid: The bytes are not a valid encoding.
     """
     try:
-        if len(data) <= _SMALL_BYTES:  # nearly all, and each job has two
+        if len(data) <= _SMALL_BYTES:  # The common case, twice for every job.
             return unpackb(data, ext_hook=_UNPACK[0], strict_map_key=False, timestamp=3)
         return _decoded(data, 0)
-    except Exception as error:  # whatever bytes may cause: too short, no text, no date, an unhashable key
-        raise ParamsInvalid(f"these bytes are no encoded value: {error or type(error).__name__}") from error
+    except Exception as error:  # Arbitrary bytes can raise many kinds of error.
+        raise ParamsInvalid(f"the bytes are not a valid encoded value: {error or type(error).__name__}") from error
 
 
 def _decoded(data: bytes, nested: int) -> Any:
     hook = _UNPACK[nested]
+    # Only extension types need a hash check. String and bytes hashes are randomized, and at most about 200 plain 64-bit
+    # numbers can share a hash.
     if len(data) <= _SMALL_BYTES or len(data.translate(None, _EXTENDED)) == len(data):
         return unpackb(data, ext_hook=hook, strict_map_key=False, timestamp=3)
     return unpackb(data, ext_hook=hook, strict_map_key=False, timestamp=3, object_pairs_hook=_dict_of)
@@ -158,7 +161,7 @@ def _check_hashes(keys: Collection[Any]) -> None:
         raise ValueError(f"more than {SAME_HASH_MAX} keys or elements have the same hash")
 
 
-# --- to bytes -----------------------------------------------------------------------------------------------------
+# --- encoding ---------------------------------------------------------------------------------------------------------
 
 
 def _pack_moment(value: datetime | time) -> bytes:
@@ -196,19 +199,19 @@ def _based_moment(base: type[datetime], value: datetime) -> datetime:
     date_and_time = (value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond)
     made = base(*date_and_time, value.tzinfo, fold=value.fold)
     if made != value:
-        raise ValueError("it is more exact than a datetime")
+        raise ValueError("it has sub-microsecond precision, which datetime cannot store")
     return made
 
 
 def _based_timedelta(base: type[timedelta], value: timedelta) -> timedelta:
     made = base(value.days, value.seconds, value.microseconds)
     if made != value:
-        raise ValueError("it is more exact than a timedelta")
+        raise ValueError("it has sub-microsecond precision, which timedelta cannot store")
     return made
 
 
-# The types stand in a table, and their makers are told them, because a library that freezes time puts its own types in
-# the place of `datetime` and `date` in every module.
+# The converters receive the type as an argument, because libraries that freeze time replace the names `datetime` and
+# `date` in every module.
 _BASED: dict[type, Callable[[Any, Any], Any]] = {
     str: lambda base, value: base.__str__(value),
     int: lambda base, value: base.__int__(value),
@@ -225,40 +228,40 @@ _BASED: dict[type, Callable[[Any, Any], Any]] = {
     Decimal: lambda base, value: base(value),
     UUID: lambda base, value: base(int=value.int),
 }
-"""Supported type -> makes one of what derives from it."""
-_call: Callable[[Any, Any], Any] = call  # pyright: ignore[reportAssignmentType] can't solve it
+"""For each supported type, a function that converts an instance of a subclass to that type."""
+_call: Callable[[Any, Any], Any] = call  # pyright: ignore[reportAssignmentType]  # pyright cannot infer it
 _MADE_BY_PARTS = frozenset((datetime, date, time, timedelta, UUID))
 
 
 def supported_type(kind: type) -> type | None:
-    """The supported type that this is, or derives from."""
+    """Return the supported type that a class is or derives from, or None."""
     if kind in _PLAIN:
         return kind
-    if kind is ExtType:  # a tuple, that the packer would not take for one
+    if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
         return None
     return next((base for base in kind.__mro__ if base in _BASED), None)
 
 
 def _based(value: Any) -> Any:
-    """A value as the supported type that it derives from; itself if it is of one, or there is none."""
+    """Convert an instance of a subclass to its supported base type. Return any other value unchanged."""
     kind = supported_type(_type_of(value))
     return value if kind is None or kind is _type_of(value) else _BASED[kind](kind, value)
 
 
 def as_derived(kind: type, value: Any) -> Any:
-    """A value as a type that derives from its own; itself where that makes no equal one."""
+    """Convert a value to a subclass of its type. Return it unchanged if the result would not be equal."""
     if isinstance(value, kind) or supported_type(kind) is not _type_of(value):
         return value
     make: Callable[[Any, Any], Any] = _BASED[_type_of(value)] if _type_of(value) in _MADE_BY_PARTS else _call
     try:
         made = make(kind, value)
-    except Exception:  # whatever it wants to be made of
+    except Exception:  # The subclass may have a different constructor.
         return value
     return made if made == value else value
 
 
 def _pack_extended(nested: int, value: Any) -> Any:
-    """What msgpack can't keep as it is, as something it can; `nested`: how many tuples and sets it is in."""
+    """Convert a value that msgpack cannot represent exactly. `extension_depth` counts enclosing tuples and sets."""
     kind = _type_of(value)
     plain = _PACK_PLAIN.get(kind)
     if plain is not None:
@@ -271,7 +274,7 @@ def _pack_extended(nested: int, value: Any) -> Any:
             return _pack_extended(nested, based)
         return based
     if nested == NESTED_MAX:
-        raise ValueError("nested too deep")
+        raise ValueError("nested too deeply")
     packer = Packer(default=_PACK[nested + 1], strict_types=True, buf_size=_BUFFER_BYTES)
     if kind is tuple:
         return ExtType(_TUPLE, packer.pack(list(value)))
@@ -282,7 +285,7 @@ _EXTENDED_TYPES = _PACK_PLAIN.keys() | _PACK_NESTED.keys()
 _PACK = [partial(_pack_extended, nested) for nested in range(NESTED_MAX + 1)]
 
 
-# --- from bytes ---------------------------------------------------------------------------------------------------
+# --- decoding ---------------------------------------------------------------------------------------------------------
 
 
 def _unpack_moment(kind: type[datetime] | type[time], payload: bytes) -> datetime | time:
@@ -295,7 +298,7 @@ def _unpack_moment(kind: type[datetime] | type[time], payload: bytes) -> datetim
 
 
 def _in_zone(value: datetime | time, key: str) -> datetime | time:
-    """In that zone, if it is known here and agrees on the offset; else as it is."""
+    """Attach the time zone to a value. Keep its fixed offset if the zone is unknown here or has another offset."""
     try:
         placed = value.replace(tzinfo=in_database(key))
     except (LookupError, ValueError, OSError):
@@ -330,7 +333,7 @@ def _unpack_extended(nested: int, code: int, payload: bytes) -> Any:
     if code not in _UNPACK_NESTED:
         raise ValueError(f"unknown code {code}")
     if nested == NESTED_MAX:
-        raise ValueError("nested too deep")
+        raise ValueError("nested too deeply")
     elements = _decoded(payload, nested + 1)
     if type(elements) is not list:
         raise ValueError(f"code {code} without a list of elements")
@@ -342,17 +345,20 @@ def _unpack_extended(nested: int, code: int, payload: bytes) -> Any:
 _UNPACK = [partial(_unpack_extended, nested) for nested in range(NESTED_MAX + 1)]
 
 
-# --- what can't be sent -------------------------------------------------------------------------------------------
+# --- unsupported values -----------------------------------------------------------------------------------------------
 
 _EXTENDED = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
-"""First bytes of msgpack's ext."""
+"""The first bytes of msgpack's ext types."""
 _STRANGE = bytes(range(0xC4, 0xC7)) + _EXTENDED
-"""First bytes of msgpack's bin and ext. Where none occurs, nothing has slipped through: the packer takes a bytearray
-or memoryview for bytes and lets an `ExtType` of the caller's pass, whatever `strict_types` says."""
+"""The first bytes of msgpack's bin and ext types.
+
+Despite `strict_types`, the packer accepts a bytearray or memoryview as bytes, and lets a caller's `ExtType` pass.
+Output that has none of these bytes cannot contain such a value.
+"""
 
 
 def _are_flat(values: list[Any]) -> bool:
-    """Whether all are dicts of plain values under texts, as most params are. Cost: no call of Python for any."""
+    """Return whether all values are dicts from strings to scalars, as is usual. No Python code runs per item."""
     return (
         {*map(_type_of, values)} == {dict}
         and _PLAIN.issuperset(map(_type_of, chain.from_iterable(map(_values_of, values))))
@@ -361,9 +367,9 @@ def _are_flat(values: list[Any]) -> bool:
 
 
 def _is_supported(value: object) -> bool:
-    """Whether a value that the packer has taken, so is finite, holds only what comes back as it was."""
+    """Return whether a value survives a round trip unchanged. The packer must have accepted it, so it has no cycle."""
     waiting: list[Any] = [value]
-    for one in waiting:  # it grows meanwhile
+    for one in waiting:  # The list grows during the iteration.
         if _type_of(one) in _PLAIN:
             continue
         if _type_of(one) not in _BASED:
@@ -383,7 +389,15 @@ def _is_supported(value: object) -> bool:
 
 @dataclass(slots=True)
 class _Place:
-    """A value on the way down from the root. `levels`, `nested`: as the limits count them."""
+    """A position within a nested value.
+
+    Attributes:
+        value: The object at this position.
+        step: The key or index that leads here from the parent, as display text.
+        parent: The enclosing position, or None at the root.
+        container_depth: The depth that counts against `CONTAINER_MAX_DEPTH`.
+        extension_depth: The depth that counts against `EXTENSION_MAX_DEPTH`.
+    """
 
     value: Any
     step: str
@@ -393,7 +407,7 @@ class _Place:
 
 
 def _explain(value: object, name: str) -> str:
-    """Why a value can't be sent, with the path to the first culprit; empty if none is found."""
+    """Return the path to the first part of a value that cannot be sent and the reason, or "" if there is none."""
     ways: list[Iterator[_Place]] = [iter((_Place(value, name, None, 0, 0),))]
     while ways:
         place = next(ways[-1], None)
@@ -411,7 +425,7 @@ def _fault(place: _Place) -> str:
     value = place.value
     kind = supported_type(_type_of(value))
     if kind is None:
-        return f"a value of type {_type_of(value).__qualname__} can't be sent; supported are {_SUPPORTED}"
+        return f"a value of type {_type_of(value).__qualname__} cannot be sent; the supported types are {_SUPPORTED}"
     if kind in _PLAIN:
         return _fault_of_plain(value)
     above = place.above
@@ -438,9 +452,9 @@ def _fault_of_plain(value: Any) -> str:
     try:
         Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
     except UnicodeEncodeError:
-        return "text with lone surrogates can't be sent"
+        return "text with lone surrogates cannot be sent"
     except Exception as error:
-        return f"this {type(value).__name__} can't be sent: {error}"
+        return f"this {type(value).__name__} cannot be sent: {error}"
     return ""
 
 
@@ -473,7 +487,7 @@ def _path(place: _Place) -> str:
     while above is not None:
         steps.append(above.step)
         above = above.above
-    if len(steps) > _PATH_MAX_STEPS:  # `steps` ends at the root
+    if len(steps) > _PATH_MAX_STEPS:  # `steps` ends at the root.
         steps = ["...", *steps[-_PATH_MAX_STEPS:]]
     text = "".join(reversed(steps))
     return text if len(text) <= _PATH_MAX_LENGTH else text[:_PATH_MAX_LENGTH] + "..."

@@ -1,17 +1,17 @@
-"""Time zones <-> the name by which any process finds the same rules.
+"""Conversion between time zones and their keys in the IANA database.
 
-A moment whose zone has become a fixed offset is still right, but what is added to it no longer is: a day over a change
-of the clock is an hour off. So a zone travels as its key in the IANA database, whichever library made it:
+A datetime with a fixed offset identifies the right instant, but arithmetic across a daylight saving change is an hour
+off. A time zone is therefore sent as its IANA key, whichever library created it:
 
-| zone                                                | its key                          |
-|-----------------------------------------------------|----------------------------------|
-| `ZoneInfo`, and what derives from it (pendulum)     | `key`                            |
-| of pytz                                             | `zone`                           |
-| of dateutil                                         | `key`, or the file it was read from |
-| the local one, as `dateutil.tz.tzlocal()`           | that of this host, if it has the same offsets |
-| one whose offset is the same all year               | none: it travels as that offset  |
+| time zone                                   | key                                           |
+|---------------------------------------------|-----------------------------------------------|
+| `ZoneInfo` and its subclasses (pendulum)    | its `key`                                     |
+| pytz                                        | its `zone`                                    |
+| dateutil                                    | its `key`, or the file that it was read from  |
+| local time, such as `dateutil.tz.tzlocal()` | this host's zone, if the offsets are the same |
+| any zone with one offset all year           | none; only the offset is sent                 |
 
-Any other is refused, as whoever receives it could not know its rules.
+Any other zone is rejected, because the receiver could not know its rules.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _LOCAL = "/etc/localtime"
 
 
 def key_of(value: datetime | time) -> str | None:
-    """The key of a value's zone; None: it has none, or one whose offset says all.
+    """Return the IANA key of a value's time zone, or None if the value is naive or its offset is fixed.
 
     Raises:
-        ValueError: its offset changes, and nobody else could tell when.
+        ValueError: The offset varies, and the zone has no known key.
     """
     zone = value.tzinfo
     if zone is None or type(zone) is timezone:
@@ -42,16 +42,16 @@ def key_of(value: datetime | time) -> str | None:
     local = _local_key()
     if local is not None and _offsets(value.replace(tzinfo=in_database(local))) == offsets:
         return local
-    raise ValueError("the rules of its time zone can't be told; give a ZoneInfo such as ZoneInfo('Europe/Berlin')")
+    raise ValueError("its time zone cannot be identified; use a ZoneInfo such as ZoneInfo('Europe/Berlin')")
 
 
 def in_database(key: str) -> tzinfo:
-    """The zone of that key.
+    """Return the time zone for an IANA key.
 
     Raises:
-        LookupError, ValueError, OSError: it is not known here.
+        LookupError, ValueError, OSError: This host does not know the key.
     """
-    from zoneinfo import ZoneInfo  # here, as most processes never see one
+    from zoneinfo import ZoneInfo  # Imported late: most processes never need it.
 
     return ZoneInfo(key)
 
@@ -70,12 +70,12 @@ def _key_in(path: str) -> str | None:
 
 
 def _offsets(value: datetime) -> list[timedelta | None]:
-    """At the same time of day on the first of each month of its year."""
+    """Return the UTC offsets on the first day of each month of the value's year, at the same time of day."""
     return [value.replace(month=month, day=1).utcoffset() for month in range(1, 13)]
 
 
 def _local_key() -> str | None:
-    """The zone of this host."""
+    """Return the IANA key of this host's time zone, or None if it cannot be determined."""
     named = os.environ.get("TZ", "").removeprefix(":")
     try:
         key = _key_in(named) or named or _key_in(os.path.realpath(_LOCAL)) or Path("/etc/timezone").read_text().strip()
