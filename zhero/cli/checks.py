@@ -146,7 +146,7 @@ class Found:
     Attributes:
         versions: The versions of Python, zhero and its libraries, by name.
         descriptors: The limit on open files, or None if there is none.
-        deployment: The remaining observations, or an error message if the settings are invalid.
+        setup: The remaining observations, or an error message if the settings are invalid.
     """
 
     versions: Mapping[str, str]

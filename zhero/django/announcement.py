@@ -10,7 +10,7 @@ from .contract import task_enqueued
 from .results import from_timestamp, update
 
 WAIT_S = 5.0
-"""How long a job waits at most for the receivers of `task_enqueued`, which may themselves be waiting for the job."""
+"""The maximum time that a job waits for the receivers of `task_enqueued`, which may be waiting for the job."""
 
 _pending: dict[str, Announcement] = {}
 
@@ -35,7 +35,7 @@ class Announcement:
         self.done.set()
 
     def send(self) -> None:
-        """Send the signal, unless that has been done."""
+        """Send the signal, unless it has already been sent."""
         if self._unsent.acquire(blocking=False):
             try:
                 update(self._result, enqueued_at=from_timestamp(self._enqueued_at_s))

@@ -1,4 +1,4 @@
-"""The entry for `INSTALLED_APPS`."""
+"""The Django app configuration, for `"zhero.django"` in `INSTALLED_APPS`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from .contract import AppConfig, request_started
 
 
 class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """Adds `manage.py zhero`, and starts the node at the first request if it was not started at boot."""
+    """The app that adds `manage.py zhero`, and starts the node at the first request if it was not started at boot."""
 
     name = "zhero.django"
     label = "zhero"

@@ -44,9 +44,9 @@ from .results import from_job, from_lost, from_record, mark_refused, new_result,
 T = TypeVar("T")
 
 RESULT_WAIT_S = 5.0
-"""How long to wait for the stored result of a job that has finished."""
+"""The timeout for fetching the stored result of a finished job."""
 LOOKUP_HEAD_START_S = 0.05
-"""How long the search for an unfinished job runs alone, before the search for a stored result joins it."""
+"""The time that the lookup of an unfinished job runs alone, before a lookup of its stored result starts too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,7 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
     The decorator of Django 6.0 does not pass options on. With that version, set them in `OPTIONS["TASKS"]`.
     """
 
-    # hash=False where the value may be a list: tasks must stay hashable.
+    # Tasks must stay hashable, so fields that may hold a list have hash=False.
     description: Any = None
     scope: Any = None
     frequency: Any = None
@@ -96,7 +96,7 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
 
 
 def unknown_task() -> None:
-    """Stands in for the task of a lost job, whose name the cluster does not keep."""
+    """Act as a placeholder for the task of a lost job, whose name the cluster does not keep."""
 
 
 def _checked(task: Any, result: Any) -> Any:
@@ -118,14 +118,20 @@ class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright
 
 
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """`TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {...}}}`.
+    """A backend for Django's task framework that runs tasks on a zhero cluster.
 
-    The options are the arguments of `zhero.Node`, and:
-        enqueue_on_commit: enqueue when the current transaction commits; True, or the alias of a database.
-        TASKS: maps the path of a task to its options, as `zhero.task` takes them.
+    `OPTIONS` accepts the arguments of `zhero.Node`, and two more keys:
+
+    - `enqueue_on_commit`: Enqueue when the current transaction commits. The value is True or a database alias.
+    - `TASKS`: A dict from the dotted path of a task to its options, as `zhero.task` accepts them.
+
+    Example:
+        ```python
+        TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"workers": 4}}}
+        ```
 
     Raises:
-        ImproperlyConfigured: an option is unknown or invalid.
+        ImproperlyConfigured: An option is unknown or invalid.
     """
 
     task_class = Task
@@ -159,7 +165,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Check and register a task. Django calls this when the task is defined.
 
         Raises:
-            InvalidTask: other processes cannot run it, or an option is invalid.
+            InvalidTask: Other processes cannot import the task, or an option is invalid.
         """
         if task.func is not unknown_task:
             self._register(task)
@@ -206,7 +212,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             return None
         return (
             f'TASKS["{self.alias}"]["OPTIONS"]["enqueue_on_commit"]: there is no database {self._database!r}; '
-            "give True or an alias from DATABASES"
+            "use True or an alias from DATABASES"
         )
 
     # --- enqueue --------------------------------------------------------------------------------------------------
@@ -215,8 +221,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Enqueue a task and wait until it is stored. With `enqueue_on_commit`, do so when the transaction commits.
 
         Raises:
-            InvalidTask, TypeError, ParamsInvalid: the task or its arguments are invalid; nothing was enqueued.
-            ZheroError: the cluster refused the job or cannot be reached. After a commit, this is only logged.
+            InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.
+            ZheroError: The cluster refused the job or cannot be reached. After a commit, this is only logged.
             ImproperlyConfigured: `enqueue_on_commit` names no database.
         """
         refuse_on_a_loop("enqueue()", "`await task.aenqueue(...)` here")
@@ -313,8 +319,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Return the current result of a task, whichever process enqueued or ran it.
 
         Raises:
-            TaskResultDoesNotExist: the id is unknown, the result has expired, or the job was cancelled.
-            NotReached: the cluster did not answer.
+            TaskResultDoesNotExist: The id is unknown, the result has expired, or the job was cancelled.
+            NotReached: The cluster did not reply.
         """
         if not _is_on_a_loop():
             return self._wait(lambda: self.aget_result(result_id))
@@ -363,10 +369,10 @@ def _is_task_options(given: Any) -> bool:
 
 
 async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
-    """Return the view of a job that is unfinished or has failed, or else None and what the job returned.
+    """Look up a job. Return `(view, None)` if it is unfinished or has failed, and `(None, result)` if it succeeded.
 
-    The cluster is slow to deny that it has a job while members change or journals are recovered. A stored result does
-    not wait for that answer.
+    While members change or journals are recovered, the cluster is slow to confirm that it does not have a job. A stored
+    result is returned without waiting for that confirmation.
     """
     view = asyncio.ensure_future(hub.job(job_id))
     lookups: list[asyncio.Future[Any]] = [view]
@@ -400,11 +406,11 @@ async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
     answer = await hub.ask(FindJob(job_from_text(job.id) or NO_JOB))
     if isinstance(answer, Listed) and answer.jobs:
         return dict(answer.jobs[0].carried)
-    return None  # it has just finished, or the command line gave it an id of its own
+    return None  # The job has just finished, or it has a caller-supplied id.
 
 
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
-    """Return the record of a finished job; of a broadcast that succeeded everywhere, the record of one member."""
+    """Return the record of a finished job. For a successful broadcast, return the record of one member."""
     if isinstance(returned, Outcomes):
         outcomes: Any = returned  # pyright: ignore[reportUnknownVariableType]
         if not outcomes.ok:
@@ -432,9 +438,12 @@ def start_at_request(**_: object) -> None:
 def get_hub(alias: str = "default") -> Hub:
     """Return the node or client of a backend, to pause tasks, create schedules, cancel jobs and so on.
 
+    Args:
+        alias: The name of the backend in the `TASKS` setting.
+
     Raises:
-        ImproperlyConfigured: the backend is not zhero's.
-        NotReached: this process is a client, and no node is running.
+        ImproperlyConfigured: The backend is not a zhero backend.
+        NotReached: This process is a client, and no node is running.
     """
     backend = task_backends[alias]
     if not isinstance(backend, Backend):

@@ -1,9 +1,10 @@
-"""How a call of a Django task is stored in a job.
+"""Storage of a Django task call in a job.
 
-The params of a job are the task's arguments by name, so options such as `unique` and `sensitive` can refer to them.
+A job's `params` are the task's arguments by name, so options such as `unique` and `sensitive` can refer to them.
 Everything else that Django reports about the call travels in one header.
 
-Release 0.2.0 stored the *wrapped form* instead: the params `args`, `kwargs` and `asked`. Such jobs still run.
+Release 0.2.0 stored the *wrapped form* instead: `params` with the keys `args`, `kwargs` and `asked`. Such jobs still
+run.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Call:
 
 
 class CallHeader(Middleware):
-    """Adds the header for one call to its job."""
+    """Middleware that adds the header for one call to its job."""
 
     def __init__(self, call: Call) -> None:
         fields = [len(call.args), call.backend, call.queue_name, call.priority, call.enqueued_at_s, call.run_after_s]
@@ -66,10 +67,10 @@ def is_wrapped(params: Mapping[str, Any]) -> bool:
 
 
 class Arguments:
-    """Converts between the arguments of one Django task and the params of its jobs.
+    """A converter between the arguments of one Django task and the `params` of its jobs.
 
     Attributes:
-        parameters: those of the task's function, without `context`.
+        parameters: The parameters of the task's function, without `context`.
     """
 
     def __init__(self, task: Any) -> None:
@@ -83,7 +84,7 @@ class Arguments:
         """Name the arguments of a call. Return None if the names are ambiguous, as `args=` beside `*args` is.
 
         Raises:
-            ParamsInvalid: there are too many positional arguments, or an argument is given twice.
+            ParamsInvalid: There are too many positional arguments, or an argument is given twice.
         """
         count, name = len(self._positional), self._task.module_path
         params = {it.name: value for it, value in zip(self._positional, call.args, strict=False)}
@@ -100,7 +101,7 @@ class Arguments:
         return None if is_wrapped(params) else params
 
     def to_call(self, params: Mapping[str, Any], headers: Mapping[str, str], enqueued_at_s: float) -> Call:
-        """Restore the call that a job stands for."""
+        """Rebuild the call from a job's arguments and headers."""
         if is_wrapped(params):
             call = Call.from_wrapped(params)
             return replace(call, run_after_s=json.loads(headers[HEADER])[5]) if HEADER in headers else call

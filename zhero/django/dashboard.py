@@ -1,6 +1,6 @@
-"""The dashboard for those who work on the site: `path("jobs/", include("zhero.django.urls"))`.
+"""Django views for the dashboard: `path("jobs/", include("zhero.django.urls"))`.
 
-Whoever may enter Django's admin (`is_staff`) sees it, and superusers may change something by it.
+Staff users can view the dashboard, and superusers can also use its actions.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .contract import task_backends
 
 View = Callable[..., Any]
 
-# Not in `contract`: they need models, which are not there yet where a project is being set up.
+# These are not in `contract`, because they need models, which are not loaded yet while Django is being set up.
 HttpResponse: Any = import_module("django.http").HttpResponse
 PermissionDenied: Any = import_module("django.core.exceptions").PermissionDenied
 csrf_exempt: Callable[[View], View] = import_module("django.views.decorators.csrf").csrf_exempt
@@ -26,7 +26,7 @@ non_atomic_requests: Callable[[View], View] = import_module("django.db.transacti
 redirect_to_login: Any = import_module("django.contrib.auth.views").redirect_to_login
 
 
-@csrf_exempt  # the site accepts only same-origin JSON, so it needs no CSRF token
+@csrf_exempt  # The dashboard accepts only same-origin JSON, so it needs no CSRF token.
 def dashboard(request: Any, path: str) -> Any:
     """Serve the page and its API to staff."""
     user = request.user
@@ -43,7 +43,7 @@ def monitoring(request: Any, path: str) -> Any:
     return _respond(Site(_hub(), lambda _: False), request, path)
 
 
-vars(monitoring)["login_required"] = False  # what `login_not_required` does; Django before 5.1 lacks the decorator
+vars(monitoring)["login_required"] = False  # The effect of `login_not_required`, which Django before 5.1 lacks.
 
 
 def _respond(site: Site, request: Any, path: str) -> Any:
@@ -55,7 +55,7 @@ def _respond(site: Site, request: Any, path: str) -> Any:
         request.body,
         request.META.get("REMOTE_ADDR", ""),
     )
-    loop = asyncio.new_event_loop()  # not `asyncio.run`, which takes away the loop that the thread may have set
+    loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
     try:
         answer = loop.run_until_complete(site.answer(asked))
     finally:
@@ -64,7 +64,7 @@ def _respond(site: Site, request: Any, path: str) -> Any:
 
 
 def _hub() -> Source:
-    """Where Django's tasks run; else the only node of this process."""
+    """Return the hub of the default task backend, or None to use the only node in this process."""
     backend = task_backends["default"]
     hub: Hub | None = backend.process.hub() if isinstance(backend, Backend) else None
     return hub

@@ -27,14 +27,16 @@ from .calls import Arguments, Call, is_wrapped
 from .execution import run_task
 
 RESULT_TTL_S = 86_400
-"""How long results are kept unless the task sets `result_ttl`."""
+"""The time for which results are kept, unless the task sets `result_ttl`."""
 NAMED_FORM = "(named)"
-"""Suffix of the function name. Jobs prefer nodes with the function they were enqueued for, also under a 0.2.0 primary,
-so this keeps jobs with named params away from 0.2.0 nodes."""
+"""A suffix for the function name that keeps jobs with named arguments away from 0.2.0 nodes.
+
+It works because every primary, including a 0.2.0 one, prefers nodes that have the function a job was enqueued for.
+"""
 
 
 class _Signature(Signature):
-    """Also accepts the wrapped form."""
+    """A signature that also accepts arguments in the wrapped form."""
 
     __slots__ = ()
 
@@ -47,12 +49,12 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
     """The zhero task for one Django task.
 
     Args:
-        origin: the Django task.
-        options: as for `zhero.task`.
-        sender: of Django's signals.
+        origin: The Django task.
+        options: The task's options, as for `zhero.task`.
+        sender: The sender of Django's task signals.
 
     Raises:
-        TaskInvalid: an option is invalid.
+        TaskInvalid: An option is invalid.
     """
 
     def __init__(self, origin: Any, options: Mapping[str, Any], sender: type) -> None:
@@ -86,10 +88,10 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
 
     def params_for(self, call: Call, *, prefer_wrapped: bool) -> Mapping[str, Any]:
-        """Return the params of the job for a call.
+        """Return the job's `params` for a call.
 
         Raises:
-            TypeError: the function does not accept the arguments.
+            TypeError: The function does not accept the arguments.
         """
         needs_names = self._needs_names
         params: Mapping[str, Any] | None
@@ -105,7 +107,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         if params is None and needs_names:
             raise TypeError(
                 f"task {self.name}: a keyword argument has the name of a positional-only or * parameter, so unique, "
-                "sensitive and limits cannot tell them apart: rename the parameter"
+                "sensitive and limits cannot distinguish them: rename the parameter"
             )
         return call.wrapped() if params is None or (prefer_wrapped and not needs_names) else params
 
@@ -143,9 +145,9 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
     except ValueError as error:
         raise TaskInvalid(f"task {path}: {error}") from None
     if fields.get("name", path) != path:
-        LOG.warning("! task %s: name=%r has no effect: a Django task is named by its path", path, fields["name"])
+        LOG.warning("! option ignored task=%s name=%r: a Django task is named by its path", path, fields["name"])
     if fields.get("executor", "auto") not in ("auto", "thread"):
-        LOG.warning("! task %s: executor=%r has no effect: Django tasks run in threads", path, fields["executor"])
+        LOG.warning("! option ignored task=%s executor=%r: Django tasks run in threads", path, fields["executor"])
     if origin.priority:
         fields["priority"] = origin.priority
     # In 0.2.0 options could only name `args` and `kwargs`. Such an option now covers all arguments.

@@ -32,7 +32,7 @@ from .contract import (
 from .results import class_path, errors_of, new_result, note_class, to_record, update
 
 STOP_POLL_S = 0.05
-"""How often an async task is checked for a timeout, a cancellation or the stop of its node."""
+"""The interval at which an async task is checked for a timeout, a cancellation or a node shutdown."""
 
 
 def run_task(

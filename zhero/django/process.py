@@ -42,14 +42,14 @@ CLIENT_OPTIONS = (
 WRAPPED_FORM_VERSIONS = frozenset({"0.1.0", "0.2.0"}) - {__version__}
 """Versions reported by nodes that run only jobs in the wrapped form."""
 VERSION_CHECK_S = 5.0
-"""How long the answer to whether there are such nodes is reused."""
+"""The time for which the result of the check for 0.1.0 and 0.2.0 nodes is cached."""
 
 
 class Process:
     """The tasks of this process, and its node or client.
 
     Raises:
-        TypeError, ConfigError: the options are not valid for a node.
+        TypeError, ConfigError: The options are not valid for a node.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
@@ -118,7 +118,7 @@ class Process:
         """Return the node of this process without starting it.
 
         Args:
-            renew: replace a node that has been stopped.
+            renew: Whether to replace a node that has been stopped.
         """
         hub = self._hub
         if not isinstance(hub, Node) or self._pid != os.getpid():
@@ -134,7 +134,7 @@ class Process:
         """Return the node or client of this process, and start it if necessary.
 
         Raises:
-            NotReached: this process is a client, and no node is running.
+            NotReached: This process is a client, and no node is running.
         """
         with self._locked():
             if self._hub is None and is_client():
@@ -173,7 +173,7 @@ class Process:
 
 
 def import_urlconf() -> None:
-    """Import the project's views, and with them the tasks that they enqueue. Django waits for the first request."""
+    """Import the project's views, and so the tasks that they use. Django itself waits until the first request."""
     urlconf = getattr(settings, "ROOT_URLCONF", None)
     if isinstance(urlconf, str):
         import_module(urlconf)
@@ -198,7 +198,7 @@ def process_of(options: Mapping[str, Any]) -> Process:
     """Return the `Process` for these node options.
 
     Raises:
-        TypeError, ConfigError: as `Process`.
+        TypeError, ConfigError: The options are not valid for a node.
     """
     key = repr(sorted(options.items()))
     # setdefault: two threads may create their backends at the same time.

@@ -28,7 +28,7 @@ _NOT_STORED = "\0zhero: the return value was not stored"
 
 
 class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """A `TaskResult` that never passes off a value that could not be stored as None."""
+    """A `TaskResult` that raises an error, instead of returning None, if the return value could not be stored."""
 
     __slots__ = ()
 
@@ -49,7 +49,7 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
         self._copy(await self.task.get_backend().aget_result(self.id))
 
     def _copy(self, current: Any) -> None:
-        """Unlike Django, also copy the arguments: with `unique`, the job may have those of another call."""
+        """Copy the state of a newer result, including its arguments: a `unique` job may have those of another call."""
         kept = {"task", "id", "backend"}
         if not (current.args or current.kwargs):  # they may have been too large for the record
             kept |= {"args", "kwargs"}
@@ -69,7 +69,7 @@ def from_timestamp(seconds: float) -> datetime:
 
 
 def new_result(task: Any, job_id: str, call: Call, **fields: Any) -> Any:
-    """Return the result of a call: READY, unless `fields` say otherwise. It has its own copy of the arguments."""
+    """Return a `TaskResult` for a call. Its status is READY, unless `fields` overrides it."""
     if (task.queue_name, task.priority) != (call.queue_name, call.priority):
         task = task.using(queue_name=call.queue_name, priority=call.priority)
     if call.run_after_s is not None and task.run_after is None:
@@ -88,7 +88,7 @@ def new_result(task: Any, job_id: str, call: Call, **fields: Any) -> Any:
 
 
 def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
-    """Return what a successful job stores. If that is too large, leave out the arguments, then the return value."""
+    """Build the record that a successful job stores. If it is too large, omit the arguments, then the return value."""
     record = {  # 0.2.0 reads these keys too
         **call.wrapped(),
         "task": result.task.module_path,
@@ -104,8 +104,9 @@ def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
         if _fits(candidate, max_bytes):
             return candidate
     LOG.warning(
-        "! job %s (%s) succeeded, but its return value exceeds max_payload (%d bytes) or cannot be encoded",
-        *(result.id, record["task"], max_bytes),
+        "! return value not stored task=%s id=%s max_payload=%d: "
+        "the job succeeded, but its return value exceeds max_payload or cannot be encoded",
+        *(record["task"], result.id, max_bytes),
     )
     record["value"] = _NOT_STORED
     return record if _fits(record, max_bytes) else record | no_arguments
@@ -156,7 +157,7 @@ def from_lost(task: Any, job_id: str, error: JobLost) -> Any:
 
 
 def mark_refused(result: Any, error: Exception) -> None:
-    """Make the result of a task that could not be enqueued FAILED."""
+    """Mark a result as FAILED because its job could not be enqueued."""
     result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=str(error)))
     update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
 

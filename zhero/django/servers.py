@@ -1,4 +1,4 @@
-"""Tie the node to the life of a web server's worker: one line in `wsgi.py` or `asgi.py`."""
+"""Wrappers for `wsgi.py` and `asgi.py` that start and stop the node together with a web server's worker."""
 
 from __future__ import annotations
 
@@ -24,6 +24,9 @@ def wsgi(application: T) -> T:
     If the server loads the application before it forks, each worker starts its node after the fork. The node drains
     when the worker exits.
 
+    Args:
+        application: The WSGI application.
+
     Returns:
         The application, unchanged.
     """
@@ -36,6 +39,12 @@ def asgi(application: ASGIApplication) -> ASGIApplication:
     """Run the node for the server's lifespan: `application = zhero.django.asgi(get_asgi_application())`.
 
     If the application has a lifespan of its own, the node starts after its startup and drains before its shutdown.
+
+    Args:
+        application: The ASGI application.
+
+    Returns:
+        An application that handles lifespan events and passes all requests to the original.
     """
 
     async def with_node(scope: Any, receive: Receive, send: Send) -> None:
@@ -57,7 +66,7 @@ def _start() -> None:
 
 
 class _Lifespan:
-    """Stands between the server and the application for the ASGI lifespan protocol."""
+    """A proxy between the server and the application for the ASGI lifespan protocol."""
 
     def __init__(self, receive: Receive, send: Send) -> None:
         self._from_server = receive

@@ -1,4 +1,4 @@
-"""`path("jobs/", include("zhero.django.urls"))`: the dashboard."""
+"""URL patterns of the dashboard: `path("jobs/", include("zhero.django.urls"))`."""
 
 from __future__ import annotations
 

@@ -13,18 +13,18 @@ from zhero.serving import run
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """Runs a node until SIGTERM or Ctrl-C."""
+    """A management command that runs a node until SIGTERM or Ctrl-C."""
 
     help = "Run tasks until SIGTERM or Ctrl-C; running tasks finish first."
 
     def add_arguments(self, parser: Any) -> None:
-        parser.add_argument("--backend", default="default", help="alias in TASKS (default)")
+        parser.add_argument("--backend", default="default", help="alias of the backend in TASKS; default: default")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the node of this process, which also takes the enqueues of its tasks.
+        """Run the node of this process. Its tasks enqueue through the same node.
 
         Raises:
-            CommandError: the backend is not zhero's, or jobs were lost.
+            CommandError: The backend is not a zhero backend, or jobs were lost.
         """
         backend = task_backends[options["backend"]]
         if not isinstance(backend, Backend):
@@ -36,4 +36,4 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
         import_urlconf()
         lost = run(backend.process.node())
         if lost:
-            raise CommandError(f"accepted jobs that will not run: {lost}")
+            raise CommandError(f"accepted jobs that were lost at shutdown: {lost}")
