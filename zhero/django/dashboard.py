@@ -18,7 +18,7 @@ from .contract import task_backends
 
 View = Callable[..., Any]
 
-# These are not in `contract`, because they need models, which are not loaded yet while Django is being set up.
+# Imported here and not in `contract`: they need models, which are not loaded yet while Django is being set up.
 HttpResponse: Any = import_module("django.http").HttpResponse
 PermissionDenied: Any = import_module("django.core.exceptions").PermissionDenied
 csrf_exempt: Callable[[View], View] = import_module("django.views.decorators.csrf").csrf_exempt
