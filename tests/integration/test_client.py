@@ -1,4 +1,4 @@
-"""A client over real sockets, against a node whose engine, inbox and workers the test moves by hand."""
+"""Tests of a client over real sockets, against a node whose engine and workers the test controls."""
 
 from __future__ import annotations
 
@@ -55,9 +55,12 @@ SPECS = [TaskSpec("add"), TaskSpec("tick", frequency_ms=3_600_000)]
 
 
 class HandNode:
-    """A real engine behind a real inbox; runs are kept in `runs` until the test ends them.
+    """A real engine and transport without an executor. Started runs wait in `runs` until the test finishes them.
 
-    `deaf`: messages of these kinds are not heard, once for each time that the kind stands there.
+    Attributes:
+        received: The messages addressed to this node, including dropped ones.
+        types_to_drop: Message types to drop on arrival. Each entry drops one message.
+        is_muted: Whether outgoing frames are dropped.
     """
 
     def __init__(self, cluster: str = CLUSTER, limits: Limits | None = None) -> None:
@@ -104,14 +107,14 @@ class HandNode:
         self.frames_count += 1
         kept: list[Message] = []
         for message in frame.messages:
-            if frame.to in (None, self._life):  # others are not for this node; its engine has to see that
+            if frame.to in (None, self._life):  # frames for other nodes still go to the engine, which must ignore them
                 self.heard.append(message)
             if type(message) in self.deaf:
                 self.deaf.remove(type(message))
             else:
                 kept.append(message)
         self.carry_out(self.engine.receive(Frame(frame.sender, frame.to, kept), self._now_ms))
-        while self.engine.deadline_ms() == self._now_ms + 1:  # a long list is told a part at a time
+        while self.engine.deadline_ms() == self._now_ms + 1:  # a long list is sent in parts, one per tick
             self._now_ms += 1
             self.carry_out(self.engine.tick(self._now_ms))
 
@@ -130,7 +133,7 @@ async def hand_node(root: Path, bind: str = "tcp://127.0.0.1:0", **given: Any) -
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until the condition is true, with a time limit."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.005)
@@ -147,7 +150,7 @@ def go(work: Coroutine[Any, Any, None]) -> None:
 # --- finding a node -----------------------------------------------------------------------------------------------
 
 
-def test_a_client_finds_the_node_of_this_host(own_runtime_dir: Path) -> None:
+def test_client_finds_the_node_on_this_host(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
             status = await client.status()
@@ -157,7 +160,7 @@ def test_a_client_finds_the_node_of_this_host(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_a_client_joins_an_endpoint_without_the_directory(own_runtime_dir: Path, tmp_path: Path) -> None:
+def test_client_joins_an_endpoint_without_the_runtime_directory(own_runtime_dir: Path, tmp_path: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node:
             elsewhere = tmp_path / "elsewhere"
@@ -168,7 +171,7 @@ def test_a_client_joins_an_endpoint_without_the_directory(own_runtime_dir: Path,
     go(work())
 
 
-def test_a_node_that_is_gone_is_passed_over_and_its_entry_removed(own_runtime_dir: Path) -> None:
+def test_dead_node_is_skipped_and_its_entry_removed(own_runtime_dir: Path) -> None:
     async def work() -> None:
         gone = HandNode()
         gone.open(own_runtime_dir)
@@ -177,14 +180,14 @@ def test_a_node_that_is_gone_is_passed_over_and_its_entry_removed(own_runtime_di
             assert len(Directory(own_runtime_dir, CLUSTER).entries()) == 2
             async with Client(CLUSTER) as client:
                 assert (await client.status()).members
-        with pytest.raises(NotReached, match="no node of cluster client-test runs here"):
+        with pytest.raises(NotReached, match="no node of cluster client-test is running on this host"):
             await Client(CLUSTER).__aenter__()
-        assert Directory(own_runtime_dir, CLUSTER).entries() == []  # whoever did not answer was found to be gone
+        assert Directory(own_runtime_dir, CLUSTER).entries() == []  # the entries of both closed nodes were removed
 
     go(work())
 
 
-def test_a_stranger_that_holds_the_port_costs_only_its_share_of_the_time(own_runtime_dir: Path) -> None:
+def test_silent_endpoint_uses_only_its_share_of_the_timeout(own_runtime_dir: Path) -> None:
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as stranger:
             endpoint = f"tcp://127.0.0.1:{stranger.getsockname()[1]}"
@@ -197,16 +200,16 @@ def test_a_stranger_that_holds_the_port_costs_only_its_share_of_the_time(own_run
     go(work())
 
 
-def test_no_node_is_not_reached_and_says_how_to_get_one() -> None:
+def test_no_running_node_raises_not_reached() -> None:
     async def work() -> None:
-        with pytest.raises(NotReached, match=f"no node of cluster {CLUSTER} runs here"):
+        with pytest.raises(NotReached, match=f"no node of cluster {CLUSTER} is running on this host"):
             async with Client(CLUSTER):
                 pass
 
     go(work())
 
 
-def test_silence_at_an_endpoint_is_not_reached() -> None:
+def test_silent_endpoint_raises_not_reached() -> None:
     async def work() -> None:
         with socket.create_server(("127.0.0.1", 0)) as stranger:
             endpoint = f"tcp://127.0.0.1:{stranger.getsockname()[1]}"
@@ -217,7 +220,7 @@ def test_silence_at_an_endpoint_is_not_reached() -> None:
     go(work())
 
 
-def test_an_endpoint_that_can_not_be_is_not_reached() -> None:
+def test_unresolvable_endpoint_raises_not_reached() -> None:
     async def work() -> None:
         with pytest.raises(NotReached, match=r"no-such-host\.invalid"):
             async with Client(CLUSTER, ["tcp://no-such-host.invalid:1"], 0.3):
@@ -226,7 +229,7 @@ def test_an_endpoint_that_can_not_be_is_not_reached() -> None:
     go(work())
 
 
-def test_a_node_of_another_cluster_says_so(own_runtime_dir: Path) -> None:
+def test_node_of_another_cluster_rejects_the_client(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir, cluster="other") as node:
             with pytest.raises(NotReached, match="another cluster"):
@@ -236,7 +239,7 @@ def test_a_node_of_another_cluster_says_so(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_a_client_that_is_not_open_says_so() -> None:
+def test_unopened_client_raises_not_running() -> None:
     async def work() -> None:
         client = Client(CLUSTER)
         with pytest.raises(NotRunning, match="async with"):
@@ -248,7 +251,7 @@ def test_a_client_that_is_not_open_says_so() -> None:
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_job_is_enqueued_and_its_result_comes_back(own_runtime_dir: Path) -> None:
+def test_client_enqueues_a_job_and_receives_its_result(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.work(1)
@@ -263,7 +266,7 @@ def test_a_job_is_enqueued_and_its_result_comes_back(own_runtime_dir: Path) -> N
     go(work())
 
 
-def test_a_failure_comes_back_with_its_remote_traceback(own_runtime_dir: Path) -> None:
+def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.work(1)
@@ -282,18 +285,18 @@ def test_a_failure_comes_back_with_its_remote_traceback(own_runtime_dir: Path) -
     go(work())
 
 
-def test_waiting_for_a_result_has_its_limit_and_the_node_hears_of_it(own_runtime_dir: Path) -> None:
+def test_result_timeout_abandons_the_request_on_the_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             job = await client.enqueue("add")
             with pytest.raises(TimeoutError):
                 await job.result(timeout=0.05)
-            await until(lambda: type(node.heard[-1]).__name__ == "GiveUp")
+            await until(lambda: type(node.heard[-1]) is GiveUp)
 
     go(work())
 
 
-def test_a_thread_enqueues_and_waits_through_the_loop_of_the_client(own_runtime_dir: Path) -> None:
+def test_another_thread_can_wait_for_a_result(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.work(1)
@@ -306,7 +309,7 @@ def test_a_thread_enqueues_and_waits_through_the_loop_of_the_client(own_runtime_
     go(work())
 
 
-def test_many_jobs_go_in_one_message(own_runtime_dir: Path) -> None:
+def test_enqueue_many_sends_one_message(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             jobs = await client.enqueue_many("add", [{"a": number} for number in range(1000)])
@@ -317,7 +320,7 @@ def test_many_jobs_go_in_one_message(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_more_than_a_message_holds_is_refused_before_anything_is_queued(own_runtime_dir: Path) -> None:
+def test_batch_larger_than_a_message_is_rejected_unsent(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             large = {"a": b"x" * 500_000}
@@ -329,7 +332,7 @@ def test_more_than_a_message_holds_is_refused_before_anything_is_queued(own_runt
     go(work())
 
 
-def test_a_payload_over_the_limit_of_the_cluster_is_refused_at_the_door(own_runtime_dir: Path) -> None:
+def test_payload_over_the_cluster_limit_is_rejected_unsent(own_runtime_dir: Path) -> None:
     async def work() -> None:
         limits = Limits(payload_max_bytes=100)
         async with hand_node(own_runtime_dir, limits=limits) as node, Client(CLUSTER) as client:
@@ -340,7 +343,7 @@ def test_a_payload_over_the_limit_of_the_cluster_is_refused_at_the_door(own_runt
     go(work())
 
 
-def test_a_long_list_comes_in_parts_and_is_whole(own_runtime_dir: Path) -> None:
+def test_long_job_list_is_reassembled_from_parts(own_runtime_dir: Path) -> None:
     async def work() -> None:
         limits = Limits(answer_max_bytes=2_000)
         async with hand_node(own_runtime_dir, limits=limits), Client(CLUSTER) as client:
@@ -352,11 +355,11 @@ def test_a_long_list_comes_in_parts_and_is_whole(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_refusals_become_the_errors_that_they_mean(own_runtime_dir: Path) -> None:
+def test_refusals_raise_the_matching_errors(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
-            with pytest.raises(TaskNotFound, match="nobody"):
-                await client.enqueue("nobody")
+            with pytest.raises(TaskNotFound, match="missing"):
+                await client.enqueue("missing")
             with pytest.raises(AlreadyQueued, match="tick"):
                 await client.enqueue("tick")
             with pytest.raises(TaskInvalid, match="add"):
@@ -371,13 +374,13 @@ def test_refusals_become_the_errors_that_they_mean(own_runtime_dir: Path) -> Non
     go(work())
 
 
-def test_a_job_is_found_counted_and_cancelled(own_runtime_dir: Path) -> None:
+def test_delayed_job_can_be_viewed_counted_and_cancelled(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
             job = await client.enqueue("add", run_in=3600)
             view = await client.job(job.id)
             assert (view.name, view.queue) == ("add", "delayed")
-            assert await client.queue_length("delayed") == 2  # and the next round of tick
+            assert await client.queue_length("delayed") == 2  # includes the next run of tick
             assert await client.cancel(job.id) is True
             assert await client.queue_length("delayed") == 1
             assert (await client.stats()).totals["cancelled"] == 1
@@ -385,7 +388,7 @@ def test_a_job_is_found_counted_and_cancelled(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_a_running_job_is_shown_with_the_name_of_its_node(own_runtime_dir: Path) -> None:
+def test_assigned_job_shows_the_name_of_its_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.work(1)
@@ -396,7 +399,7 @@ def test_a_running_job_is_shown_with_the_name_of_its_node(own_runtime_dir: Path)
     go(work())
 
 
-def test_a_schedule_is_stopped_and_started(own_runtime_dir: Path) -> None:
+def test_periodic_task_can_be_stopped_and_started(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir), Client(CLUSTER) as client:
             assert await client.stop_task("tick") is True
@@ -408,10 +411,10 @@ def test_a_schedule_is_stopped_and_started(own_runtime_dir: Path) -> None:
     go(work())
 
 
-# --- loss ---------------------------------------------------------------------------------------------------------
+# --- lost messages ----------------------------------------------------------------------------------------------------
 
 
-def test_an_enqueue_that_got_lost_is_repeated_with_the_same_id(own_runtime_dir: Path) -> None:
+def test_lost_enqueue_is_resent_with_the_same_id(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.5) as client:
             node.deaf = [Request]
@@ -423,7 +426,7 @@ def test_an_enqueue_that_got_lost_is_repeated_with_the_same_id(own_runtime_dir: 
     go(work())
 
 
-def test_an_enqueue_whose_answer_got_lost_is_one_job(own_runtime_dir: Path) -> None:
+def test_enqueue_with_a_lost_reply_creates_one_job(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
             node.mute = True
@@ -437,9 +440,7 @@ def test_an_enqueue_whose_answer_got_lost_is_one_job(own_runtime_dir: Path) -> N
     go(work())
 
 
-def test_an_enqueue_waits_as_long_as_its_node_may_wait_for_copies(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_enqueue_timeout_includes_accept_timeout(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_ACCEPT_TIMEOUT", "60")
 
     async def work() -> None:
@@ -454,9 +455,7 @@ def test_an_enqueue_waits_as_long_as_its_node_may_wait_for_copies(
     go(work())
 
 
-def test_a_result_whose_answer_got_lost_is_asked_for_again(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lost_result_is_requested_again(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "REPEAT_SLOW_S", 0.1)
 
     async def work() -> None:
@@ -473,7 +472,7 @@ def test_a_result_whose_answer_got_lost_is_asked_for_again(
     go(work())
 
 
-def test_no_answer_in_time_is_not_reached(own_runtime_dir: Path) -> None:
+def test_missing_reply_raises_not_reached(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.2) as client:
             node.mute = True
@@ -483,9 +482,7 @@ def test_no_answer_in_time_is_not_reached(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_who_waits_for_a_result_learns_that_the_node_has_died(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "GREETING_S", 0.05)
     monkeypatch.setattr(client_module, "RECONNECT_SLOW_S", 0.5)
 
@@ -501,9 +498,7 @@ def test_who_waits_for_a_result_learns_that_the_node_has_died(
     go(work())
 
 
-def test_who_waits_for_a_result_waits_on_while_the_node_answers(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_result_wait_continues_while_the_node_replies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "GREETING_S", 0.02)
 
     async def work() -> None:
@@ -519,7 +514,7 @@ def test_who_waits_for_a_result_waits_on_while_the_node_answers(
     go(work())
 
 
-def test_who_still_waits_when_the_client_closes_is_told(own_runtime_dir: Path) -> None:
+def test_closing_the_client_fails_result_waits(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node:
             async with Client(CLUSTER) as client:
@@ -532,9 +527,7 @@ def test_who_still_waits_when_the_client_closes_is_told(own_runtime_dir: Path) -
     go(work())
 
 
-def test_a_node_that_starts_anew_at_the_same_endpoint_is_another_one(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_restart_at_the_same_endpoint_is_a_new_node(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "GREETING_S", 0.05)
 
     async def work() -> None:
@@ -556,18 +549,18 @@ def test_a_node_that_starts_anew_at_the_same_endpoint_is_another_one(
 
 @asynccontextmanager
 async def two_nodes(root: Path, **of_client: Any) -> AsyncGenerator[tuple[Client, HandNode, HandNode]]:
-    """A client, its node and another one."""
+    """Yield a client, the node that it is connected to, and a second node."""
     async with hand_node(root) as one, hand_node(root) as other, Client(CLUSTER, **of_client) as client:
         is_first = client.welcome.member.endpoint == one.endpoint
         yield (client, one, other) if is_first else (client, other, one)
 
 
-def test_a_client_whose_node_leaves_enqueues_at_another(own_runtime_dir: Path) -> None:
+def test_client_switches_nodes_when_its_node_leaves(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir) as (client, node, other):
             node.work(1)
             await client.enqueue("add")
-            node.carry_out(node.engine.call(99, Leave(60_000), 1_000))  # its job runs on
+            node.carry_out(node.engine.call(99, Leave(60_000), 1_000))  # its running job keeps it draining
             jobs = await asyncio.gather(*(client.enqueue("add") for _ in range(5)))
             assert client.welcome.member.endpoint == other.endpoint
             assert {job.id for job in jobs} == set(await client.all_jobs("add"))
@@ -576,7 +569,7 @@ def test_a_client_whose_node_leaves_enqueues_at_another(own_runtime_dir: Path) -
     go(work())
 
 
-def test_where_there_is_no_other_node_it_says_that_this_one_leaves(own_runtime_dir: Path) -> None:
+def test_enqueue_fails_when_the_only_node_is_stopping(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
             node.work(1)
@@ -588,7 +581,7 @@ def test_where_there_is_no_other_node_it_says_that_this_one_leaves(own_runtime_d
     go(work())
 
 
-def test_who_waits_for_a_result_waits_at_the_other_node_then(own_runtime_dir: Path) -> None:
+def test_result_wait_moves_to_the_new_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir) as (client, node, other):
             node.work(1)
@@ -597,7 +590,7 @@ def test_who_waits_for_a_result_waits_at_the_other_node_then(own_runtime_dir: Pa
             await until(lambda: node.calls(AwaitResult))
             node.carry_out(node.engine.call(99, Leave(60_000), 1_000))
             await client.enqueue("add")
-            with pytest.raises(JobNotFound):  # these two are no cluster, so the other one can't know of it
+            with pytest.raises(JobNotFound):  # the two nodes are not a cluster, so the other does not know the job
                 await waits
             assert len(other.calls(AwaitResult)) == 1
 
@@ -615,10 +608,10 @@ def test_query_moves_on_from_a_silent_node(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_a_client_is_closed_when_what_it_enqueued_is_held(own_runtime_dir: Path) -> None:
+def test_closing_the_client_waits_for_enqueues_in_flight(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node:
-            node.deaf = [Request]  # the first is lost, and repeated
+            node.deaf = [Request]  # the first request is lost and must be resent
             async with Client(CLUSTER, timeout=1) as client:
                 enqueuing = asyncio.ensure_future(client.enqueue("add"))
                 soon = await asyncio.to_thread(client.ask_soon, Enqueue("add", [(JobId(7), NO_PARAMS)]))
@@ -630,9 +623,7 @@ def test_a_client_is_closed_when_what_it_enqueued_is_held(own_runtime_dir: Path)
 
 
 @pytest.mark.parametrize("error", [None, LookupError])
-def test_what_is_enqueued_soon_as_the_last_thing_is_held_when_the_client_is_closed(
-    own_runtime_dir: Path, error: type[Exception] | None
-) -> None:
+def test_enqueue_soon_just_before_closing_is_accepted(own_runtime_dir: Path, error: type[Exception] | None) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node:
             with contextlib.suppress(LookupError):
@@ -705,7 +696,7 @@ def test_client_closes_while_it_searches_for_a_node(own_runtime_dir: Path) -> No
 # --- many callers -------------------------------------------------------------------------------------------------
 
 
-def test_many_callers_are_one_call_which_is_safe_to_repeat(own_runtime_dir: Path) -> None:
+def test_concurrent_enqueues_form_one_batch_that_resends_safely(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1.0) as client:
             node.mute = True
@@ -722,7 +713,7 @@ def test_many_callers_are_one_call_which_is_safe_to_repeat(own_runtime_dir: Path
     go(work())
 
 
-def test_no_call_passes_a_batch(own_runtime_dir: Path) -> None:
+def test_no_call_overtakes_a_batch(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             said: list[dict[str, Any]] = [{}, {}, {}, {"id": "own"}, {}, {"priority": 1}, {}]
@@ -734,7 +725,7 @@ def test_no_call_passes_a_batch(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_a_batch_is_given_up_with_its_last_caller(own_runtime_dir: Path) -> None:
+def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.mute = True
@@ -750,7 +741,7 @@ def test_a_batch_is_given_up_with_its_last_caller(own_runtime_dir: Path) -> None
     go(work())
 
 
-def test_a_client_is_closed_when_its_batches_are_held_as_far_as_there_is_room(own_runtime_dir: Path) -> None:
+def test_closing_waits_for_a_partly_refused_batch(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir, limits=Limits(jobs_max=3)) as node:
             async with Client(CLUSTER) as client:
@@ -762,7 +753,7 @@ def test_a_client_is_closed_when_its_batches_are_held_as_far_as_there_is_room(ow
     go(work())
 
 
-def test_what_is_enqueued_soon_shares_frames_and_keeps_its_order(own_runtime_dir: Path) -> None:
+def test_enqueue_soon_calls_share_frames_in_order(own_runtime_dir: Path) -> None:
     async def work() -> None:
         calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in range(1, 251)]
         async with hand_node(own_runtime_dir) as node:
@@ -775,7 +766,7 @@ def test_what_is_enqueued_soon_shares_frames_and_keeps_its_order(own_runtime_dir
     go(work())
 
 
-def test_a_call_that_can_not_be_sent_fails_alone(own_runtime_dir: Path) -> None:
+def test_oversized_call_does_not_fail_other_calls(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir), Client(CLUSTER, timeout=0.5) as client:
             names = ["add", "add", "x" * 3_000_000, "add"]

@@ -1,4 +1,4 @@
-"""Flows as applications write them, on a node whose time passes at once."""
+"""Tests of workflows through the public API, mostly on a `TestNode`."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def anyio_backend() -> str:
 
 
 @pytest.fixture(autouse=True)
-def nothing_has_run() -> None:
+def reset_runs() -> None:
     RUNS.clear()
     FAILING.clear()
 
@@ -98,7 +98,7 @@ async def result_of(flow: zhero.Flow) -> Any:
     return await (await flow.enqueue()).result(PATIENCE_S)
 
 
-async def test_results_go_from_step_to_step() -> None:
+async def test_results_pass_from_step_to_step() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("words")
         words = flow.add(split, "a b c")
@@ -108,7 +108,7 @@ async def test_results_go_from_step_to_step() -> None:
         assert not await node.all_jobs()
 
 
-async def test_a_list_of_steps_stands_for_the_list_of_their_results() -> None:
+async def test_list_of_steps_becomes_a_list_of_results() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("words")
         steps = [flow.add(upper, word) for word in "abc"]
@@ -116,14 +116,14 @@ async def test_a_list_of_steps_stands_for_the_list_of_their_results() -> None:
         assert await result_of(flow) == "A B C A-B-C"
 
 
-async def test_steps_get_and_give_what_they_are_annotated_with() -> None:
+async def test_step_arguments_and_results_follow_annotations() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("words")
         flow.map(shout, [flow.add(read, "a"), flow.add(shout, Word("b"))])
         assert await result_of(flow) == [Word("A"), Word("B")]
 
 
-async def test_an_empty_list_gives_an_empty_list_at_once() -> None:
+async def test_map_over_an_empty_list_runs_no_job() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("nothing")
         flow.add(join, flow.map(upper, flow.map(upper, flow.add(split, ""))))
@@ -131,7 +131,7 @@ async def test_an_empty_list_gives_an_empty_list_at_once() -> None:
         assert RUNS == []
 
 
-async def test_a_step_may_begin_after_another_of_which_it_needs_nothing() -> None:
+async def test_then_orders_steps_without_passing_a_result() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("in order")
         last, first = flow.add(upper, "last"), flow.add(upper, "first")
@@ -154,7 +154,7 @@ async def test_steps_obey_options_and_limits_of_their_tasks() -> None:
         assert await job.result(PATIENCE_S) == RUNS[-1] == "A".upper()
 
 
-async def test_a_paused_step_waits() -> None:
+async def test_step_of_a_paused_task_waits() -> None:
     async with TestNode(TASKS) as node:
         await node.pause("upper")
         flow = zhero.Flow("paused")
@@ -166,7 +166,7 @@ async def test_a_paused_step_waits() -> None:
         assert await job.result(PATIENCE_S) == "A"
 
 
-async def test_what_a_step_waits_for_is_shown() -> None:
+async def test_job_view_shows_what_a_step_waits_for() -> None:
     async with TestNode(TASKS, workers=0) as node:
         flow = zhero.Flow("shown")
         flow.add(join, [flow.add(upper, "a"), flow.add(split, "b")])
@@ -186,7 +186,7 @@ async def test_what_a_step_waits_for_is_shown() -> None:
 # --- failures -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_failure_names_the_step_and_a_retry_goes_on_with_the_rest() -> None:
+async def test_retrying_a_failed_step_resumes_the_flow() -> None:
     FAILING.add("b")
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("half")
@@ -213,7 +213,7 @@ async def test_a_failure_names_the_step_and_a_retry_goes_on_with_the_rest() -> N
         assert not await node.all_jobs()
 
 
-async def test_a_retry_of_the_flow_retries_all_that_has_failed() -> None:
+async def test_retrying_the_flow_retries_all_failed_steps() -> None:
     FAILING.update("ab")
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("both")
@@ -226,7 +226,7 @@ async def test_a_retry_of_the_flow_retries_all_that_has_failed() -> None:
         assert await job.result(PATIENCE_S) == "A B"
 
 
-async def test_a_flow_that_is_discarded_leaves_nothing() -> None:
+async def test_discarded_flow_leaves_no_jobs() -> None:
     FAILING.add("a")
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("given up")
@@ -239,7 +239,7 @@ async def test_a_flow_that_is_discarded_leaves_nothing() -> None:
         assert not await node.all_jobs()
 
 
-async def test_a_step_has_retries_of_its_own() -> None:
+async def test_step_can_override_retries() -> None:
     FAILING.add("a")
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("stubborn")
@@ -249,7 +249,7 @@ async def test_a_step_has_retries_of_its_own() -> None:
         assert RUNS == ["a"] * 3
 
 
-async def test_what_can_not_be_passed_on_fails_with_the_reason() -> None:
+async def test_unusable_result_fails_the_flow_with_a_reason() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("no list")
         flow.map(upper, flow.add(upper, "a"))
@@ -262,7 +262,7 @@ async def test_what_can_not_be_passed_on_fails_with_the_reason() -> None:
             await result_of(flow)
 
 
-async def test_what_is_cancelled_counts_for_no_job_that_a_stop_loses(caplog: pytest.LogCaptureFixture) -> None:
+async def test_cancelled_steps_are_not_reported_lost_at_shutdown(caplog: pytest.LogCaptureFixture) -> None:
     FAILING.add("a")
     async with TestNode(TASKS):
         flow = zhero.Flow("lost")
@@ -275,24 +275,24 @@ async def test_what_is_cancelled_counts_for_no_job_that_a_stop_loses(caplog: pyt
 # --- refusals -----------------------------------------------------------------------------------------------------
 
 
-async def test_what_can_not_run_is_refused_before_anything_is_enqueued() -> None:
+async def test_invalid_flow_is_rejected_before_enqueueing() -> None:
     other = zhero.Flow("other")
     strange = other.add(upper, "a")
     flow = zhero.Flow("refused")
     first = flow.add(upper, "a")
-    with pytest.raises(zhero.ParamsInvalid, match="unexpected param 'wrod'"):
+    with pytest.raises(zhero.ParamsInvalid, match="unexpected argument 'wrod'"):
         flow.add(upper, wrod=first)
     with pytest.raises(zhero.ParamsInvalid, match="'word' is missing"):
         flow.add(upper)
-    with pytest.raises(zhero.ParamsInvalid, match="of another flow"):
+    with pytest.raises(zhero.ParamsInvalid, match="belongs to another flow"):
         flow.add(upper, strange)
-    with pytest.raises(zhero.ParamsInvalid, match="a list with values"):
+    with pytest.raises(zhero.ParamsInvalid, match="a list with plain values"):
         flow.add(join, [first, "b"])
-    with pytest.raises(zhero.ParamsInvalid, match=r"flow\.add has returned"):
+    with pytest.raises(zhero.ParamsInvalid, match=r"a value returned by flow\.add"):
         flow.map(upper, ["a", "b"])
-    with pytest.raises(zhero.ParamsInvalid, match="takes one list"):
+    with pytest.raises(zhero.ParamsInvalid, match="takes exactly one list"):
         flow.map("upper", first)
-    with pytest.raises(zhero.ParamsInvalid, match="leave id out"):
+    with pytest.raises(zhero.ParamsInvalid, match="does not support the option id"):
         flow.add(upper.options(id="x"), "a")
     with pytest.raises(TypeError, match=r"flow\.map"):
         list(first)
@@ -301,9 +301,9 @@ async def test_what_can_not_run_is_refused_before_anything_is_enqueued() -> None
     async with TestNode(TASKS) as node:
         second = flow.add(upper, first)
         flow.then(second, first)
-        with pytest.raises(zhero.ParamsInvalid, match="wait for one another: upper"):
+        with pytest.raises(zhero.ParamsInvalid, match="cycle blocks these steps: upper"):
             await flow.enqueue()
-        for name, error in (("nobody", zhero.TaskNotFound), ("everywhere", zhero.ParamsInvalid)):
+        for name, error in (("missing", zhero.TaskNotFound), ("everywhere", zhero.ParamsInvalid)):
             flow = zhero.Flow("refused")
             flow.add(upper, "a")
             flow.add(name)
@@ -313,7 +313,7 @@ async def test_what_can_not_run_is_refused_before_anything_is_enqueued() -> None
         assert RUNS == []
 
 
-async def test_the_same_id_twice_is_one_flow() -> None:
+async def test_same_id_twice_creates_one_flow() -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("once", id="once-17")
         flow.add(upper, "a")
@@ -323,7 +323,7 @@ async def test_the_same_id_twice_is_one_flow() -> None:
         assert RUNS == ["a"]
 
 
-def test_a_synchronous_program_has_flows_too() -> None:
+def test_flow_works_without_asyncio() -> None:
     node = TestNode(TASKS)
     node.start()
     try:
@@ -365,7 +365,7 @@ if __name__ == "__main__":
 
 @contextmanager
 def nodes(folder: Path, count: int) -> Generator[list[subprocess.Popen[str]]]:
-    """So many processes with a node each, the owner first, which end with the test."""
+    """Start `count` node processes, the owner first, and kill them at the end."""
     program = folder / "program.py"
     program.write_text(PROGRAM)
     started: list[subprocess.Popen[str]] = []
@@ -382,7 +382,7 @@ def nodes(folder: Path, count: int) -> Generator[list[subprocess.Popen[str]]]:
             process.communicate()
 
 
-def test_flows_end_though_the_process_dies_that_is_their_home(tmp_path: Path) -> None:
+def test_flows_finish_after_the_owner_is_killed(tmp_path: Path) -> None:
     counts = [0, 1, 30, 100, 100, 100]
     with nodes(tmp_path, 3) as started, zhero.Client(cluster=CLUSTER) as client:
         jobs: list[zhero.Job[int]] = []
@@ -398,14 +398,14 @@ def test_flows_end_though_the_process_dies_that_is_their_home(tmp_path: Path) ->
         owner = next(it for it in client.status_sync().members if it.owner)
         victim = next(process for process in started if process.pid == owner.pid)
         victim.kill()
-        with zhero.Client(cluster=CLUSTER) as other:  # the first one may have asked the node that is gone
+        with zhero.Client(cluster=CLUSTER) as other:  # the first client may be connected to the killed node
             results = [other.result_sync(job.id, 2 * PATIENCE_S) for job in jobs]
         assert results == [sum(number * number for number in range(count)) for count in counts]
 
 
-def test_params_from_a_client_are_checked_where_the_tasks_are(tmp_path: Path) -> None:
+def test_node_validates_step_arguments_from_a_client(tmp_path: Path) -> None:
     with nodes(tmp_path, 1), zhero.Client(cluster=CLUSTER) as client:
         flow = zhero.Flow("wrong")
         flow.add("add_up", number=flow.add("numbers", count=3))
-        with pytest.raises(zhero.ParamsInvalid, match="unexpected param 'number'"):
+        with pytest.raises(zhero.ParamsInvalid, match="unexpected argument 'number'"):
             flow.on(client).enqueue_soon().wait_accepted(PATIENCE_S)

@@ -1,4 +1,4 @@
-"""What nodes and clients can both do, in programs with and without asyncio: real nodes on loopback."""
+"""Tests of the operations that nodes and clients share, with and without asyncio, on real nodes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def hub(request: pytest.FixtureRequest, node: zhero.Node) -> Iterator[zhero.Node
             yield client
 
 
-def test_a_program_without_asyncio_has_all_that_others_have(hub: zhero.Node | zhero.Client) -> None:
+def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> None:
     job = hub.enqueue_sync("add", {"a": 1, "b": 2})
     assert hub.result_sync(job.id, timeout=PATIENCE_S) == 3
     later = hub.enqueue_sync("add", {"a": 1, "b": 2}, run_in=600)
@@ -67,12 +67,12 @@ def test_a_program_without_asyncio_has_all_that_others_have(hub: zhero.Node | zh
     assert [member.name for member in hub.status_sync().members] == ["web-1"]
 
 
-def test_a_job_in_a_thread_that_waits_for_another_gives_its_only_worker_away(node: zhero.Node) -> None:
+def test_thread_job_frees_its_slot_while_it_waits(node: zhero.Node) -> None:
     job = node.enqueue_sync("add_by_another", {"a": 2, "b": 3})
     assert node.result_sync(job.id, PATIENCE_S) == 5
 
 
-def test_a_blocking_call_on_an_event_loop_is_refused_with_the_way_out(hub: zhero.Node | zhero.Client) -> None:
+def test_blocking_call_on_an_event_loop_is_rejected_with_advice(hub: zhero.Node | zhero.Client) -> None:
     async def call() -> None:
         with pytest.raises(zhero.NotRunning, match=r"`await result\(...\)` here"):
             hub.result_sync("0" * 32)
@@ -82,18 +82,18 @@ def test_a_blocking_call_on_an_event_loop_is_refused_with_the_way_out(hub: zhero
     asyncio.run(call())
 
 
-def test_a_client_is_asked_from_any_loop(node: zhero.Node) -> None:
+def test_client_can_be_used_from_any_event_loop(node: zhero.Node) -> None:
     with zhero.Client("hub") as client:
         job = asyncio.run(client.enqueue("add", {"a": 3, "b": 4}))
         assert asyncio.run(client.result(job.id, PATIENCE_S)) == 7
 
 
-def test_a_client_without_a_node_says_so_and_leaves_nothing_behind() -> None:
-    with pytest.raises(zhero.NotReached, match="no node of cluster hub runs here"), zhero.Client("hub"):
+def test_sync_client_without_a_node_raises_not_reached() -> None:
+    with pytest.raises(zhero.NotReached, match="no node of cluster hub is running on this host"), zhero.Client("hub"):
         pass
 
 
-# --- ids that the application gives -----------------------------------------------------------------------------------
+# --- caller-chosen ids ------------------------------------------------------------------------------------------------
 
 
 @zhero.task
@@ -107,59 +107,59 @@ def who_am_i_there() -> str:
 
 
 @pytest.fixture
-def named(hub: zhero.Node | zhero.Client, node: zhero.Node) -> zhero.Node | zhero.Client:
+def id_hub(hub: zhero.Node | zhero.Client, node: zhero.Node) -> zhero.Node | zhero.Client:
     node.set_tasks([add, fail, who_am_i, who_am_i_there])
     return hub
 
 
-@pytest.mark.parametrize("given", ["order-17", "0123456789abcdef0123456789abcdef", "ü" * 200])
+@pytest.mark.parametrize("job_id", ["order-17", "0123456789abcdef0123456789abcdef", "ü" * 200])
 @pytest.mark.parametrize("task", ["who_am_i", "who_am_i_there"])
-def test_an_id_that_was_given_is_what_the_job_says_and_finds_it(
-    given: str, task: str, named: zhero.Node | zhero.Client
+def test_caller_chosen_id_identifies_the_job_everywhere(
+    job_id: str, task: str, id_hub: zhero.Node | zhero.Client
 ) -> None:
-    job = named.enqueue_sync(task, id=given)
-    assert (job.id, job.existed) == (given, False)
-    assert job.result_sync(PATIENCE_S) == named.result_sync(given, PATIENCE_S) == given
-    again = named.enqueue_sync(task, id=given)
-    assert (again.id, again.existed, again.result_sync(PATIENCE_S)) == (given, True, given)
+    job = id_hub.enqueue_sync(task, id=job_id)
+    assert (job.id, job.existed) == (job_id, False)
+    assert job.result_sync(PATIENCE_S) == id_hub.result_sync(job_id, PATIENCE_S) == job_id
+    again = id_hub.enqueue_sync(task, id=job_id)
+    assert (again.id, again.existed, again.result_sync(PATIENCE_S)) == (job_id, True, job_id)
     with pytest.raises(zhero.JobNotFound):
-        named.job_sync(given)  # it has ended
+        id_hub.job_sync(job_id)  # the job has finished
 
 
-def test_whatever_can_be_done_with_a_job_can_be_done_by_the_id_that_was_given(
-    named: zhero.Node | zhero.Client,
+def test_job_operations_accept_a_caller_chosen_id(
+    id_hub: zhero.Node | zhero.Client,
 ) -> None:
-    named.enqueue_sync("add", {"a": 1, "b": 2}, id="later", run_in=600)
-    assert named.job_sync("later").params == {"a": 1, "b": 2}
-    assert [*named.all_jobs_sync()] == ["later"]
-    assert named.cancel_sync("later")
-    bad = named.enqueue_sync("fail", {"why": "broken"}, id="bad")
+    id_hub.enqueue_sync("add", {"a": 1, "b": 2}, id="later", run_in=600)
+    assert id_hub.job_sync("later").params == {"a": 1, "b": 2}
+    assert [*id_hub.all_jobs_sync()] == ["later"]
+    assert id_hub.cancel_sync("later")
+    bad = id_hub.enqueue_sync("fail", {"why": "broken"}, id="bad")
     with pytest.raises(zhero.JobFailed):
         bad.result_sync(PATIENCE_S)
-    assert [*named.failed_jobs_sync()] == ["bad"]
-    assert named.retry_sync("bad")
+    assert [*id_hub.failed_jobs_sync()] == ["bad"]
+    assert id_hub.retry_sync("bad")
     with pytest.raises(zhero.JobFailed):
-        named.result_sync("bad", PATIENCE_S)
-    assert named.discard_sync("bad")
+        id_hub.result_sync("bad", PATIENCE_S)
+    assert id_hub.discard_sync("bad")
     with pytest.raises(zhero.JobNotFound, match="job 'bad' is not known"):
-        named.retry_sync("bad")
-    with pytest.raises(zhero.JobNotFound, match="job 'nobody' is not known"):
-        named.cancel_sync("nobody")
+        id_hub.retry_sync("bad")
+    with pytest.raises(zhero.JobNotFound, match="job 'missing' is not known"):
+        id_hub.cancel_sync("missing")
 
 
-def test_an_id_that_was_given_to_jobs_of_two_tasks_is_told_apart_by_digits(named: zhero.Node | zhero.Client) -> None:
+def test_id_shared_by_two_tasks_requires_the_generated_id(id_hub: zhero.Node | zhero.Client) -> None:
     for task in ("add", "fail"):
-        named.enqueue_sync(task, {"a": 1, "b": 2} if task == "add" else {"why": ""}, id="twin", run_in=600)
-    with pytest.raises(zhero.ParamsInvalid, match=r"name one by its digits: [0-9a-f]{32} \(") as caught:
-        named.cancel_sync("twin")
-    jobs = named.all_jobs_sync()
+        id_hub.enqueue_sync(task, {"a": 1, "b": 2} if task == "add" else {"why": ""}, id="twin", run_in=600)
+    with pytest.raises(zhero.ParamsInvalid, match=r"use one of these generated ids instead: [0-9a-f]{32} \(") as caught:
+        id_hub.cancel_sync("twin")
+    jobs = id_hub.all_jobs_sync()
     assert len(jobs) == 2
     for digits in [word for word in str(caught.value).split() if len(word) == 32]:
-        assert named.cancel_sync(digits)
-    assert not named.all_jobs_sync()
+        assert id_hub.cancel_sync(digits)
+    assert not id_hub.all_jobs_sync()
 
 
-def test_a_thread_learns_when_its_job_is_accepted_that_it_existed(node: zhero.Node) -> None:
+def test_enqueue_soon_sets_existed_on_acceptance(node: zhero.Node) -> None:
     for existed in (False, True):
         job = add.options(id="sum").on(node).enqueue_soon(1, 2)
         job.wait_accepted(PATIENCE_S)
@@ -169,7 +169,7 @@ def test_a_thread_learns_when_its_job_is_accepted_that_it_existed(node: zhero.No
 # --- pages --------------------------------------------------------------------------------------------------------
 
 
-def test_a_list_comes_in_pages_of_what_is_due_next(hub: zhero.Node | zhero.Client) -> None:
+def test_job_list_is_paged_by_due_time(hub: zhero.Node | zhero.Client) -> None:
     ids = [hub.enqueue_sync("add", {"a": 1, "b": n}, run_in=600 - n).id for n in range(5)][::-1]
     first = hub.all_jobs_sync("add", limit=2)
     assert ([*first], first.total) == (ids[:2], 5)
@@ -181,8 +181,8 @@ def test_a_list_comes_in_pages_of_what_is_due_next(hub: zhero.Node | zhero.Clien
 
 
 @pytest.mark.parametrize("wrong", [{"limit": 0}, {"limit": True}, {"limit": 1.5}, {"after": "x"}, {"after": "1.2"}])
-def test_a_page_that_can_not_be_is_refused_with_what_to_give(wrong: dict[str, Any], node: zhero.Node) -> None:
-    with pytest.raises(zhero.ParamsInvalid, match="give"):
+def test_invalid_page_arguments_are_rejected(wrong: dict[str, Any], node: zhero.Node) -> None:
+    with pytest.raises(zhero.ParamsInvalid, match="expected"):
         node.all_jobs_sync(**wrong)
 
 
@@ -195,7 +195,7 @@ async def wait_on_the_loop(gate: asyncio.Event) -> None:
         await gate.wait()
 
 
-def test_any_member_tells_where_the_code_of_a_running_job_is() -> None:
+def test_any_member_returns_the_stack_of_a_running_job() -> None:
     async def main() -> None:
         gates = threading.Event(), asyncio.Event()
 

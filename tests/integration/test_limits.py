@@ -1,4 +1,4 @@
-"""Limits with real processes: how many jobs run at once, by the clock that all processes of a host share."""
+"""Tests of limits on real nodes. Concurrency across processes is measured with the host's monotonic clock."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if __name__ == "__main__":
 
 @contextmanager
 def nodes(folder: Path, count: int) -> Generator[list[subprocess.Popen[str]]]:
-    """So many processes with a node each, which end with the test."""
+    """Start `count` node processes, and kill them at the end."""
     program = folder / "program.py"
     program.write_text(PROGRAM)
     command = [sys.executable, str(program), CLUSTER]
@@ -66,7 +66,7 @@ def most_at_once(runs: list[tuple[float, float]]) -> int:
     return most
 
 
-def test_a_setting_holds_for_all_tasks_together() -> None:
+def test_max_running_setting_limits_all_tasks_together() -> None:
     running = most = 0
 
     async def work() -> None:
@@ -87,7 +87,7 @@ def test_a_setting_holds_for_all_tasks_together() -> None:
     assert most == 2
 
 
-def test_three_processes_run_no_more_than_the_limit_says(tmp_path: Path) -> None:
+def test_concurrency_limit_holds_across_three_processes(tmp_path: Path) -> None:
     log = tmp_path / "runs"
     with nodes(tmp_path, 3) as started, zhero.Client(cluster=CLUSTER) as client:
         jobs = [client.enqueue_sync("work", {"seconds": 0.02, "log": str(log)}) for _ in range(60)]
@@ -99,9 +99,9 @@ def test_three_processes_run_no_more_than_the_limit_says(tmp_path: Path) -> None
     assert most_at_once(runs) == 3
 
 
-def test_code_that_is_no_job_waits_for_its_turn_too() -> None:
+def test_take_applies_a_rate_limit_outside_jobs() -> None:
     api = zhero.Limit("api", rate="20/s")
-    with pytest.raises(zhero.NotBound, match="no node of this process"):
+    with pytest.raises(zhero.NotBound, match="no node in this process"):
         asyncio.run(api.take())
 
     async def live() -> float:

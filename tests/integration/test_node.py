@@ -1,4 +1,4 @@
-"""A node at work: real loop, sockets, threads and child processes."""
+"""Tests of a running node, with a real event loop, sockets, threads and child processes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def until(condition: Any) -> None:
             await asyncio.sleep(0.005)
 
 
-def test_a_job_runs_and_its_result_comes_back() -> None:
+def test_job_runs_and_returns_its_result() -> None:
     async def main() -> None:
         async with zhero.Node([add], **QUICK):
             job = await add.enqueue(2, b=3)
@@ -67,7 +67,7 @@ def test_a_job_runs_and_its_result_comes_back() -> None:
     asyncio.run(main())
 
 
-def test_plain_functions_run_in_threads_and_tuples_stay_tuples() -> None:
+def test_plain_function_runs_in_a_thread_with_tuples_intact() -> None:
     async def main() -> None:
         async with zhero.Node([whoami], **QUICK):
             name, pair = await (await whoami.enqueue((1, 2))).result(10)
@@ -77,7 +77,7 @@ def test_plain_functions_run_in_threads_and_tuples_stay_tuples() -> None:
     asyncio.run(main())
 
 
-def test_a_child_process_that_crashes_fails_its_job_and_not_the_node() -> None:
+def test_crashed_child_process_fails_only_its_job() -> None:
     async def main() -> None:
         async with zhero.Node([square], **QUICK):
             assert await (await square.enqueue(7)).result(20) == 49
@@ -88,7 +88,7 @@ def test_a_child_process_that_crashes_fails_its_job_and_not_the_node() -> None:
     asyncio.run(main())
 
 
-def test_a_failure_carries_its_traceback_and_becomes_a_dead_letter() -> None:
+def test_failed_job_keeps_its_traceback_and_becomes_a_dead_letter() -> None:
     async def main() -> None:
         async with zhero.Node([Fails], **QUICK) as node:
             job = await node.enqueue("fails", {"why": "no reason"})
@@ -103,8 +103,8 @@ def test_a_failure_carries_its_traceback_and_becomes_a_dead_letter() -> None:
     asyncio.run(main())
 
 
-def test_failures_are_logged_though_logging_was_set_up_after_the_import(caplog: pytest.LogCaptureFixture) -> None:
-    """`logging.config.dictConfig` and `fileConfig` silence all loggers that are there, unless they are told not to."""
+def test_failures_are_logged_after_logging_is_reconfigured(caplog: pytest.LogCaptureFixture) -> None:
+    """By default, `logging.config.dictConfig` and `fileConfig` disable all existing loggers."""
 
     @zhero.task
     async def broken() -> None:
@@ -121,7 +121,7 @@ def test_failures_are_logged_though_logging_was_set_up_after_the_import(caplog: 
     assert "no mail server" in caplog.text
 
 
-def test_retries_run_again_with_a_growing_token() -> None:
+def test_fencing_token_grows_with_each_retry() -> None:
     tokens: list[tuple[int, int]] = []
 
     @zhero.task(retries=2, backoff=0.01)
@@ -139,7 +139,7 @@ def test_retries_run_again_with_a_growing_token() -> None:
     assert tokens == [(1, 1), (1, 2), (1, 3)]
 
 
-def test_exactly_as_many_jobs_run_at_once_as_there_are_workers() -> None:
+def test_concurrency_equals_the_number_of_workers() -> None:
     running = 0
     most = 0
     release = asyncio.Event()
@@ -184,7 +184,7 @@ def test_enqueue_returns_before_the_job_starts() -> None:
     asyncio.run(main())
 
 
-def test_a_caller_that_never_lets_the_loop_turn_is_made_to_whether_it_comes_one_by_one_or_with_batches() -> None:
+def test_busy_caller_yields_to_the_event_loop() -> None:
     async def main() -> None:
         async with zhero.Node([add], **QUICK) as node:
             loop, turns = asyncio.get_running_loop(), 0
@@ -206,7 +206,7 @@ def test_a_caller_that_never_lets_the_loop_turn_is_made_to_whether_it_comes_one_
     asyncio.run(main())
 
 
-def test_a_delayed_job_is_never_early() -> None:
+def test_delayed_job_never_starts_early() -> None:
     @zhero.task
     async def when() -> float:
         return time.time() * 1000
@@ -242,7 +242,7 @@ def test_five_periodic_tasks_all_keep_running() -> None:
     asyncio.run(main())
 
 
-def test_one_worker_is_enough_for_a_job_that_awaits_another() -> None:
+def test_job_can_await_another_with_one_worker() -> None:
     @zhero.task
     async def outer() -> int:
         return await (await add.enqueue(20, 1)).result(10) * 2
@@ -254,7 +254,7 @@ def test_one_worker_is_enough_for_a_job_that_awaits_another() -> None:
     asyncio.run(main())
 
 
-def test_timeout_and_cancel_end_a_coroutine() -> None:
+def test_timeout_and_cancel_interrupt_a_coroutine() -> None:
     @zhero.task(timeout=0.05)
     async def slow() -> None:
         await asyncio.sleep(60)
@@ -279,7 +279,7 @@ def test_timeout_and_cancel_end_a_coroutine() -> None:
     asyncio.run(main())
 
 
-def test_an_all_job_has_one_outcome_per_member() -> None:
+def test_broadcast_has_one_outcome_per_member() -> None:
     async def main() -> None:
         async with zhero.Node([everywhere], name="one", **QUICK):
             outcomes = await (await everywhere.enqueue()).result(10)
@@ -289,7 +289,7 @@ def test_an_all_job_has_one_outcome_per_member() -> None:
     asyncio.run(main())
 
 
-def test_the_same_id_twice_is_one_job() -> None:
+def test_same_id_twice_creates_one_job() -> None:
     async def main() -> None:
         async with zhero.Node([add], workers=0, drain_timeout=0) as node:
             first = await add.options(id="invoice-17").enqueue(1)
@@ -300,24 +300,24 @@ def test_the_same_id_twice_is_one_job() -> None:
     asyncio.run(main())
 
 
-def test_what_is_wrong_is_refused_before_anything_is_queued() -> None:
+def test_invalid_enqueues_queue_nothing() -> None:
     async def main() -> None:
         async with zhero.Node([add], workers=0, max_jobs=2, drain_timeout=0) as node:
-            with pytest.raises(zhero.ParamsInvalid, match="param 'a' is missing"):
+            with pytest.raises(zhero.ParamsInvalid, match="argument 'a' is missing"):
                 await add.enqueue()  # type: ignore[call-arg]
             with pytest.raises(zhero.ParamsInvalid, match=r"params\['a'\]"):
                 await add.enqueue(object())  # type: ignore[arg-type]
-            with pytest.raises(zhero.TaskNotFound, match="nobody"):
-                await node.enqueue("nobody")
+            with pytest.raises(zhero.TaskNotFound, match="missing_task"):
+                await node.enqueue("missing_task")
             with pytest.raises(zhero.ParamsInvalid, match="'c'"):
                 await node.enqueue("add", {"a": 1, "c": 2})
-            with pytest.raises(zhero.ParamsInvalid, match="param 'a' is missing"):
+            with pytest.raises(zhero.ParamsInvalid, match="argument 'a' is missing"):
                 await node.enqueue_many("add", [{"a": 1}, {}])
-            with pytest.raises(zhero.ParamsInvalid, match="give a dict"):
+            with pytest.raises(zhero.ParamsInvalid, match="must be a dict"):
                 await node.enqueue("add", [1])  # type: ignore[arg-type]
-            with pytest.raises(zhero.ParamsInvalid, match="give a dict"):
+            with pytest.raises(zhero.ParamsInvalid, match="must be a dict"):
                 await node.enqueue_many("add", {"a": 1})  # type: ignore[arg-type]
-            with pytest.raises(zhero.TaskInvalid, match="3 is no task"):
+            with pytest.raises(zhero.TaskInvalid, match="3 is not a task"):
                 await node.enqueue(3)  # type: ignore[arg-type]
             with pytest.raises(zhero.ParamsInvalid, match="priority"):
                 await node.enqueue(add, {"a": 1}, priority=1000)
@@ -328,7 +328,7 @@ def test_what_is_wrong_is_refused_before_anything_is_queued() -> None:
     asyncio.run(main())
 
 
-def test_of_many_callers_at_once_as_many_get_a_job_as_there_is_room_and_in_their_order(tmp_path: Path) -> None:
+def test_concurrent_enqueues_fill_the_queue_in_order(tmp_path: Path) -> None:
     async def main() -> None:
         site: dict[str, Any] = {**QUICK, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([add], workers=0, max_jobs=100, **site) as node, zhero.Node([], **site) as other:
@@ -344,7 +344,7 @@ def test_of_many_callers_at_once_as_many_get_a_job_as_there_is_room_and_in_their
     asyncio.run(main())
 
 
-def test_of_many_callers_at_once_one_starts_a_periodic_task_and_has_its_next_round(tmp_path: Path) -> None:
+def test_only_one_concurrent_enqueue_restarts_a_periodic_task(tmp_path: Path) -> None:
     @zhero.task(frequency=3_600_000)
     async def hourly() -> None: ...
 
@@ -363,7 +363,7 @@ def test_of_many_callers_at_once_one_starts_a_periodic_task_and_has_its_next_rou
     asyncio.run(main())
 
 
-def test_who_waits_to_be_accepted_when_a_node_stops_hears_that_it_has(tmp_path: Path) -> None:
+def test_pending_enqueues_complete_when_the_node_stops(tmp_path: Path) -> None:
     async def main() -> None:
         site: dict[str, Any] = {**QUICK, "bind": None, "runtime_dir": str(tmp_path), "cluster": "many"}
         async with zhero.Node([], **site) as other:
@@ -378,7 +378,7 @@ def test_who_waits_to_be_accepted_when_a_node_stops_hears_that_it_has(tmp_path: 
     asyncio.run(main())
 
 
-def test_options_of_a_task_hold_for_jobs_that_a_node_is_handed() -> None:
+def test_node_enqueue_honours_task_options() -> None:
     @zhero.task
     async def add(a: int) -> int:
         return a
@@ -398,13 +398,13 @@ def test_options_of_a_task_hold_for_jobs_that_a_node_is_handed() -> None:
     asyncio.run(main())
 
 
-def test_a_node_takes_one_task_as_it_is_and_refuses_what_is_none() -> None:
+def test_node_accepts_a_single_task_and_rejects_non_tasks() -> None:
     assert "add" in zhero.Node(add).tasks
     with pytest.raises(zhero.TaskInvalid):
         zhero.Node(3)  # type: ignore[arg-type]
 
 
-def test_actions_run_through_the_core_task() -> None:
+def test_actions_run_through_the_run_action_task() -> None:
     async def main() -> None:
         async with zhero.Node([], **QUICK) as node:
 
@@ -431,7 +431,7 @@ def test_synchronous_code_starts_enqueues_and_stops() -> None:
         assert node.stop() == 0
 
 
-def test_a_stop_with_no_time_left_ends_a_drain_at_once() -> None:
+def test_zero_drain_timeout_ends_a_shutdown_in_progress() -> None:
     @zhero.task
     async def endless() -> None:
         await asyncio.sleep(60)
@@ -458,7 +458,7 @@ def test_a_stop_with_no_time_left_ends_a_drain_at_once() -> None:
     asyncio.run(main())
 
 
-def test_new_tasks_replace_the_old_ones_or_nothing_changes() -> None:
+def test_set_tasks_is_atomic() -> None:
     @zhero.task(name="add")
     async def subtract(a: int, b: int = 1) -> int:
         return a - b
@@ -474,7 +474,7 @@ def test_new_tasks_replace_the_old_ones_or_nothing_changes() -> None:
     asyncio.run(main())
 
 
-def test_a_thread_that_gives_up_waiting_gets_a_timeout_and_the_job_goes_on() -> None:
+def test_result_sync_timeout_leaves_the_job_running() -> None:
     release = threading.Event()
 
     @zhero.task
@@ -496,7 +496,7 @@ def test_a_thread_that_gives_up_waiting_gets_a_timeout_and_the_job_goes_on() -> 
         node.stop()
 
 
-def test_a_port_in_use_is_a_typed_error() -> None:
+def test_port_in_use_raises_bind_failed() -> None:
     async def main() -> None:
         async with zhero.Node([], bind="tcp://127.0.0.1:0") as node:
             endpoint = (await node.status()).members[0].endpoint
@@ -506,7 +506,7 @@ def test_a_port_in_use_is_a_typed_error() -> None:
     asyncio.run(main())
 
 
-def test_two_hundred_starts_and_stops_leave_nothing_behind() -> None:
+def test_repeated_starts_and_stops_leak_nothing() -> None:
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))
         for _ in range(200):

@@ -1,4 +1,4 @@
-"""Schedules that are made at runtime, over days that take no time, and in a cluster of several nodes."""
+"""Tests of runtime schedules, on a `TestNode` and in a cluster of several processes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def node() -> AsyncIterator[TestNode]:
         yield node
 
 
-async def test_it_enqueues_its_job_at_each_of_its_times(node: TestNode) -> None:
+async def test_schedule_enqueues_a_job_at_each_due_time(node: TestNode) -> None:
     made = await node.plan("sync-acme", sync, {"customer": 7}, cron="0 9 * * *", tz="Europe/Berlin")
     assert made.next_at == NEW_YEAR + timedelta(hours=9)
     await node.advance(3 * DAY)
@@ -69,8 +69,8 @@ async def test_it_enqueues_its_job_at_each_of_its_times(node: TestNode) -> None:
     assert plan.next_at == datetime(2026, 1, 4, 9, tzinfo=BERLIN)
 
 
-async def test_the_same_again_changes_nothing_and_another_takes_its_place(node: TestNode) -> None:
-    for _ in range(3):  # as each worker does at its start
+async def test_plan_is_idempotent_and_new_arguments_replace_it(node: TestNode) -> None:
+    for _ in range(3):  # as every worker does at startup
         await node.plan("sync-acme", sync, {"customer": 7}, cron="0 9 * * *")
     await node.advance(DAY)
     await node.plan("sync-acme", sync, {"customer": 8}, cron="0 12 * * *")
@@ -79,7 +79,7 @@ async def test_the_same_again_changes_nothing_and_another_takes_its_place(node: 
     assert [plan.params for plan in await node.plans()] == [{"customer": 8}]
 
 
-async def test_it_goes_by_the_time_of_a_test_that_has_chosen_none() -> None:
+async def test_schedule_follows_advance_without_an_initial_time() -> None:
     ran.clear()
     async with TestNode([sync]) as node:
         await node.plan("hourly", sync, {"customer": 7}, frequency=timedelta(hours=1))
@@ -87,7 +87,7 @@ async def test_it_goes_by_the_time_of_a_test_that_has_chosen_none() -> None:
     assert len(ran) == 3
 
 
-async def test_it_ends_after_so_many_times_or_at_its_end(node: TestNode) -> None:
+async def test_schedule_ends_after_times_or_until(node: TestNode) -> None:
     await node.plan("three", "sync", {"customer": 3}, frequency=timedelta(hours=1), times=3)
     await node.plan("two", "sync", {"customer": 2}, cron="0 * * * *", until=NEW_YEAR + timedelta(hours=2.5))
     await node.advance(DAY)
@@ -95,7 +95,7 @@ async def test_it_ends_after_so_many_times_or_at_its_end(node: TestNode) -> None
     assert await node.plans() == []
 
 
-async def test_said_again_it_goes_on_counting_and_another_count_is_another_schedule(node: TestNode) -> None:
+async def test_run_count_resets_only_when_the_schedule_changes(node: TestNode) -> None:
     for _ in range(2):
         plan = await node.plan("three", sync, {"customer": 3}, frequency=timedelta(hours=1), times=3)
         await node.advance(timedelta(hours=1.2))
@@ -106,7 +106,7 @@ async def test_said_again_it_goes_on_counting_and_another_count_is_another_sched
     assert len(ran) == 2 + 4
 
 
-async def test_it_is_paused_resumed_run_now_and_removed(node: TestNode) -> None:
+async def test_schedule_can_be_paused_resumed_run_and_removed(node: TestNode) -> None:
     plan = await node.plan("hourly", sync, {"customer": 7}, frequency=timedelta(hours=1))
     await plan.pause()
     (paused,) = await node.plans()
@@ -123,23 +123,23 @@ async def test_it_is_paused_resumed_run_now_and_removed(node: TestNode) -> None:
     await node.advance(DAY)
     assert len(ran) == 3
     for act in (plan.pause, plan.resume, plan.run_now, plan.remove):
-        with pytest.raises(JobNotFound, match="no schedule 'hourly'"):
+        with pytest.raises(JobNotFound, match="no runtime schedule named 'hourly'"):
             await act()
 
 
-async def test_what_becomes_due_while_the_last_job_is_not_over_is_left_out(node: TestNode) -> None:
+async def test_run_is_skipped_while_the_previous_job_is_unfinished(node: TestNode) -> None:
     await node.plan("slow", slow, {"minutes": 150}, cron="0 * * * *")
     await node.advance(timedelta(hours=7.5))
     assert [job.partition("T")[2][:5] for job in dict.fromkeys(job for _, job in ran)] == ["00:00", "03:00", "06:00"]
 
 
-async def test_what_is_left_out_does_not_count(node: TestNode) -> None:
+async def test_skipped_runs_do_not_count_towards_times(node: TestNode) -> None:
     await node.plan("slow", slow, {"minutes": 150}, frequency=timedelta(hours=1), times=2)
     await node.advance(DAY)
     assert len({job for _, job in ran}) == 2
 
 
-async def test_what_was_missed_runs_once(node: TestNode) -> None:
+async def test_only_the_latest_missed_run_is_made_up(node: TestNode) -> None:
     await node.plan("hourly", sync, {"customer": 7}, cron="0 * * * *")
     await node.pause("runPlan")
     await node.advance(timedelta(hours=5.5))
@@ -156,16 +156,16 @@ async def test_what_was_missed_runs_once(node: TestNode) -> None:
         ({"params": {"custome": 7}, "cron": "@daily"}, ParamsInvalid, "custome"),
         ({"cron": "61 * * * *"}, ParamsInvalid, "cron='61"),
         ({"cron": "@daily", "tz": "Europe/Berlim"}, ParamsInvalid, "tz='Europe/Berlim'.*Berlin"),
-        ({"cron": "@daily", "frequency": 1000}, ParamsInvalid, "either cron or frequency"),
-        ({}, ParamsInvalid, "either cron or frequency"),
+        ({"cron": "@daily", "frequency": 1000}, ParamsInvalid, "exactly one of cron and frequency"),
+        ({}, ParamsInvalid, "exactly one of cron and frequency"),
         ({"cron": "@daily", "times": 0}, ParamsInvalid, "times=0"),
-        ({"cron": "@daily", "until": NEW_YEAR}, ParamsInvalid, "over already"),
-        ({"cron": "0 0 15 * *", "until": DAY}, ParamsInvalid, "no time before"),
+        ({"cron": "@daily", "until": NEW_YEAR}, ParamsInvalid, "already passed"),
+        ({"cron": "0 0 15 * *", "until": DAY}, ParamsInvalid, "never due before"),
         ({"task": "call_api", "params": {"token": "s3cret"}, "cron": "@daily"}, ParamsInvalid, "token is sensitive"),
         ({"name": "", "cron": "@daily"}, ParamsInvalid, "name=''"),
     ],
 )
-async def test_what_makes_no_sense_is_refused(
+async def test_invalid_schedule_is_rejected(
     node: TestNode, given: dict[str, Any], error: type[Exception], why: str
 ) -> None:
     asked: dict[str, Any] = {"name": "it", "task": "sync", "params": {"customer": 7}, **given}
@@ -197,7 +197,7 @@ async def test_client_can_pause_a_schedule_whose_argument_became_sensitive() -> 
         assert [it.paused for it in await node.plans()] == [False]
 
 
-async def test_a_client_and_a_shell_may_do_the_same() -> None:
+async def test_client_and_command_line_manage_schedules() -> None:
     def zhero_does(*words: str) -> str:
         command = [sys.executable, "-m", "zhero", *words, "--cluster", "plans-test"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60)
@@ -218,14 +218,14 @@ async def test_a_client_and_a_shell_may_do_the_same() -> None:
         shown = await asyncio.to_thread(zhero_does, "schedules")
         assert [line.split()[0] for line in shown.splitlines()] == ["PLAN", "by-client", "by-shell"]
         assert "paused" in shown
-        assert "no schedule 'gone'" in await asyncio.to_thread(zhero_does, "plan", "gone", "--remove")
+        assert "no runtime schedule named 'gone'" in await asyncio.to_thread(zhero_does, "plan", "gone", "--remove")
 
 
 MEMBER = """
 import os, sys
 import zhero
 
-@zhero.task(announce=False, delivery="at_most_once")  # what a kill cuts short is not repeated
+@zhero.task(announce=False, delivery="at_most_once")  # a killed run is not repeated
 def note() -> None:
     with open(sys.argv[1], "a") as file:
         file.write(f"{zhero.current().job_id}\\n")
@@ -238,7 +238,7 @@ node.stop()
 """
 
 
-async def test_whoever_is_killed_each_time_comes_once(tmp_path: Path) -> None:
+async def test_killing_nodes_never_duplicates_a_scheduled_run(tmp_path: Path) -> None:
     file = tmp_path / "ran"
     file.touch()
 
@@ -246,7 +246,7 @@ async def test_whoever_is_killed_each_time_comes_once(tmp_path: Path) -> None:
         return file.read_text().splitlines()
 
     async def more(count: int) -> None:
-        """Wait for so many further jobs."""
+        """Wait until `count` more jobs have run."""
         seen = len(times())
         async with asyncio.timeout(60):
             while len(times()) < seen + count:

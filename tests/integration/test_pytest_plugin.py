@@ -1,4 +1,4 @@
-"""The fixtures for tests of applications, as a project uses them."""
+"""Tests of the pytest fixtures, run in small example projects."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ TESTS = """
 import pytest
 from shop.tasks import plain, waits
 
-def test_a_plain_one(zhero_node):
+def test_synchronous(zhero_node):
     assert plain.enqueue_soon(1).result_sync(10) == 2
     assert zhero_node.advance_sync(60) == []
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("task", [plain, waits])
-async def test_a_coroutine(task, zhero_node):
+async def test_asynchronous(task, zhero_node):
     assert await (await task.enqueue(1)).result(10) == 2
 
 @pytest.mark.anyio
-async def test_what_was_enqueued(zhero_enqueued):
+async def test_enqueued_lists_arguments(zhero_enqueued):
     await plain.enqueue(1)
     await waits.enqueue(2)
     assert zhero_enqueued() == [{"number": 1}, {"number": 2}]
@@ -58,22 +58,22 @@ from zhero.fastapi import lifespan
 from zhero.flask import Zhero
 
 ran = []
-rows = sqlite3.connect(":memory:")  # as a connection to a database, it is that of one thread
+rows = sqlite3.connect(":memory:")  # like most database connections, it belongs to one thread
 rows.execute("CREATE TABLE orders (number INTEGER)")
 
 @zhero.task
 def ship(number: int) -> str:
     (count,) = rows.execute("SELECT count(*) FROM orders WHERE number = ?", [number]).fetchone()
     ran.append((current_app.name, count))
-    tell.enqueue_soon(number)
+    notify.enqueue_soon(number)
     return f"{count} shipped"
 
 @zhero.task
-def tell(number: int) -> None:
+def notify(number: int) -> None:
     ran.append(number)
 
 flask = Flask("shop")
-node = Zhero(flask, tasks=[ship, tell]).node
+node = Zhero(flask, tasks=[ship, notify]).node
 
 @flask.post("/orders/<int:number>")
 def order(number):
@@ -91,16 +91,16 @@ def client():
     rows.rollback()
     assert node.state == "new"
 
-def test_a_view_has_its_jobs_run_in_the_transaction_of_the_test(client, zhero_inline):
+def test_inline_jobs_see_the_test_transaction(client, zhero_inline):
     job = client.post("/orders/7").json["id"]
     assert ran == [("shop", 1), 7]
     assert client.get(f"/jobs/{job}").json == {"result": "1 shipped"}
 
-def test_a_view_that_waits_has_its_job_run_there_too(client, zhero_node):
+def test_awaited_job_sees_the_test_transaction(client, zhero_node):
     job = client.post("/orders/7").json["id"]
     assert client.get(f"/jobs/{job}").json == {"result": "1 shipped"}
 
-def test_a_view_has_enqueued(client, zhero_enqueued):
+def test_view_enqueues_a_job(client, zhero_enqueued):
     client.post("/orders/7")
     assert zhero_enqueued("ship") == [{"number": 7}]
     assert ran == []
@@ -116,12 +116,12 @@ api = FastAPI(lifespan=lifespan(tasks=[thumbnail]))
 async def post(picture: str) -> str:
     return (await thumbnail.enqueue(picture)).id
 
-def test_a_route_has_enqueued(zhero_enqueued):
+def test_route_enqueues_a_job(zhero_enqueued):
     with TestClient(api) as client:
         client.post("/cat")
     assert zhero_enqueued() == [{"picture": "cat"}]
 
-def test_a_route_has_its_jobs_run(zhero_inline):
+def test_route_runs_its_job_inline(zhero_inline):
     ran.clear()
     with TestClient(api) as client:
         client.post("/cat")
@@ -155,7 +155,7 @@ class Orders(TestCase):
         return ship.enqueue(7)
 
     @pytest.mark.usefixtures("zhero_inline")
-    def test_a_task_runs_in_the_transaction_of_the_test(self):
+    def test_task_sees_the_test_transaction(self):
         job = self.order()
         assert ran == [1]
         job.refresh()
@@ -181,7 +181,7 @@ def ship(number):
 
 
 @pytest.mark.slow
-def test_a_project_of_django_does_too(tmp_path: Path) -> None:
+def test_fixtures_work_in_a_django_project(tmp_path: Path) -> None:
     package = "django.tasks" if sys.version_info >= (3, 12) else "django_tasks"
     pytest.importorskip(package)
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
@@ -191,13 +191,13 @@ def test_a_project_of_django_does_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_application_uses_the_node_of_its_test(tmp_path: Path) -> None:
+def test_flask_and_fastapi_use_the_test_node(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
     (tmp_path / "test_applications.py").write_text(APPLICATIONS)
     assert "5 passed" in said_of(tmp_path)
 
 
-def test_a_project_finds_its_tasks_in_its_tests(tmp_path: Path) -> None:
+def test_fixtures_load_tasks_from_the_pytest_configuration(tmp_path: Path) -> None:
     files = {
         "conftest.py": 'pytest_plugins = ["zhero.pytest_plugin"]\n',
         "pytest.ini": "[pytest]\npythonpath = .\nzhero_tasks = shop.tasks\n",
@@ -212,7 +212,7 @@ def test_a_project_finds_its_tasks_in_its_tests(tmp_path: Path) -> None:
 
 
 def said_of(folder: Path) -> str:
-    """What pytest says of the tests there."""
+    """Run pytest in the folder, and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
         cwd=folder,

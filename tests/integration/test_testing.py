@@ -1,4 +1,4 @@
-"""A node whose time passes at once, as the tests of applications use it."""
+"""Tests of `TestNode`, used as an application's tests would use it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def anyio_backend() -> str:
 
 
 @pytest.fixture(autouse=True)
-def nothing_seen() -> None:
+def reset_seen() -> None:
     seen.clear()
 
 
@@ -57,7 +57,7 @@ def ask_later_in_a_thread(what: str) -> str:
     return note.options(run_in=HOUR).enqueue_soon(what).result_sync()
 
 
-async def test_what_is_due_runs_at_its_time_and_nothing_before() -> None:
+async def test_advance_runs_each_job_at_its_due_time() -> None:
     async with TestNode([note]) as node:
         for hours in (3, 1, 2):
             await note.options(run_in=hours * HOUR).enqueue(f"{hours} h")
@@ -69,7 +69,7 @@ async def test_what_is_due_runs_at_its_time_and_nothing_before() -> None:
         assert seen[3:] == ["now"]
 
 
-async def test_retries_come_at_once_and_an_end_says_what_went_wrong() -> None:
+async def test_advance_runs_retries_and_reports_errors() -> None:
     async with TestNode([fail]) as node:
         await fail.enqueue(1)
         (good,) = await node.advance(HOUR)
@@ -79,14 +79,14 @@ async def test_retries_come_at_once_and_an_end_says_what_went_wrong() -> None:
     assert (bad.kind, bad.attempt, bad.error) == ("failed", 3, "ConnectionError: not yet")
 
 
-async def test_a_periodic_task_has_each_of_its_rounds() -> None:
+async def test_advance_runs_every_occurrence_of_a_periodic_task() -> None:
     async with TestNode([tick]) as node:
         await node.advance(HOUR + 60)
         assert len(seen) == 6
         assert len(set(seen)) == 6
 
 
-async def test_who_waits_for_a_later_job_goes_on_when_that_has_ended() -> None:
+async def test_job_awaiting_a_delayed_job_resumes_after_advance() -> None:
     async with TestNode([note, ask_later, ask_later_in_a_thread], workers=1) as node:
         jobs = [await ask_later.enqueue("a"), await ask_later_in_a_thread.enqueue("b")]
         assert await node.advance(HOUR - 60) == []
@@ -95,14 +95,14 @@ async def test_who_waits_for_a_later_job_goes_on_when_that_has_ended() -> None:
         assert [await job.result(timeout=5) for job in jobs] == ["a", "b"]
 
 
-async def test_between_two_calls_time_passes_as_ever() -> None:
+async def test_clock_runs_normally_between_advances() -> None:
     async with TestNode([note]) as node:
         job = await note.options(run_in=HOUR).enqueue("soon")
         await node.advance(HOUR - 0.2)
         assert await job.result(timeout=30) == "soon"
 
 
-async def test_a_job_that_does_not_end_is_named() -> None:
+async def test_advance_timeout_names_the_running_job() -> None:
     enough = asyncio.Event()
 
     @zhero.task(name="stay")
@@ -111,13 +111,13 @@ async def test_a_job_that_does_not_end_is_named() -> None:
 
     async with TestNode([stay]) as node:
         job = await stay.enqueue()
-        with pytest.raises(TimeoutError, match=rf"still run: stay \({job.id}\)"):
+        with pytest.raises(TimeoutError, match=rf"still running after 0\.1 s: stay \({job.id}\)"):
             await node.advance(timeout=0.1)
         enough.set()
         assert [it.id for it in await node.advance()] == [job.id]
 
 
-async def test_without_workers_what_was_enqueued_can_be_looked_at() -> None:
+async def test_jobs_can_be_inspected_with_zero_workers() -> None:
     async with TestNode([note], workers=0) as node:
         await note.enqueue("x")
         assert await node.advance(HOUR) == []
@@ -125,9 +125,7 @@ async def test_without_workers_what_was_enqueued_can_be_looked_at() -> None:
         assert (job.name, job.params, job.state) == ("note", {"what": "x"}, "ready")
 
 
-async def test_it_is_alone_and_keeps_nothing_whatever_the_project_says(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: object
-) -> None:
+async def test_node_stays_isolated_despite_project_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: object) -> None:
     settings = {"CLUSTER": "app", "JOIN": "tcp://127.0.0.1:1", "DATA_DIR": f"{tmp_path}/data", "BACKUPS": "2"}
     for name, value in {**settings, "PARTITION": "majority", "QUORUM": "3", "SECRET_FILE": "/none"}.items():
         monkeypatch.setenv(f"ZHERO_{name}", value)
@@ -139,7 +137,7 @@ async def test_it_is_alone_and_keeps_nothing_whatever_the_project_says(
         assert node.settings.durability == "memory"
 
 
-def test_the_same_without_asyncio() -> None:
+def test_advance_sync_works_without_asyncio() -> None:
     node = TestNode([note])
     node.start()
     try:
@@ -153,11 +151,11 @@ def test_the_same_without_asyncio() -> None:
         node.stop()
 
 
-async def test_time_does_not_go_back_and_the_own_loop_is_not_blocked() -> None:
+async def test_advance_rejects_invalid_durations_and_misuse() -> None:
     async with TestNode([note]) as node:
         for wrong in (-1, "1 h", timedelta(seconds=-1)):
             with pytest.raises(
-                ValueError, match=r"^must be between 0 and ten years$|^give seconds as a number, or a timedelta$"
+                ValueError, match=r"^must be between 0 and ten years$|^expected a number of seconds or a timedelta$"
             ):
                 await node.advance(wrong)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         with pytest.raises(RuntimeError, match=r"await node.advance\(\)"):
@@ -171,7 +169,7 @@ def own_thread() -> int:
     return threading.get_ident()
 
 
-def test_a_synchronous_test_runs_plain_functions_in_its_own_thread() -> None:
+def test_synchronous_test_runs_plain_functions_in_its_own_thread() -> None:
     node = TestNode([own_thread])
     node.start()
     try:
@@ -184,14 +182,14 @@ def test_a_synchronous_test_runs_plain_functions_in_its_own_thread() -> None:
         node.stop()
 
 
-def test_a_synchronous_test_that_does_not_wait_has_its_jobs_run_all_the_same() -> None:
+def test_jobs_run_even_if_the_test_thread_is_busy() -> None:
     node, ran = TestNode([own_thread]), threading.Event()
     node.start()
     try:
         job = own_thread.enqueue_soon()
         other = threading.Thread(target=lambda: (job.result_sync(timeout=10), ran.set()))
         other.start()
-        assert ran.wait(10)  # this thread waits for something that the node does not know of
+        assert ran.wait(10)  # the node does not know that this thread is waiting
         other.join(10)
         assert job.result_sync(timeout=10) != threading.get_ident()
     finally:
@@ -208,7 +206,7 @@ def weekly() -> None:
     seen.append(zhero.current().planned_at)
 
 
-async def test_time_of_day_moves_along_over_a_change_of_the_clocks() -> None:
+async def test_cron_handles_daylight_saving_changes() -> None:
     berlin = ZoneInfo("Europe/Berlin")
     async with TestNode([nightly], now=datetime(2026, 3, 28, 12, tzinfo=berlin)) as node:
         await node.advance(timedelta(days=2))
@@ -222,7 +220,7 @@ async def test_time_of_day_moves_along_over_a_change_of_the_clocks() -> None:
     ]
 
 
-async def test_every_monday_of_a_year_at_nine_whatever_the_clocks_do() -> None:
+async def test_weekly_cron_keeps_local_time_all_year() -> None:
     async with TestNode([weekly], now=datetime(2026, 1, 1, tzinfo=UTC)) as node:
         await node.advance(timedelta(days=365))
     days = [at for at in seen if isinstance(at, datetime)]
@@ -231,7 +229,7 @@ async def test_every_monday_of_a_year_at_nine_whatever_the_clocks_do() -> None:
     assert {at.utcoffset() for at in days} == {timedelta(hours=1), timedelta(hours=2)}
 
 
-async def test_an_instant_is_measured_by_the_time_that_the_test_has_chosen() -> None:
+async def test_run_at_is_relative_to_the_test_clock() -> None:
     async with TestNode([note], now=datetime(2026, 1, 1, tzinfo=UTC)) as node:
         await node.advance(timedelta(days=1))
         await note.options(run_at=datetime(2026, 1, 3, tzinfo=UTC)).enqueue("third")
@@ -239,7 +237,7 @@ async def test_an_instant_is_measured_by_the_time_that_the_test_has_chosen() -> 
         assert len(await node.advance(timedelta(hours=2))) == 1
 
 
-async def test_a_time_without_a_zone_is_no_start() -> None:
+async def test_naive_initial_time_is_rejected() -> None:
     with pytest.raises(ValueError, match="no time zone"):
         TestNode([note], now=datetime(2026, 1, 1))
 

@@ -1,7 +1,7 @@
-"""What a param and a result may be: types x annotation x executor x inline or queued.
+"""Tests of argument and result types, across annotations, executors, and inline or queued runs.
 
-Each cell is right, or it is refused before anything is queued, with the cure. A task here says what it got, as only it
-can know that; then it gives it back.
+Each combination must either round-trip correctly or be rejected with advice before anything is queued. Each task
+returns the `repr` of the value that it received, together with the value.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Email(str): ...
 
 
 class FrozenDatetime(datetime):
-    """As that of a library that freezes time."""
+    """A subclass like those of libraries that freeze time."""
 
 
 @dataclass
@@ -88,7 +88,7 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "OrderedDict": (OrderedDict[str, int], OrderedDict(a=1)),
     "a frozen datetime": (FrozenDatetime, FrozenDatetime(2026, 1, 2, tzinfo=UTC)),
 }
-"""Type -> its annotation, and a value."""
+"""The annotation and an example value of each type."""
 
 try:
     import pydantic
@@ -121,11 +121,11 @@ AROUND: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "optional": (lambda hint: hint | None, lambda value: value),
     "union": (lambda hint: hint | float | list[bool], lambda value: value),
 }
-"""Where it stands -> what that makes of the annotation, and of the value."""
+"""For each container: a function that wraps the annotation, and one that wraps the value."""
 
 
 def made(name: str, hint: Any, executor: str) -> zhero.Task:
-    """A task whose param and result are annotated so."""
+    """Return a task whose parameter and result have the annotation `hint`."""
     if executor == "async":
 
         async def give_back(value: Any) -> Any:
@@ -145,7 +145,7 @@ def told(value: object) -> str:
     return repr(value)
 
 
-# Child processes find their tasks in this module by name, so all are made here.
+# Child processes import their tasks from this module by name, so all tasks are created at import time.
 TASKS = {
     (kind, around, executor): made(f"{kind}, {around}, {executor}".replace(" ", "_"), wrap(hint), executor)
     for kind, (hint, _) in VALUES.items()
@@ -157,7 +157,7 @@ globals().update({task.name: task for task in TASKS.values()})
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("executor", ["async", "thread", "process"])
-async def test_what_is_annotated_arrives_as_it_was(executor: str) -> None:
+async def test_annotated_values_round_trip(executor: str) -> None:
     cells = {key: task for key, task in TASKS.items() if key[2] == executor}
     async with zhero.Node(tasks=list(cells.values())) as node:
         wrong: list[str] = []
@@ -174,7 +174,7 @@ async def test_what_is_annotated_arrives_as_it_was(executor: str) -> None:
 
 
 REFUSED = {"Path", "Enum", "dataclass", "pydantic", "attrs", "NamedTuple", "TypedDict"}
-"""What equals no plain data, or has such a part, so that only an annotation can say what to make of it."""
+"""Types that do not equal their plain-data form, so that they can be restored only with an annotation."""
 
 
 @zhero.task
@@ -189,7 +189,7 @@ async def of_anything(value: Any, **more: object) -> Any:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", VALUES)
-async def test_without_an_annotation_an_equal_arrives_or_it_is_refused_with_the_cure(kind: str) -> None:
+async def test_unannotated_value_arrives_equal_or_is_rejected(kind: str) -> None:
     value = VALUES[kind][1]
     async with zhero.Node(tasks=[unannotated, of_anything]) as node:
         for task in (unannotated, of_anything):
@@ -213,8 +213,8 @@ async def order_of(order: Order) -> Order:
 
 
 @pytest.mark.anyio
-async def test_a_job_that_does_not_fit_the_model_of_its_task_is_a_dead_letter_that_names_the_field() -> None:
-    """As one that a member with an older model has enqueued."""
+async def test_job_that_does_not_match_the_model_becomes_a_dead_letter() -> None:
+    """A member with an older model may enqueue such a job. The error names the field."""
 
     async with zhero.Node(tasks=[order_of], cluster="types") as node:
         sent = build_enqueue(node, "order_of", [{"order": {"id": UUID(int=1), "file": "a"}}], NO_OPTIONS)
@@ -231,10 +231,10 @@ async def deploy(version: str, count: int, at: date | None = None, tags: list[st
 
 
 @pytest.mark.anyio
-async def test_what_is_typed_in_a_shell_is_read_as_the_task_is_annotated() -> None:
+async def test_command_line_arguments_are_parsed_by_annotation() -> None:
     texts = {"version": "2", "count": "3", "at": "2026-01-02", "tags": '["a"]'}
     async with zhero.Node(tasks=[deploy], cluster="typed"), zhero.Client("typed") as client:
         job = await enqueue_typed(client, "deploy", {}, texts, NO_OPTIONS)
         assert await job.result(PATIENCE_S) == repr(("2", 3, date(2026, 1, 2), ["a"]))
-        with pytest.raises(zhero.ParamsInvalid, match="deploy: param 'count': 'three' can't be read as int"):
+        with pytest.raises(zhero.ParamsInvalid, match="deploy: argument 'count': 'three' cannot be parsed as int"):
             await enqueue_typed(client, "deploy", {}, {**texts, "count": "three"}, NO_OPTIONS)

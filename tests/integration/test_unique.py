@@ -1,4 +1,4 @@
-"""Jobs that count as one, as applications enqueue them."""
+"""Tests of job deduplication (`unique`) through the public API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def anyio_backend() -> str:
 
 
 @pytest.fixture(autouse=True)
-def nothing_seen() -> None:
+def reset_seen() -> None:
     seen.clear()
 
 
@@ -45,7 +45,7 @@ async def note(what: str, by: str = "") -> None:
     seen.append((what, by))
 
 
-async def test_a_double_click_is_one_job_whose_result_both_get() -> None:
+async def test_duplicate_enqueues_share_one_job_and_result() -> None:
     async with TestNode([sync]) as node:
         first = await sync.options(run_in=5).enqueue(7)
         second = await sync.enqueue(customer=7, size=Size.SMALL, day="today")
@@ -58,7 +58,7 @@ async def test_a_double_click_is_one_job_whose_result_both_get() -> None:
         assert len(seen) == 2
 
 
-async def test_many_are_told_apart_one_by_one() -> None:
+async def test_batch_is_deduplicated_job_by_job() -> None:
     async with TestNode([sync]) as node:
         first = await sync.options(run_in=5).enqueue(2)
         jobs = await sync.options(run_in=5).enqueue_many([{"customer": number} for number in (1, 2, 1)])
@@ -67,7 +67,7 @@ async def test_many_are_told_apart_one_by_one() -> None:
         assert len(await node.advance(5)) == 2
 
 
-async def test_a_second_one_is_refused_and_its_error_has_the_first() -> None:
+async def test_then_raise_reports_the_id_of_the_existing_job() -> None:
     async with TestNode([pay]) as node:
         first = await pay.enqueue("t0p-secret", 5)
         assert await first.result() == 5
@@ -83,32 +83,34 @@ async def test_a_second_one_is_refused_and_its_error_has_the_first() -> None:
         assert await (await pay.enqueue("t0p-secret", 8)).result() == 8
 
 
-async def test_a_client_that_has_no_tasks_needs_not_know() -> None:
+async def test_enqueue_by_name_from_a_client_is_deduplicated() -> None:
     async with zhero.Node([sync], cluster="unique", workers=0), zhero.Client("unique") as client:
         first = await sync.enqueue(7)
         second = await client.enqueue("sync", {"customer": 7})
         assert (second.id, second.existed) == (first.id, True)
 
 
-async def test_one_call_may_say_so_for_itself() -> None:
+async def test_unique_can_be_set_for_one_enqueue() -> None:
     async with TestNode([note]):
         once = note.options(run_in=5, unique="what")
         assert (await once.enqueue("a", "ann")).id == (await once.enqueue("a", "bob")).id
         assert not (await note.enqueue("a")).existed
 
 
-def test_what_makes_no_sense_is_refused_where_it_is_written() -> None:
-    with pytest.raises(zhero.TaskInvalid, match=r"unique: run takes no param 'customr'; did you mean 'customer'\?"):
+def test_invalid_unique_option_is_rejected_immediately() -> None:
+    with pytest.raises(
+        zhero.TaskInvalid, match=r"unique: the function has no parameter 'customr'; did you mean 'customer'\?"
+    ):
         zhero.task(unique="customr")(sync.__wrapped__)
     with pytest.raises(zhero.TaskInvalid, match="periodic"):
         zhero.task(unique=True, frequency=5_000)(note.__wrapped__)
-    with pytest.raises(zhero.ParamsInvalid, match="run takes no param 'who'"):
+    with pytest.raises(zhero.ParamsInvalid, match="the function has no parameter 'who'"):
         note.options(unique="who")
-    with pytest.raises(zhero.ParamsInvalid, match="an id of its own"):
+    with pytest.raises(zhero.ParamsInvalid, match="id and unique cannot be combined"):
         note.options(unique=True, id="a")
 
 
-async def test_a_step_of_a_flow_is_not_compared() -> None:
+async def test_flow_steps_are_not_deduplicated() -> None:
     async with TestNode([sync]) as node:
         waiting = await sync.options(run_in=5).enqueue(7)
         flow = zhero.Flow("both")

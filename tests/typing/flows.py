@@ -1,4 +1,4 @@
-"""What a checker makes of workflows: a step takes the result of another one if its param takes that. As `tasks.py`."""
+"""Type assertions for workflows: a step's result must match the parameter that receives it. See `tasks.py`."""
 
 # pyright: strict, reportUnnecessaryTypeIgnoreComment=true
 

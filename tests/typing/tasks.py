@@ -1,7 +1,7 @@
-"""What a checker has to know of tasks and jobs, with no plugin. Read by mypy and pyright, never run.
+"""Type assertions for tasks and jobs, which need no checker plugin. Checked by mypy and pyright, never run.
 
-`assert_type` says what has to be inferred; an ignored error proves that a wrong call is flagged, since an ignore that
-ignores nothing is itself an error.
+`assert_type` states what must be inferred. An ignored error proves that an invalid call is flagged, because an
+unnecessary ignore is itself an error.
 """
 
 # pyright: strict, reportUnnecessaryTypeIgnoreComment=true
@@ -21,7 +21,7 @@ from zhero.views.outcomes import MemberOutcome, Outcomes
 
 
 class Node:
-    """As far as tasks see it."""
+    """The part of a node that these tasks use."""
 
     def log(self, message: str, severity: str = "info") -> None: ...
     async def queue_length(self, queue: str) -> int:
@@ -92,7 +92,7 @@ class Mailer:
         return len(to)
 
 
-# --- the node first ---
+# --- functions that take the node or a dict ---------------------------------------------------------------------------
 
 
 @task
@@ -115,7 +115,7 @@ async def whole(params: dict[str, Any]) -> int:
     return len(params)
 
 
-# --- in class form ---
+# --- subclasses of Task -----------------------------------------------------------------------------------------------
 
 
 class Clean(Task):
@@ -154,7 +154,7 @@ class WrongMetadata(Task):
     delivery = "exactly_once"  # type: ignore[assignment]
 
 
-# --- what is inferred ---
+# --- inferred types ---------------------------------------------------------------------------------------------------
 
 
 async def decorated(unknown: Any) -> None:
@@ -176,7 +176,8 @@ async def decorated(unknown: Any) -> None:
     assert_type(await keywords_only.enqueue(size=3), Job[list[int]])
     assert_type(await whatever.enqueue(a=1, b="x"), Job[int])
     assert_type(await anything.enqueue(value=object(), count=1), Job[int])
-    assert_type(await send_email.enqueue(to=unknown), Job[str])  # an Any among the params does not blur the result
+    # an argument of type Any does not affect the result type
+    assert_type(await send_email.enqueue(to=unknown), Job[str])
     assert_type(await resize.enqueue(unknown, unknown), Job[bytes])
 
 
@@ -234,7 +235,7 @@ async def others(hub: Hub, some: Task, made: FunctionTask[..., ..., Any, int]) -
     await coroutine
 
 
-# --- what is flagged ---
+# --- invalid calls that must be flagged -------------------------------------------------------------------------------
 
 
 async def wrong_params() -> None:

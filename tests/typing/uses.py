@@ -1,4 +1,4 @@
-"""What type checkers have to make of the public face; checked, not run."""
+"""Type assertions for the names that `zhero` exports. Checked, never run."""
 
 from __future__ import annotations
 

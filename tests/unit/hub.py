@@ -1,4 +1,4 @@
-"""A hub that accepts every job, remembers every call, and answers what it was told to."""
+"""A fake node that accepts every job, records every call, and returns configured replies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zhero.tasks.job import Channel
 
 
 class FakeHub(Channel):
-    """A node as far as handles see it. `answers`: type of a call -> what it is answered; None: nothing, for ever."""
+    """A fake `Channel`. `answers` maps a call type to its reply, where None means that no reply ever arrives."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class FakeHub(Channel):
         answer = self._answer(call)
         if answer is None:
             await asyncio.Event().wait()
-            raise AssertionError("nobody sets it")
+            raise AssertionError("unreachable: the event is never set")
         return answer
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:

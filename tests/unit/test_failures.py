@@ -1,4 +1,4 @@
-"""`retry_on` and `discard_on`, wherever a task runs, and what is told of an exception."""
+"""Tests of `retry_on` and `discard_on` with every executor, and of the recorded failure."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ Where = Literal["async", "thread", "process"]
 
 
 class Gone(LookupError):
-    """An order that is gone."""
+    """The order no longer exists."""
 
 
 class Away(ConnectionError):
-    """A server that is away."""
+    """The server is unavailable."""
 
 
 ERRORS: dict[str, Exception] = {
@@ -64,9 +64,9 @@ def ran(it: Task, which: str) -> Finished:
     return asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("it", [on_the_loop, in_a_thread, InClassForm()], ids=str)
+@pytest.mark.parametrize("failing_task", [on_the_loop, in_a_thread, InClassForm()], ids=str)
 @pytest.mark.parametrize(
-    ("which", "verdict", "status", "kind"),
+    ("which", "disposition", "status", "kind"),
     [
         ("gone", Verdict.DEAD, Status.DISCARDED, "Gone"),
         ("away", Verdict.RETRY, Status.FAILED, "Away"),
@@ -75,15 +75,15 @@ def ran(it: Task, which: str) -> Finished:
         ("retry", Verdict.RETRY, Status.FAILED, "Retry"),
     ],
 )
-def test_what_a_task_raised_decides_what_becomes_of_its_job(
-    it: Task, which: str, verdict: Verdict, status: Status, kind: str
+def test_exception_type_decides_retry_or_dead_letter(
+    failing_task: Task, which: str, disposition: Verdict, status: Status, kind: str
 ) -> None:
-    finished = ran(it, which)
+    finished = ran(failing_task, which)
     failure = finished.outcome.failure
     assert failure is not None
-    assert (finished.verdict, finished.outcome.status, failure.kind) == (verdict, status, kind)
+    assert (finished.verdict, finished.outcome.status, failure.kind) == (disposition, status, kind)
     assert failure.message == str(ERRORS[which])
-    assert bool(failure.traceback) == (kind not in ("Discard", "Retry")), "what was said by hand has no traceback"
+    assert bool(failure.traceback) == (kind not in ("Discard", "Retry")), "only signals have no traceback"
 
 
 @task(executor="process", retries=3, retry_on=ConnectionError)
@@ -91,14 +91,14 @@ def in_a_process(which: str) -> None:
     raise ERRORS[which]
 
 
-def test_a_child_process_judges_by_the_same_options() -> None:
+def test_child_process_applies_retry_on() -> None:
     source = in_a_process.handler(None).source
     assert source is not None
     ending = attempted(find(source), b"\x81\xa5which\xa5other", 1000)
     assert getattr(ending, "then", None) == "dead"
 
 
-def test_the_cause_of_a_discard_is_told() -> None:
+def test_discard_records_the_traceback_of_its_cause() -> None:
     @task
     def discards() -> None:
         try:
@@ -115,8 +115,8 @@ def test_the_cause_of_a_discard_is_told() -> None:
     assert "Gone: order 7" in failure.traceback
 
 
-def test_options_that_would_do_nothing_are_refused() -> None:
-    with pytest.raises(TaskInvalid, match=r"retry_on is given, and retries=0: .*give retries, too"):
+def test_ineffective_retry_options_are_rejected() -> None:
+    with pytest.raises(TaskInvalid, match=r"retry_on has no effect with retries=0: set retries too"):
         task(retry_on=ConnectionError)(in_a_thread.__wrapped__)
     origin: dict[str, Any] = {"name": "x", "description": "", "scope": "any", "frequency": 0, "discard_on": ValueError}
     made = task_from({**origin, "run": in_a_thread.__wrapped__, "executor": "process"})
@@ -124,7 +124,7 @@ def test_options_that_would_do_nothing_are_refused() -> None:
         made.handler(None)
 
 
-def test_an_attribute_of_a_class_may_be_called_as_it_was() -> None:
+def test_class_may_have_attributes_named_retry_and_discard() -> None:
     class Fetch(Task):
         name = "fetch"
         retry = "later"

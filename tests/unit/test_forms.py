@@ -1,6 +1,6 @@
-"""What a task may be: each form of function, below each kind of decorator, with each executor, queued and inline.
+"""Tests of every combination of callable, decorator and executor, both queued and inline.
 
-A cell either gives what a plain call of the function gives, or is refused when the task is defined, with the cure.
+Each combination must either return what a direct call returns, or be rejected with advice when the task is defined.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ async def async_generator(n: int, more: int = 1) -> AsyncIterator[int]:
     yield n + more
 
 
-BLOCKS, ON_LOOP, TOP, YIELDS = "would block the loop", "runs on the loop", "at the top level of a module", "it yields"
+BLOCKS, ON_LOOP = "would block the event loop", "cannot run in a thread"
+TOP, YIELDS = "at the top level of a module", "a generator cannot be a task"
 
 FORMS: dict[str, tuple[Function, dict[str, str]]] = {
     "function": (plain, {"async": BLOCKS}),
@@ -82,7 +83,7 @@ FORMS: dict[str, tuple[Function, dict[str, str]]] = {
     "generator": (generator, dict.fromkeys(EXECUTORS, YIELDS)),
     "async generator": (async_generator, dict.fromkeys(EXECUTORS, YIELDS)),
 }
-"""Form -> a function that adds one, and why an executor refuses it."""
+"""For each kind of callable: a function that adds one, and the error of each executor that rejects it."""
 
 
 def as_it_is(function: Function) -> Function:
@@ -118,13 +119,13 @@ DECORATORS = (as_it_is, plain_decorator, async_decorator, giving_decorator)
 
 
 def refusal_of(form: str, decorator: Function, executor: str) -> str | None:
-    """What the table says of a cell; None: it runs."""
+    """Return the expected error for a combination, or None if it should run."""
     why = FORMS[form][1].get(executor)
     if decorator is as_it_is or (why == TOP and not form.startswith("method")):
-        return why  # a decorated method is a function, which a child process finds by the name of its task
+        return why  # a decorated method is a plain function, which a child process can import by name
     if decorator is async_decorator:
         return ON_LOOP if executor == "thread" else None
-    # Whether a plain decorator returns an awaitable shows when it is called: it is awaited wherever it was.
+    # A plain decorator may return an awaitable. That is known only after the call, so every executor awaits it.
     return BLOCKS if executor == "async" and why == BLOCKS else None
 
 
@@ -135,7 +136,7 @@ async def value_of(made: Any) -> Any:
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.parametrize("decorator", DECORATORS, ids=lambda it: it.__name__)
 @pytest.mark.parametrize("form", [it for it in FORMS if "generator" not in it])
-def test_each_cell_runs_as_python_would_or_is_refused(
+def test_each_combination_matches_a_direct_call_or_is_rejected(
     form: str, decorator: Function, executor: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     function = decorator(FORMS[form][0])
@@ -146,7 +147,7 @@ def test_each_cell_runs_as_python_would_or_is_refused(
             define(function)
         return
     made = define(function)
-    monkeypatch.setitem(globals(), "it", made)  # as a decorated function has its name in its module
+    monkeypatch.setitem(globals(), "it", made)  # bind it in the module, as a decorator would
     handler = made.handler(None)
 
     async def scenario() -> tuple[Any, Any, Any]:
@@ -161,7 +162,7 @@ def test_each_cell_runs_as_python_would_or_is_refused(
 
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.parametrize("form", [it for it in FORMS if "generator" in it])
-def test_what_yields_is_refused_everywhere(form: str, executor: Any) -> None:
+def test_every_executor_rejects_generators(form: str, executor: Any) -> None:
     function, refused = FORMS[form]
     with pytest.raises(TaskInvalid, match=refused[executor]):
         task(name="it", executor=executor)(function)

@@ -1,4 +1,4 @@
-"""A function that became a task stays what it was, and a method belongs to its object."""
+"""Tests that a decorated function still behaves like a function, and that a method task binds to its object."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .hub import FakeHub
 
 @pytest.fixture
 def hub() -> Iterator[FakeHub]:
-    """The only node of the process."""
+    """A fake node, registered as the only running node."""
     made = FakeHub()
     running_nodes.append(made)
     yield made
@@ -59,7 +59,7 @@ class Mailer:
         self.sender = sender
 
     @task(description="of an object")
-    async def send(self, to: str = "everybody") -> str:
+    async def send(self, to: str = "all") -> str:
         return f"{self.sender} -> {to}"
 
     @task
@@ -90,7 +90,7 @@ mailer = Mailer("shop")
 elsewhere = mailer.elsewhere
 
 
-def test_it_is_inspected_as_the_function() -> None:
+def test_inspect_sees_the_wrapped_function() -> None:
     assert inspect.iscoroutinefunction(send_email)
     assert not inspect.iscoroutinefunction(add)
     assert inspect.iscoroutinefunction(task(name="part")(functools.partial(send_email.__wrapped__, "ann")))
@@ -98,32 +98,32 @@ def test_it_is_inspected_as_the_function() -> None:
     assert inspect.iscoroutinefunction(mailer.send)
     assert add.__defaults__ == (1,)
     assert add.__code__ is add.__wrapped__.__code__
-    assert str(inspect.signature(mailer.send)) == "(to: 'str' = 'everybody') -> 'str'"
+    assert str(inspect.signature(mailer.send)) == "(to: 'str' = 'all') -> 'str'"
 
 
-def test_a_partial_is_described_by_its_function() -> None:
+def test_partial_takes_its_description_from_its_function() -> None:
     assert task(name="part")(functools.partial(send_email, "ann")).description == "Send one."
 
 
-def test_what_the_function_does_not_have_the_task_has_not_either() -> None:
+def test_task_lacks_attributes_that_its_function_lacks() -> None:
     made = task(name="length")(functools.partial(math.gcd, 8))
     assert not hasattr(made, "__code__")
     assert not inspect.iscoroutinefunction(made)
 
 
 @pytest.mark.parametrize("made", [send_email, add], ids=str)
-def test_it_is_pickled_and_copied_as_the_function(made: Task) -> None:
+def test_task_is_pickled_and_copied_by_name(made: Task) -> None:
     assert pickle.loads(pickle.dumps(made)) is made
     assert copy.deepcopy(made) is made
 
 
-def test_a_twin_is_pickled_with_its_options_and_without_its_node(hub: FakeHub) -> None:
+def test_pickled_copy_keeps_its_job_options(hub: FakeHub) -> None:
     twin = pickle.loads(pickle.dumps(add.options(priority=3).on(hub).options(run_in=2)))
     assert (twin.job_options.priority, twin.job_options.run_in_ms, twin.definition) == (3, 2000, add.definition)
     assert twin(1, 2) == 3
 
 
-def test_a_method_is_pickled_with_its_object() -> None:
+def test_method_task_is_pickled_with_its_object() -> None:
     it = pickle.loads(pickle.dumps(Mailer("bob").send))
     assert asyncio.run(it("ann")) == "bob -> ann"
 
@@ -138,12 +138,12 @@ class Sized(Task):
         return self.size * n
 
 
-def test_a_task_in_class_form_is_pickled_with_what_it_holds() -> None:
+def test_class_task_is_pickled_with_its_attributes() -> None:
     it = pickle.loads(pickle.dumps(Sized(7).options(priority=2)))
     assert (it.run(3), it.job_options.priority, it.spec) == (21, 2, Sized(1).spec)
 
 
-def test_it_is_mocked_as_the_function() -> None:
+def test_task_can_be_mocked_like_a_function() -> None:
     with mock.patch(f"{__name__}.send_email", autospec=True) as fake:
         fake.return_value = "faked"
         assert asyncio.run(send_email("ann")) == "faked"
@@ -153,12 +153,12 @@ def test_it_is_mocked_as_the_function() -> None:
     assert asyncio.run(send_email("ann")) == "ann: hi"
 
 
-def test_a_decorator_above_it_calls_it_as_the_function() -> None:
+def test_outer_decorator_can_call_the_task() -> None:
     assert asyncio.run(decorated("ann")) == "ann: hi"
     assert decorated.__name__ == "send_email"
 
 
-def test_many_jobs_are_enqueued_in_one_message(hub: FakeHub) -> None:
+def test_enqueue_many_sends_one_call(hub: FakeHub) -> None:
     jobs = asyncio.run(add.options(priority=2).enqueue_many([{"a": 1}, {"a": 2, "b": 3}]))
     (call,) = hub.enqueued
     assert [decode(data) for _, data in call.jobs] == [{"a": 1}, {"a": 2, "b": 3}]
@@ -173,7 +173,7 @@ def test_many_jobs_are_enqueued_in_one_message(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize(
-    ("it", "params", "result"),
+    ("method", "params", "result"),
     [
         (mailer.send, {"to": "ann"}, "shop -> ann"),
         (mailer.kind, {"length": 4}, "Mail"),
@@ -185,16 +185,16 @@ def test_many_jobs_are_enqueued_in_one_message(hub: FakeHub) -> None:
         (mailer.in_a_namespace, {"to": "ann"}, "ann"),
     ],
 )
-def test_a_method_takes_what_comes_after_its_object(it: Any, params: Any, result: str, hub: FakeHub) -> None:
-    asyncio.run(it.enqueue(*params.values()))
+def test_method_task_takes_the_parameters_after_self(method: Any, params: Any, result: str, hub: FakeHub) -> None:
+    asyncio.run(method.enqueue(*params.values()))
     assert [decode(data) for _, data in hub.enqueued[0].jobs] == [params]
-    made = it.handler(hub).call(params)
+    made = method.handler(hub).call(params)
     assert (asyncio.run(made) if inspect.isawaitable(made) else made) == result
-    ran = it.run(**params)
+    ran = method.run(**params)
     assert (asyncio.run(ran) if inspect.isawaitable(ran) else ran) == result
 
 
-def test_a_method_has_its_options_on_each_object() -> None:
+def test_bound_method_keeps_its_options() -> None:
     assert (mailer.send.name, mailer.send.description) == ("send", "of an object")
     assert mailer.send.options(priority=2).job_options.priority == 2
 
@@ -208,19 +208,19 @@ def test_a_method_has_its_options_on_each_object() -> None:
         lambda: Mailer.send.handler(None),
     ],
 )
-def test_a_method_without_an_object_is_refused_with_the_cure(use: Callable[[], object], hub: FakeHub) -> None:
-    with pytest.raises(TaskInvalid, match=r"task send: Mailer\.send is a method, and needs an object: .*`it\.send`"):
+def test_unbound_method_task_is_rejected_with_advice(use: Callable[[], object], hub: FakeHub) -> None:
+    with pytest.raises(TaskInvalid, match=r"task send: Mailer\.send is a method and needs an object: .*`obj\.send`"):
         use()
     assert hub.calls == []
 
 
-def test_the_same_method_of_two_objects_is_two_tasks_of_one_name() -> None:
+def test_same_method_of_two_objects_is_a_duplicate_task() -> None:
     assert [it.name for it in load([mailer.send, mailer.send, mailer.send.options(priority=3)])] == ["send"]
     with pytest.raises(TaskDuplicate):
         load([mailer.send, Mailer("bob").send])
 
 
-def test_a_classmethod_above_its_task_is_a_task_of_that_class() -> None:
+def test_classmethod_above_task_binds_to_the_class() -> None:
     class Report:
         @classmethod
         @task
@@ -230,9 +230,11 @@ def test_a_classmethod_above_its_task_is_a_task_of_that_class() -> None:
     assert task_from(Report.title).handler(None).call({"end": "!"}) == "Report!"
 
 
-def test_a_method_runs_in_a_process_if_that_can_find_its_object() -> None:
+def test_method_task_needs_a_module_name_to_run_in_a_process() -> None:
     source = elsewhere.handler(None).source
     assert source is not None
     assert source.attribute == "elsewhere"
-    with pytest.raises(TaskInvalid, match=r"can't have this object: .*top level of .*`elsewhere = it\.elsewhere`"):
+    with pytest.raises(
+        TaskInvalid, match=r"cannot import a bound method: .*top level of .*`elsewhere = obj\.elsewhere`"
+    ):
         Mailer("bob").elsewhere.handler(None)

@@ -1,4 +1,4 @@
-"""What is told of a function by its code, with decorators of all kinds around it."""
+"""Tests of the introspection of task functions under many kinds of decorators."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def passes_on(function: Function) -> Function:
 
 
 def passes_on_by_a_helper(function: Function) -> Function:
-    """As retries, timers and threads do: another function stands before it, and is no argument of it."""
+    """Pass the function to a helper as its first argument, as retry, timer and thread decorators do."""
 
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
@@ -71,7 +71,7 @@ def offers_session(function: Function) -> Function:
 def takes_tenant(function: Function) -> Function:
     @functools.wraps(function)
     def inner(*args: Any, **kwargs: Any) -> Any:
-        return kwargs.pop("tenant", "nobody"), *function(*args, **kwargs)
+        return kwargs.pop("tenant", "default"), *function(*args, **kwargs)
 
     return inner
 
@@ -117,7 +117,7 @@ def takes_positions_only(function: Function) -> Function:
 
 
 class Counted:
-    """A decorator that is a class."""
+    """A class-based decorator."""
 
     def __init__(self, function: Function) -> None:
         functools.update_wrapper(self, function)
@@ -151,7 +151,7 @@ def session_last(number: int, session: str) -> tuple[Any, ...]:
         (offers_session(session_last), (7,), {}, (7, "given")),
         (offers_session(session_last), (7,), {"session": "mine"}, (7, "mine")),
         (takes_tenant(gives_session(session_last)), (7,), {"tenant": "ann"}, ("ann", 7, "given")),
-        (takes_tenant(gives_session(session_last)), (7,), {}, ("nobody", 7, "given")),
+        (takes_tenant(gives_session(session_last)), (7,), {}, ("default", 7, "given")),
         (needs_tenant(gives_session(session_last)), (7,), {"tenant": "ann"}, ("ann", 7, "given")),
         (needs_tenant_first(gives_session(session_last)), ("ann", 7), {}, ("ann", 7, "given")),
         (takes_one(session_last), (7,), {}, (7, "given")),
@@ -163,37 +163,37 @@ def session_last(number: int, session: str) -> tuple[Any, ...]:
         (functools.partial(session_last, 7), (), {"session": "mine"}, (7, "mine")),
     ],
 )
-def test_a_decorated_function_gets_params_as_python_calls_it(
+def test_decorated_function_receives_arguments_as_in_a_direct_call(
     function: Function, args: tuple[Any, ...], kwargs: dict[str, Any], result: tuple[Any, ...]
 ) -> None:
-    assert function(*args, **kwargs) == result, "this is what Python makes of it"
+    assert function(*args, **kwargs) == result, "the expected result must match a direct call"
     signature = Signature(function)
     assert signature.caller(function, None)(signature.params_of("it", args, kwargs)) == result
 
 
 @pytest.mark.parametrize(
-    ("function", "kwargs", "complaint"),
+    ("function", "kwargs", "message"),
     [
         (passes_on(session_last), {"number": 7}, "'session' is missing"),
         (passes_on(session_last), {"number": 7, "sesion": "x"}, "did you mean 'session'"),
         (passes_on_by_a_helper(session_last), {"session": "x"}, "'number' is missing"),
-        (gives_first(session_first), {"session": "x"}, "unexpected param 'session'"),
-        (gives_session(session_last), {"number": 7, "session": "x"}, "unexpected param 'session'"),
+        (gives_first(session_first), {"session": "x"}, "unexpected argument 'session'"),
+        (gives_session(session_last), {"number": 7, "session": "x"}, "unexpected argument 'session'"),
         (gives_session(session_last), {}, "'number' is missing"),
         (needs_tenant(session_last), {"number": 7, "session": "x"}, "'tenant' is missing"),
-        (takes_one(session_last), {"number": 7, "session": "x"}, "unexpected param 'session'"),
+        (takes_one(session_last), {"number": 7, "session": "x"}, "unexpected argument 'session'"),
     ],
 )
-def test_what_a_decorated_function_can_not_take_is_refused(
-    function: Function, kwargs: dict[str, Any], complaint: str
+def test_arguments_that_a_direct_call_rejects_are_rejected(
+    function: Function, kwargs: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(TypeError):
         function(**kwargs)
-    with pytest.raises(ParamsInvalid, match=f"task it: .*{complaint}"):
+    with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
         Signature(function).params_of("it", (), kwargs)
 
 
-def test_a_decorator_without_source_passes_on_what_it_is_given() -> None:
+def test_decorator_without_source_is_assumed_to_forward_arguments() -> None:
     space: dict[str, Any] = {"functools": functools}
     exec(
         "def gives(function):\n"
@@ -219,7 +219,7 @@ class Callable_:
     def function(to: str) -> None: ...  # type: ignore[misc]
 
 
-def test_it_is_told_what_is_a_coroutine_function() -> None:
+def test_coroutine_functions_are_detected() -> None:
     assert is_coroutine_function(on_the_loop)
     assert is_coroutine_function(functools.partial(on_the_loop, 1))
     assert is_coroutine_function(Callable_())
@@ -229,7 +229,7 @@ def test_it_is_told_what_is_a_coroutine_function() -> None:
     assert not wraps_coroutine_function(passes_on(plain))
 
 
-def test_it_is_told_what_is_a_method() -> None:
+def test_unbound_methods_are_detected() -> None:
     assert is_method(Callable_.method)
     assert is_method(passes_on(Callable_.method))
     assert not is_method(Callable_().method)

@@ -1,4 +1,4 @@
-"""Calls for jobs, their handles, and what they make of answers."""
+"""Tests of enqueue calls, job handles and drafts, against a fake node."""
 
 from __future__ import annotations
 
@@ -90,10 +90,10 @@ def part(name: str, number: int, outcome: Outcome) -> PartEnded:
     return PartEnded(Member(life, name, "tcp://127.0.0.1:1", 1, "0"), outcome)
 
 
-# --- when ---
+# --- run_in and run_at ------------------------------------------------------------------------------------------------
 
 
-def test_run_in_is_a_span_in_whole_ms_rounded_up(hub: FakeHub) -> None:
+def test_run_in_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
     for given, expected_ms in [(0, 0), (0.0001, 1), (1.5, 1500), (timedelta(microseconds=1), 1)]:
         assert NO_OPTIONS.given(run_in=given).delay_ms(hub.wall_ms()) == expected_ms
 
@@ -110,7 +110,7 @@ def test_run_in_is_a_span_in_whole_ms_rounded_up(hub: FakeHub) -> None:
         (datetime(1970, 1, 1, 0, 16, 41, tzinfo=UTC), 1_000_000.0, 1000),
     ],
 )
-def test_run_at_becomes_a_span_that_is_never_early(run_at: Any, wall_ms: float, expected_ms: int) -> None:
+def test_run_at_becomes_a_delay_that_is_never_early(run_at: Any, wall_ms: float, expected_ms: int) -> None:
     assert NO_OPTIONS.given(run_at=run_at).delay_ms(wall_ms) == expected_ms
 
 
@@ -118,14 +118,14 @@ NOW_S = 1_800_000_000
 NOW_MS = NOW_S * 1000
 
 
-def test_run_at_too_far_off_is_refused(hub: FakeHub) -> None:
+def test_run_at_beyond_ten_years_is_rejected(hub: FakeHub) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(ParamsInvalid, match="ten years"):
         build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=NOW_MS + SPAN_MAX_MS + 1))
 
 
 @pytest.mark.parametrize(
-    ("run_at", "unit", "meant"),
+    ("run_at", "unit", "intended"),
     [
         (NOW_S + 3600, "seconds", NOW_MS + 3_600_000),
         (NOW_S + 0.5, "seconds", NOW_MS + 1000),
@@ -134,33 +134,33 @@ def test_run_at_too_far_off_is_refused(hub: FakeHub) -> None:
         (NOW_MS * 1_000_000, "nanoseconds", NOW_MS),
     ],
 )
-def test_run_at_in_another_unit_is_refused_with_what_was_meant(
-    run_at: float, unit: str, meant: int, hub: FakeHub
+def test_run_at_in_wrong_unit_is_rejected_with_correction(
+    run_at: float, unit: str, intended: int, hub: FakeHub
 ) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(
-        ParamsInvalid, match=rf"^run_at={run_at if run_at != NOW_S + 0.5 else NOW_S + 1}: .*{unit}.* {meant},"
+        ParamsInvalid, match=rf"^run_at={run_at if run_at != NOW_S + 0.5 else NOW_S + 1}: .*{unit}.* {intended},"
     ):
         build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=run_at))
     assert hub.calls == []
 
 
 @pytest.mark.parametrize("run_at", [0, 1, -1, 3600, 86_400_000, 30 * 86_400_000, NOW_S, NOW_S - 5, NOW_MS - 1])
-def test_run_at_in_the_past_is_now(run_at: float) -> None:
-    """Programs compute it: the last time, which may be 0, and a period."""
+def test_run_at_in_the_past_means_now(run_at: float) -> None:
+    """Programs often compute it as the last run time, which may be 0, plus a period."""
     assert NO_OPTIONS.given(run_at=run_at).delay_ms(NOW_MS) == 0
 
 
 @pytest.mark.parametrize("run_in", [NOW_S, NOW_MS, datetime(2030, 1, 1, tzinfo=UTC)])
-def test_an_instant_as_run_in_is_refused_with_the_right_option(run_in: Any) -> None:
-    with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for an instant there is run_at$"):
+def test_timestamp_as_run_in_suggests_run_at(run_in: Any) -> None:
+    with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for a point in time, use run_at$"):
         NO_OPTIONS.given(run_in=run_in)
 
 
-def test_run_in_and_run_at_together_are_refused() -> None:
-    with pytest.raises(ParamsInvalid, match="both given"):
+def test_run_in_and_run_at_cannot_be_combined() -> None:
+    with pytest.raises(ParamsInvalid, match="cannot be combined"):
         NO_OPTIONS.given(run_in=1, run_at=5)
-    with pytest.raises(ParamsInvalid, match="both given"):
+    with pytest.raises(ParamsInvalid, match="cannot be combined"):
         NO_OPTIONS.given(run_in=1).given(run_at=5)
 
 
@@ -184,7 +184,7 @@ def test_run_in_and_run_at_together_are_refused() -> None:
         ("announce", 1),
     ],
 )
-def test_a_wrong_option_is_refused_with_its_name(option: str, wrong: Any) -> None:
+def test_invalid_job_option_error_names_the_option(option: str, wrong: Any) -> None:
     with pytest.raises(ParamsInvalid, match=f"^{option}="):
         NO_OPTIONS.given(**{option: wrong})
 
@@ -192,7 +192,7 @@ def test_a_wrong_option_is_refused_with_its_name(option: str, wrong: Any) -> Non
 # --- enqueue ---
 
 
-def test_each_job_has_an_id_of_its_own_and_its_params_as_they_are_now(hub: FakeHub) -> None:
+def test_enqueue_assigns_distinct_ids_and_copies_arguments(hub: FakeHub) -> None:
     batch: list[dict[str, Any]] = [{"to": ["ann"]}, {"to": ["bob"]}]
     call = build_enqueue(hub, "mail", batch, NO_OPTIONS.given(priority=5, announce=False))
     batch[0]["to"].append("changed")
@@ -201,41 +201,41 @@ def test_each_job_has_an_id_of_its_own_and_its_params_as_they_are_now(hub: FakeH
     assert (call.task, call.priority, call.announce, call.delay_ms, call.keyed) == ("mail", 5, False, 0, False)
 
 
-def test_an_id_of_the_callers_own_is_always_the_same_job(hub: FakeHub) -> None:
+def test_caller_chosen_id_always_maps_to_one_job(hub: FakeHub) -> None:
     keyed = NO_OPTIONS.given(id="invoice-17")
     first, second = (build_enqueue(hub, "mail", [{}], keyed) for _ in range(2))
     assert first.jobs == second.jobs == [(keyed_id("mail", "invoice-17"), b"\x80")]
     assert first.keyed
-    with pytest.raises(ParamsInvalid, match="names one job"):
+    with pytest.raises(ParamsInvalid, match="identifies one job"):
         build_enqueue(hub, "mail", [{}, {}], keyed)
 
 
-def test_params_that_can_not_be_sent_are_refused_with_task_and_key(hub: FakeHub) -> None:
+def test_unencodable_argument_error_names_task_and_key(hub: FakeHub) -> None:
     with pytest.raises(ParamsInvalid, match=r"task mail: params\['to'\]"):
         build_enqueue(hub, "mail", [{"to": "ann"}, {"to": object()}], NO_OPTIONS)
 
 
-def test_params_that_are_too_large_are_refused_with_both_sizes(hub: FakeHub) -> None:
+def test_oversized_arguments_error_shows_size_and_limit(hub: FakeHub) -> None:
     size = hub.payload_max_bytes - len(encode({"x": b""}, "params")) - 1  # the length needs another byte
     build_enqueue(hub, "mail", [{"x": b"." * size}], NO_OPTIONS)
-    with pytest.raises(ParamsInvalid, match="task mail: the params are 1001 bytes when encoded, more than the 1000"):
+    with pytest.raises(ParamsInvalid, match="task mail: the arguments are 1001 bytes when encoded, more than the 1000"):
         build_enqueue(hub, "mail", [{"x": b"." * (size + 1)}], NO_OPTIONS)
 
 
-def test_a_batch_that_is_too_large_is_refused(hub: FakeHub) -> None:
+def test_oversized_batch_is_rejected(hub: FakeHub) -> None:
     too_many = [{}] * (Limits().batch_max_count + 1)
-    with pytest.raises(ParamsInvalid, match="100001 jobs at once"):
+    with pytest.raises(ParamsInvalid, match="the batch has 100001 jobs"):
         build_enqueue(hub, "mail", too_many, NO_OPTIONS)
 
 
-def test_accepted_jobs_come_back_in_the_order_of_their_params(hub: FakeHub) -> None:
+def test_batch_returns_jobs_in_argument_order(hub: FakeHub) -> None:
     jobs = asyncio.run(enqueue_all(hub, "mail", [{"n": 1}, {"n": 2}]))
     assert [job.id for job in jobs] == [job_text(JobId(1)), job_text(JobId(2))]
     assert repr(jobs[0]) == f"<Job {jobs[0].id} of mail>"
 
 
-def test_the_id_of_a_job_is_the_one_that_was_accepted(hub: FakeHub) -> None:
-    hub.answers[Enqueue] = Accepted([JobId(99)])  # as for a periodic task, whose round makes the id
+def test_job_takes_the_id_chosen_by_the_node(hub: FakeHub) -> None:
+    hub.answers[Enqueue] = Accepted([JobId(99)])  # as for a periodic task, whose occurrence determines the id
     (job,) = asyncio.run(enqueue_all(hub, "tick", [{}]))
     assert job.id == job_text(JobId(99))
     job = enqueue_soon(hub, "tick", {})
@@ -243,7 +243,7 @@ def test_the_id_of_a_job_is_the_one_that_was_accepted(hub: FakeHub) -> None:
     assert job.id == job_text(JobId(99))
 
 
-def test_an_empty_batch_asks_nobody(hub: FakeHub) -> None:
+def test_empty_batch_sends_no_call(hub: FakeHub) -> None:
     assert asyncio.run(enqueue_all(hub, "mail", [])) == []
     assert hub.calls == []
 
@@ -251,7 +251,7 @@ def test_an_empty_batch_asks_nobody(hub: FakeHub) -> None:
 # --- results ---
 
 
-def test_the_result_is_what_the_task_returned(hub: FakeHub) -> None:
+def test_result_returns_the_task_return_value(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(Status.SUCCEEDED, encode((1, {2}), "result")))
     assert asyncio.run(job_of(hub).result()) == (1, {2})
     assert hub.calls == [AwaitResult(JobId(7))]
@@ -268,7 +268,7 @@ def test_the_result_is_what_the_task_returned(hub: FakeHub) -> None:
         (Status.LOST, JobLost),
     ],
 )
-def test_a_job_without_a_result_raises_how_it_ended(status: Status, kind: type[JobFailed], hub: FakeHub) -> None:
+def test_result_raises_the_error_for_each_failure_status(status: Status, kind: type[JobFailed], hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(status, failure=Failure("KeyError", "'x'", "Traceback: there")))
     with pytest.raises(JobFailed, match="KeyError: 'x'") as caught:
         asyncio.run(job_of(hub).result())
@@ -278,20 +278,20 @@ def test_a_job_without_a_result_raises_how_it_ended(status: Status, kind: type[J
     assert any("Traceback: there" in note for note in error.__notes__)
 
 
-def test_a_job_that_ended_without_an_exception_says_so(hub: FakeHub) -> None:
+def test_cancelled_job_error_has_no_traceback(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(Status.CANCELLED))
     with pytest.raises(JobCancelled, match="tick was cancelled") as caught:
         asyncio.run(job_of(hub).result())
     assert (caught.value.kind, caught.value.remote_traceback) == ("cancelled", "")
 
 
-def test_a_lost_job_says_why_it_does_not_run_again(hub: FakeHub) -> None:
+def test_lost_job_error_explains_at_most_once(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(Status.LOST))
     with pytest.raises(JobLost, match=r"tick is lost: .* may not begin twice .*at_most_once"):
         asyncio.run(job_of(hub).result())
 
 
-def test_a_lost_part_names_its_member() -> None:
+def test_lost_child_job_error_names_its_member() -> None:
     outcomes = Outcomes.of([part("a", 1, SUCCEEDED), part("b", 2, Outcome(Status.LOST))], "17", "tick")
     error = outcomes.failed["b"]
     assert type(error) is JobLost
@@ -300,21 +300,21 @@ def test_a_lost_part_names_its_member() -> None:
 
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.SUCCEEDED], ids=str)
-def test_every_status_without_a_result_is_an_error(status: Status, hub: FakeHub) -> None:
+def test_every_unsuccessful_status_raises_job_failed(status: Status, hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(status))
     with pytest.raises(JobFailed):
         asyncio.run(job_of(hub).result())
 
 
-def test_a_wait_that_is_too_long_is_a_timeout_and_leaves_the_job_alone(hub: FakeHub) -> None:
-    with pytest.raises(TimeoutError, match=r"has not ended within 0\.01 s; it goes on"):
+def test_result_timeout_does_not_cancel_the_job(hub: FakeHub) -> None:
+    with pytest.raises(TimeoutError, match=r"did not finish within 0\.01 s; it has not been cancelled"):
         asyncio.run(job_of(hub).result(timeout=0.01))
     assert hub.calls == [AwaitResult(JobId(7))]
     assert hub.waits == 0
 
 
 @pytest.mark.parametrize("is_job", [True, False])
-def test_only_a_job_that_waits_for_another_gives_its_slot_back_meanwhile(hub: FakeHub, is_job: bool) -> None:
+def test_waiting_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> None:
     async def main() -> list[int]:
         if is_job:
             RUNNING.set(Mock())
@@ -330,7 +330,7 @@ def test_only_a_job_that_waits_for_another_gives_its_slot_back_meanwhile(hub: Fa
     assert asyncio.run(main()) == [0, is_job, 0]
 
 
-def test_an_answer_of_another_kind_is_a_bug(hub: FakeHub) -> None:
+def test_unexpected_reply_type_raises_bug(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = Left(0)
     with pytest.raises(Bug):
         asyncio.run(job_of(hub).result())
@@ -339,7 +339,7 @@ def test_an_answer_of_another_kind_is_a_bug(hub: FakeHub) -> None:
 # --- scope "all" ---
 
 
-def test_the_result_of_an_all_job_is_what_became_of_it_at_each_member(hub: FakeHub) -> None:
+def test_broadcast_result_has_an_outcome_per_member(hub: FakeHub) -> None:
     boom = Outcome(Status.FAILED, failure=Failure("KeyError", "'x'"))
     done = Outcome(Status.SUCCEEDED, encode(5, "result"))
     parts = [part("a", 1, done), part("b", 2, boom), part("c", 3, Outcome(Status.SKIPPED))]
@@ -360,14 +360,14 @@ def test_the_result_of_an_all_job_is_what_became_of_it_at_each_member(hub: FakeH
     assert dict(asyncio.run(job_of(hub).outcomes())).keys() == {"a", "b", "c"}
 
 
-def test_members_of_one_name_are_told_apart(hub: FakeHub) -> None:
+def test_outcomes_distinguish_members_with_the_same_name(hub: FakeHub) -> None:
     outcomes = Outcomes.of(
         [part("web", 0xA1, SUCCEEDED), part("web", 0xB2, SUCCEEDED), part("db", 3, SUCCEEDED)], "", ""
     )
     assert list(outcomes) == ["web-a1a1a1a1", "web-b2b2b2b2", "db"]
 
 
-def test_an_all_job_went_well_if_a_member_ran_it_and_none_failed() -> None:
+def test_broadcast_is_ok_with_one_success_and_no_failure() -> None:
     skipped = part("b", 2, Outcome(Status.SKIPPED))
     assert Outcomes.of([part("a", 1, SUCCEEDED), skipped], "", "").ok
     assert not Outcomes.of([skipped], "", "").ok
@@ -375,7 +375,7 @@ def test_an_all_job_went_well_if_a_member_ran_it_and_none_failed() -> None:
     assert Outcomes.of([part("a", 1, Outcome(Status.SUCCEEDED, NOTHING))], "", "").results() == {"a": None}
 
 
-def test_a_job_of_scope_any_has_no_outcomes(hub: FakeHub) -> None:
+def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(SUCCEEDED)
     with pytest.raises(TaskInvalid, match='scope "any"'):
         asyncio.run(job_of(hub).outcomes())
@@ -385,13 +385,13 @@ def test_a_job_of_scope_any_has_no_outcomes(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_cancel_says_whether_it_will_not_run(done: bool, hub: FakeHub) -> None:
+def test_cancel_returns_whether_the_job_was_cancelled(done: bool, hub: FakeHub) -> None:
     hub.answers[Cancel] = Did(done)
     assert asyncio.run(job_of(hub).cancel()) is done
     assert hub.calls == [Cancel(JobId(7))]
 
 
-def test_a_view_shows_the_job_as_it_is(hub: FakeHub) -> None:
+def test_view_shows_the_current_job_state(hub: FakeHub) -> None:
     home = Life(NodeId(b"n" * 16), 1, 0)
     info = JobInfo(JobId(7), "tick", "any", State.READY, 3, b"\x80", 0, 0, 5, 0, 0, home, None, JobId(0), 0, None)
     hub.answers[FindJob] = Listed([info], 1)
@@ -400,7 +400,7 @@ def test_a_view_shows_the_job_as_it_is(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("ask", [Job.cancel, Job.view, Job.result], ids=str)
-def test_a_job_that_nobody_knows_is_not_found(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
+def test_unknown_job_raises_job_not_found(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
     refused = Refused(Refusal.UNKNOWN_JOB, job_text(JobId(7)))
     hub.answers |= {Cancel: refused, FindJob: refused, AwaitResult: refused}
 
@@ -414,7 +414,7 @@ def test_a_job_that_nobody_knows_is_not_found(ask: Callable[[Job[Any]], Awaitabl
 # --- from other threads ---
 
 
-def test_a_job_of_another_thread_is_awaited_there_too(hub: FakeHub) -> None:
+def test_result_sync_returns_result_of_enqueue_soon(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(Status.SUCCEEDED, encode("done", "result")))
     job = enqueue_soon(hub, "tick", {})
     job.wait_accepted()
@@ -422,7 +422,7 @@ def test_a_job_of_another_thread_is_awaited_there_too(hub: FakeHub) -> None:
     assert [type(call) for call in hub.calls] == [Enqueue, AwaitResult]
 
 
-def test_a_synchronous_wait_ends_with_its_timeout(hub: FakeHub) -> None:
+def test_blocking_waits_respect_their_timeout(hub: FakeHub) -> None:
     hub.answers[Enqueue] = None
     job = enqueue_soon(hub, "tick", {})
     with pytest.raises(TimeoutError, match="was not accepted"):
@@ -430,13 +430,13 @@ def test_a_synchronous_wait_ends_with_its_timeout(hub: FakeHub) -> None:
     with pytest.raises(TimeoutError, match="was not accepted"):
         job.result_sync(0.01)
     hub.pending.pop().set_result(Accepted([JobId(1)]))
-    with pytest.raises(TimeoutError, match="it goes on"):
+    with pytest.raises(TimeoutError, match="it has not been cancelled"):
         job.result_sync(0.01)
     assert hub.pending.pop().cancelled()
     assert hub.waits == 0
 
 
-def test_what_is_refused_later_is_raised_and_logged(hub: FakeHub, caplog: pytest.LogCaptureFixture) -> None:
+def test_late_refusal_is_raised_and_logged(hub: FakeHub, caplog: pytest.LogCaptureFixture) -> None:
     hub.answers[Enqueue] = Refused(Refusal.UNKNOWN_TASK, "tick")
     with caplog.at_level(logging.ERROR, "zhero"):
         job = enqueue_soon(hub, "tick", {})
@@ -447,7 +447,7 @@ def test_what_is_refused_later_is_raised_and_logged(hub: FakeHub, caplog: pytest
     assert len(caplog.records) == 1
 
 
-def test_a_job_that_is_not_accepted_can_be_cancelled_all_the_same(hub: FakeHub) -> None:
+def test_unaccepted_job_can_still_be_cancelled(hub: FakeHub) -> None:
     hub.answers |= {Enqueue: Refused(Refusal.NOT_ACCEPTED, ""), Cancel: Did(True)}
     job = enqueue_soon(hub, "tick", {})
     with pytest.raises(NotAccepted) as caught:
@@ -456,7 +456,7 @@ def test_a_job_that_is_not_accepted_can_be_cancelled_all_the_same(hub: FakeHub) 
     assert asyncio.run(job.cancel())
 
 
-def test_a_job_of_another_thread_can_be_awaited_on_a_loop(hub: FakeHub) -> None:
+def test_enqueue_soon_job_can_be_awaited(hub: FakeHub) -> None:
     hub.answers |= {Enqueue: None, AwaitResult: ended(SUCCEEDED), Cancel: Did(True)}
 
     async def main() -> None:
@@ -471,7 +471,7 @@ def test_a_job_of_another_thread_can_be_awaited_on_a_loop(hub: FakeHub) -> None:
     asyncio.run(main())
 
 
-def test_a_synchronous_wait_on_a_loop_is_refused(hub: FakeHub) -> None:
+def test_blocking_wait_on_an_event_loop_is_rejected(hub: FakeHub) -> None:
     async def main() -> None:
         job = enqueue_soon(hub, "tick", {})
         for wait in (job.wait_accepted, job.result_sync):
@@ -481,7 +481,7 @@ def test_a_synchronous_wait_on_a_loop_is_refused(hub: FakeHub) -> None:
     asyncio.run(main())
 
 
-def test_a_waiting_thread_is_woken(hub: FakeHub) -> None:
+def test_waiting_thread_wakes_when_the_reply_arrives(hub: FakeHub) -> None:
     hub.answers |= {Enqueue: None, AwaitResult: ended(SUCCEEDED)}
     job = enqueue_soon(hub, "tick", {})
     found: concurrent.futures.Future[Any] = concurrent.futures.Future()
@@ -494,7 +494,7 @@ def test_a_waiting_thread_is_woken(hub: FakeHub) -> None:
         thread.join(PATIENCE_S)
 
 
-# --- drafts, the origin's form ---
+# --- drafts -----------------------------------------------------------------------------------------------------------
 
 
 @task(name="sendEmail")
@@ -528,20 +528,20 @@ def draft_of(hub: FakeHub, **fields: Any) -> Draft:
         {"name": "sendEmail", "runIn": 5, "params": {"to": "ann"}, "to_announce": False},
     ],
 )
-def test_a_draft_is_enqueued_as_it_says(fields: dict[str, Any], hub: FakeHub) -> None:
+def test_draft_accepts_camel_case_and_snake_case_fields(fields: dict[str, Any], hub: FakeHub) -> None:
     job = asyncio.run(draft_of(hub, **fields).enqueue())
     (call,) = hub.enqueued
     assert (call.task, call.delay_ms, call.announce) == ("sendEmail", 5000, False)
     assert [(job_text(made), decode(data)) for made, data in call.jobs] == [(job.id, {"to": "ann"})]
 
 
-def test_a_draft_without_params_has_none(hub: FakeHub) -> None:
+def test_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
     asyncio.run(draft_of(hub, name="where").enqueue())
     assert hub.enqueued[0].jobs == [(JobId(1), b"\x80")]
 
 
 @pytest.mark.parametrize(
-    ("fields", "kind", "complaint"),
+    ("fields", "kind", "message"),
     [
         ({}, ParamsInvalid, "name"),
         ({"name": ""}, ParamsInvalid, "name"),
@@ -552,29 +552,29 @@ def test_a_draft_without_params_has_none(hub: FakeHub) -> None:
         ({"name": "where", "runAt": 1e18}, ParamsInvalid, "ten years"),
         ({"name": "where", "toAnnounce": "no"}, ParamsInvalid, "announce='no'"),
         ({"name": "where", "runAtt": 5}, ParamsInvalid, "'runAtt'; did you mean run_at"),
-        ({"name": "where", "params": 5}, ParamsInvalid, "its params are a int"),
-        ({"name": "where", "params": {"a": 1}}, ParamsInvalid, "task where: unexpected param 'a'"),
+        ({"name": "where", "params": 5}, ParamsInvalid, "params must be a dict, not a int"),
+        ({"name": "where", "params": {"a": 1}}, ParamsInvalid, "task where: unexpected argument 'a'"),
         ({"name": "sendEmail"}, ParamsInvalid, "'to' is missing"),
         ({"name": "sendEmail", "params": {"to": object()}}, ParamsInvalid, r"params\['to'\]"),
         ({"name": "sendEmail", "params": {"to": "x" * 2000}}, ParamsInvalid, "bytes"),
     ],
 )
-def test_improper_data_is_refused_when_a_draft_is_made(
-    fields: dict[str, Any], kind: type[ZheroError], complaint: str, hub: FakeHub
+def test_invalid_draft_is_rejected_on_creation(
+    fields: dict[str, Any], kind: type[ZheroError], message: str, hub: FakeHub
 ) -> None:
-    with pytest.raises(kind, match=complaint):
+    with pytest.raises(kind, match=message):
         draft_of(hub, **fields)
     assert hub.calls == []
 
 
-def test_a_draft_is_made_of_a_dict(hub: FakeHub) -> None:
+def test_draft_requires_a_dict(hub: FakeHub) -> None:
     with pytest.raises(ParamsInvalid):
         Draft(hub, TASKS.get, "sendEmail")  # type: ignore[arg-type]
-    with pytest.raises(ParamsInvalid, match=r"put @zhero\.task above it"):  # `@node.task`
-        Draft(hub, TASKS.get, test_a_draft_is_made_of_a_dict)  # type: ignore[arg-type]
+    with pytest.raises(ParamsInvalid, match=r"decorate it with @zhero\.task"):  # `@node.task`
+        Draft(hub, TASKS.get, test_draft_requires_a_dict)  # type: ignore[arg-type]
 
 
-def test_a_draft_keeps_its_params_as_they_were(hub: FakeHub) -> None:
+def test_draft_copies_its_arguments_on_creation(hub: FakeHub) -> None:
     params: dict[str, Any] = {"to": "ann", "extra": [1]}
     draft = draft_of(hub, name="sendEmail", params=params)
     params["extra"].append(2)
@@ -582,7 +582,7 @@ def test_a_draft_keeps_its_params_as_they_were(hub: FakeHub) -> None:
     assert decode(hub.enqueued[0].jobs[0][1]) == {"to": "ann", "extra": [1]}
 
 
-def test_a_draft_enqueued_twice_is_two_jobs(hub: FakeHub) -> None:
+def test_draft_enqueued_twice_creates_two_jobs(hub: FakeHub) -> None:
     async def main() -> tuple[Job[Any], Job[Any]]:
         draft = draft_of(hub, name="where")
         return await draft.enqueue(), await draft.enqueue()
@@ -591,7 +591,7 @@ def test_a_draft_enqueued_twice_is_two_jobs(hub: FakeHub) -> None:
     assert first.id != second.id
 
 
-def test_a_draft_that_ran_inline_is_enqueued_as_late_as_it_says(hub: FakeHub) -> None:
+def test_draft_keeps_its_delay_after_an_inline_run(hub: FakeHub) -> None:
     async def main() -> str:
         draft = draft_of(hub, name="sendEmail", runAt=1_005_000, params={"to": "ann"})
         result: str = await draft.run()
@@ -602,18 +602,18 @@ def test_a_draft_that_ran_inline_is_enqueued_as_late_as_it_says(hub: FakeHub) ->
     assert hub.enqueued[0].delay_ms == 5000
 
 
-def test_a_draft_runs_inline_with_its_node_whatever_its_scope(hub: FakeHub) -> None:
+def test_broadcast_draft_runs_inline_with_its_node(hub: FakeHub) -> None:
     params = {"values": (1, 2)}
     assert asyncio.run(draft_of(hub, name="with_node", params=params).run()) == params
     assert hub.said == [("here", "info")]
     assert hub.calls == []
 
 
-def test_a_plain_function_of_a_draft_does_not_block_the_loop(hub: FakeHub) -> None:
+def test_draft_runs_a_plain_function_in_a_thread(hub: FakeHub) -> None:
     assert asyncio.run(draft_of(hub, name="where").run()) != threading.get_ident()
 
 
-def test_cancelling_a_draft_cancels_the_job_enqueued_last(hub: FakeHub) -> None:
+def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
     hub.answers[Cancel] = Did(True)
 
     async def main() -> bool:
@@ -629,7 +629,7 @@ def test_cancelling_a_draft_cancels_the_job_enqueued_last(hub: FakeHub) -> None:
 
 
 @pytest.mark.parametrize("field", [it.name for it in fields(NO_OPTIONS)])
-def test_no_field_is_forgotten_where_options_are_made_of_others(field: str) -> None:
+def test_derived_job_options_handle_every_field(field: str) -> None:
     said: dict[str, Any] = {field: "something"}
     before = replace(NO_OPTIONS, **said)
     assert before.given(priority=1) == replace(before, priority=1)
@@ -639,7 +639,7 @@ def test_no_field_is_forgotten_where_options_are_made_of_others(field: str) -> N
 
 @pytest.mark.parametrize("wrong", [{"x": bytearray(1)}, {"x": [bytearray(1)]}, {memoryview(b"x"): 1}, {"x": object()}])
 @pytest.mark.parametrize("last", [{"x": 1}, {"y": object()}])
-def test_a_batch_is_refused_as_its_first_wrong_job_would_be_alone(hub: FakeHub, wrong: Any, last: Any) -> None:
+def test_batch_raises_the_error_of_its_first_invalid_job(hub: FakeHub, wrong: Any, last: Any) -> None:
     with pytest.raises(ParamsInvalid) as alone:
         asyncio.run(enqueue_all(hub, "mail", [wrong]))
     with pytest.raises(ParamsInvalid) as together:

@@ -1,4 +1,4 @@
-"""How limits are said: as options of a task, at a param, or as objects that tasks share."""
+"""Tests of limits declared as task options, in parameter annotations, and as shared objects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Plan(Enum):
     PAID = "paid"
 
 
-def test_options_of_a_task_are_one_limit_and_those_it_shares_follow() -> None:
+def test_task_options_form_one_limit_before_shared_limits() -> None:
     @zhero.task(max_running=3, rate="100/min", limits=[STRIPE])
     def charge() -> None: ...
 
@@ -31,7 +31,7 @@ def test_options_of_a_task_are_one_limit_and_those_it_shares_follow() -> None:
     )
 
 
-def test_a_setting_limits_all_tasks_together() -> None:
+def test_max_running_setting_limits_all_tasks_together() -> None:
     @zhero.task(max_running=3)
     def charge() -> None: ...
 
@@ -43,21 +43,21 @@ def test_a_setting_limits_all_tasks_together() -> None:
     assert with_all_tasks(sweep.spec, 5).limits == ()
 
 
-def test_in_order_is_one_after_another() -> None:
+def test_in_order_implies_a_concurrency_of_one() -> None:
     @zhero.task(in_order=True)
     def deploy() -> None: ...
 
     assert deploy.spec.limits == (CoreLimit("deploy()", 1, in_order=True),)
-    with pytest.raises(TaskInvalid, match=r"^task deploy: in_order means one after another"):
+    with pytest.raises(TaskInvalid, match=r"^task deploy: in_order runs one job at a time"):
         zhero.task(in_order=True, max_running=2, name="deploy")(print)
 
 
-def test_a_param_counts_by_its_value_and_a_call_that_leaves_it_out_by_the_default() -> None:
+def test_parameter_limit_records_the_parameter_and_its_default() -> None:
     @zhero.task
     def sync(
         customer: Annotated[int, Limit(running=1)], plan: Annotated[Plan, Limit("plan", running=5)] = Plan.FREE
     ) -> None:
-        """Its default travels as its value."""
+        """The enum default is encoded as its value."""
 
     assert sync.spec.limits == (
         CoreLimit("sync(customer)", 1, "customer"),
@@ -65,7 +65,7 @@ def test_a_param_counts_by_its_value_and_a_call_that_leaves_it_out_by_the_defaul
     )
 
 
-def test_a_class_and_a_method_have_limits_too() -> None:
+def test_class_and_method_tasks_support_limits() -> None:
     class Sync(zhero.Task):
         name = "sync"
         max_running = 2
@@ -81,47 +81,47 @@ def test_a_class_and_a_method_have_limits_too() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "right"),
+    ("arguments", "message"),
     [
         ({"running": 0}, "at least 1"),
         ({"rate": "fast"}, "'100/min'"),
         ({"rate": "0/s"}, "from 1 to"),
-        ({"running": 1, "burst": 3}, "no rate"),
+        ({"running": 1, "burst": 3}, "requires rate"),
         ({"rate": "5/s", "burst": 0}, "at least 1"),
-        ({"running": 2, "in_order": True}, "one after another"),
-        ({}, "say what it limits"),
-        ({"name": "sync()", "running": 1}, "without brackets"),
-        ({"name": " ", "running": 1}, "without brackets"),
+        ({"running": 2, "in_order": True}, "one job at a time"),
+        ({}, "a limit needs"),
+        ({"name": "sync()", "running": 1}, "without parentheses"),
+        ({"name": " ", "running": 1}, "without parentheses"),
     ],
 )
-def test_what_is_wrong_is_said_where_it_is_defined(said: dict[str, Any], right: str) -> None:
-    with pytest.raises(TaskInvalid, match=right):
-        Limit(**said)
+def test_invalid_limit_is_rejected_on_creation(arguments: dict[str, Any], message: str) -> None:
+    with pytest.raises(TaskInvalid, match=message):
+        Limit(**arguments)
 
 
-def test_where_each_node_runs_the_job_there_is_no_limit() -> None:
-    with pytest.raises(TaskInvalid, match=r"^task sweep: it has a limit, and with scope='all'"):
+def test_broadcast_task_cannot_have_a_limit() -> None:
+    with pytest.raises(TaskInvalid, match=r"^task sweep: a limit cannot be combined with scope='all'"):
 
         @zhero.task(scope="all")
         def sweep(folder: Annotated[str, Limit(running=1)]) -> None: ...
 
 
-def test_a_name_that_only_checkers_know_hides_no_limit() -> None:
+def test_unresolvable_annotation_with_a_limit_is_rejected() -> None:
     def sync(customer: Annotated[Unknown, Limit(running=1)]) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    made = zhero.task(sync)  # it may stand further below
-    with pytest.raises(TaskInvalid, match=r"^task sync: the annotation of customer can't be read"):
+    made = zhero.task(sync)  # no error yet: the name could be defined later in the module
+    with pytest.raises(TaskInvalid, match=r"^task sync: the annotation of customer cannot be evaluated"):
         zhero.Node([made])
 
 
-def test_two_limits_of_one_name_say_the_same() -> None:
+def test_limits_with_the_same_name_must_be_equal() -> None:
     @zhero.task(limits=[STRIPE])
     def charge() -> None: ...
 
     @zhero.task(limits=[Limit("stripe", running=5)])
     def refund() -> None: ...
 
-    with pytest.raises(TaskInvalid, match=r"^task refund: the limit 'stripe' says something else in task charge"):
+    with pytest.raises(TaskInvalid, match=r"^task refund: the limit 'stripe' has different settings in task charge"):
         zhero.Node([charge, refund])
     zhero.Node([charge, zhero.task(limits=[STRIPE], name="refund")(print)])
 
@@ -130,6 +130,6 @@ def test_two_limits_of_one_name_say_the_same() -> None:
     ("rate", "starts", "per_ms"),
     [("50/s", 50, 1_000), ("100 / min", 100, 60_000), ("10/5min", 10, 300_000), ("1/day", 1, 86_400_000)],
 )
-def test_a_rate_is_a_number_in_a_time(rate: str, starts: int, per_ms: int) -> None:
+def test_rate_is_parsed_into_starts_and_interval(rate: str, starts: int, per_ms: int) -> None:
     limit = Limit("api", rate=rate).as_core()
     assert (limit.starts, limit.per_ms, limit.burst) == (starts, per_ms, 1)

@@ -1,4 +1,4 @@
-"""Tasks found in folders, modules and lists, and found again after an edit."""
+"""Tests of task discovery in folders, modules and lists, and of reloading after an edit."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ _stamps = itertools.count(1_700_000_000)
 
 
 @pytest.fixture(autouse=True)
-def imports_undone() -> Iterator[None]:
-    """What a test imports is gone after it, and so are the folders it has added."""
+def restore_imports() -> Iterator[None]:
+    """Restore `sys.path` and `sys.modules` after each test."""
     path, modules = list(sys.path), set(sys.modules)
     yield
     sys.path[:] = path
@@ -47,14 +47,14 @@ def imports_undone() -> Iterator[None]:
 
 @pytest.fixture
 def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder of an application, from which it imports."""
+    """An application folder that is the working directory and is on `sys.path`."""
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
 def write(file: Path, code: str, *, head: str = HEAD) -> Path:
-    """A file with a time of its own, so that an edit is seen however quick it is."""
+    """Write a file with a unique modification time, so that even a rapid edit is detected."""
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(head + code)
     stamp = next(_stamps)
@@ -73,39 +73,39 @@ def names(tasks: list[Task]) -> list[str]:
 # --- folders ---
 
 
-def test_a_file_with_two_tasks_has_two_and_a_file_with_one_has_it_under_its_own_name(tmp_path: Path) -> None:
+def test_tasks_are_found_regardless_of_file_name(tmp_path: Path) -> None:
     write(tmp_path / "tasks" / "greetings.py", HELLO_AND_GOODBYE)
     write(tmp_path / "tasks" / "whatever.py", one_task("sayHi"))
     assert names(load(tmp_path / "tasks")) == ["sayHello", "sayGoodbye", "sayHi"]
 
 
-def test_a_folder_is_loaded_recursively_and_in_a_fixed_order(tmp_path: Path) -> None:
+def test_folder_is_loaded_recursively_in_sorted_order(tmp_path: Path) -> None:
     for number, path in enumerate(["z.py", "b/a.py", "b/c/d.py", "a.py", "b.py"]):
         write(tmp_path / path, one_task(f"task{number}"))
     assert names(load(tmp_path)) == ["task3", "task1", "task2", "task4", "task0"]
 
 
-def test_hidden_foreign_and_compiled_files_are_left_out(tmp_path: Path) -> None:
+def test_hidden_compiled_and_non_python_files_are_skipped(tmp_path: Path) -> None:
     for path in [".hidden.py", ".git/hook.py", "__pycache__/old.py", "notes.txt", "old.pyc", "__main__.py", "x.py.bak"]:
         write(tmp_path / path, "raise SystemExit('loaded')")
     write(tmp_path / "good.py", one_task("good"))
     assert names(load(tmp_path)) == ["good"]
 
 
-def test_a_missing_folder_is_a_notice(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_folder_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "zhero"):
         assert load(tmp_path / "tasks") == []
     assert "tasks" in caplog.text
 
 
-def test_a_folder_may_be_relative_and_a_file_may_be_loaded_alone(tmp_path: Path) -> None:
+def test_relative_folder_and_single_file_can_be_loaded(tmp_path: Path) -> None:
     file = write(tmp_path / "tasks" / "one.py", one_task("one"))
     write(tmp_path / "tasks" / "two.py", one_task("two"))
     assert names(load("tasks", base=tmp_path)) == ["one", "two"]
     assert names(load(str(file))) == ["one"]
 
 
-def test_all_forms_are_found(tmp_path: Path) -> None:
+def test_every_form_of_definition_is_found(tmp_path: Path) -> None:
     code = """
     from types import SimpleNamespace
 
@@ -140,7 +140,7 @@ def test_all_forms_are_found(tmp_path: Path) -> None:
     assert tasks["instance"].handler(None).call({}) == 5
 
 
-def test_what_is_no_task_is_left_alone(tmp_path: Path) -> None:
+def test_base_classes_and_other_objects_are_ignored(tmp_path: Path) -> None:
     code = """
 class _Base(Task):
     def run(self): ...
@@ -168,7 +168,7 @@ commands = [{"run": len}]
     assert (loaded.name, loaded.definition.retries) == ("good", 3)
 
 
-def test_a_foreign_object_that_makes_up_attributes_is_not_asked(app: Path) -> None:
+def test_imported_proxy_object_is_not_inspected(app: Path) -> None:
     write(
         app / "lib.py",
         "class Proxy:\n    def __getattr__(self, name):\n        raise RuntimeError(name)\nproxy = Proxy()\n",
@@ -180,13 +180,13 @@ def test_a_foreign_object_that_makes_up_attributes_is_not_asked(app: Path) -> No
 # --- module names ---
 
 
-def test_the_application_imports_the_same_object(app: Path) -> None:
+def test_application_imports_the_same_task_object(app: Path) -> None:
     write(app / "tasks" / "mail.py", one_task("send_email"))
     (loaded,) = load("tasks")
     assert importlib.import_module("tasks.mail").send_email is loaded
 
 
-def test_a_file_that_was_imported_before_is_not_run_again(app: Path) -> None:
+def test_imported_file_is_not_executed_again(app: Path) -> None:
     write(app / "tasks" / "__init__.py", "")
     write(app / "tasks" / "sub" / "mail.py", one_task("send_email"))
     module = importlib.import_module("tasks.sub.mail")
@@ -194,7 +194,7 @@ def test_a_file_that_was_imported_before_is_not_run_again(app: Path) -> None:
     assert loaded is module.send_email
 
 
-def test_a_folder_that_can_not_be_imported_is_loaded_all_the_same(tmp_path: Path) -> None:
+def test_folder_without_an_importable_name_is_loaded(tmp_path: Path) -> None:
     write(tmp_path / "my-tasks" / "os.py", one_task("one"))
     write(tmp_path / "my-tasks" / "1st.py", one_task("first"))
     (first, one) = load(tmp_path / "my-tasks")
@@ -203,13 +203,13 @@ def test_a_folder_that_can_not_be_imported_is_loaded_all_the_same(tmp_path: Path
     assert load(tmp_path / "my-tasks") == [first, one]
 
 
-def test_a_name_that_something_else_has_is_not_taken(app: Path) -> None:
+def test_task_file_does_not_shadow_an_imported_module(app: Path) -> None:
     write(app / "json.py", one_task("one"))  # `json` has been imported from elsewhere
     assert names(load(app / "json.py")) == ["one"]
     assert hasattr(sys.modules["json"], "dumps")
 
 
-def test_a_task_that_a_file_imports_is_not_its_own(app: Path) -> None:
+def test_imported_task_belongs_to_its_defining_file(app: Path) -> None:
     write(app / "tasks" / "a.py", "from tasks.b import one\n" + one_task("two"))
     write(app / "tasks" / "b.py", one_task("one"))
     write(app / "tasks" / "__init__.py", "from tasks.b import one\n")
@@ -222,7 +222,7 @@ def test_a_task_that_a_file_imports_is_not_its_own(app: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "complaint"),
+    ("code", "message"),
     [
         ("def broken(:\n", "SyntaxError"),
         ("import no_such_module_anywhere\n", "ModuleNotFoundError: .*no_such_module_anywhere"),
@@ -235,7 +235,7 @@ def test_a_task_that_a_file_imports_is_not_its_own(app: Path) -> None:
         ("class Tick(Task):\n    name = 'tick'\n", "class Tick: run is missing"),
         (
             "class Tick(Task):\n    name = 'tick'\n    def run(self): ...\n    def __init__(self, n): ...\n",
-            "class Tick: can't be made without arguments",
+            "class Tick: cannot be instantiated without arguments",
         ),
         (
             "tick = {'name': 'tick', 'description': 'd', 'scope': 'any', 'run': print}\n",
@@ -249,16 +249,16 @@ def test_a_task_that_a_file_imports_is_not_its_own(app: Path) -> None:
         ),
     ],
 )
-def test_a_bad_file_is_told_with_its_name_the_task_and_the_field(code: str, complaint: str, tmp_path: Path) -> None:
+def test_invalid_file_error_names_file_task_and_option(code: str, message: str, tmp_path: Path) -> None:
     write(tmp_path / "good.py", one_task("good"))
     file = write(tmp_path / "tick.py", code)
-    with pytest.raises(TaskInvalid, match=complaint) as caught:
+    with pytest.raises(TaskInvalid, match=message) as caught:
         load(tmp_path)
     assert str(caught.value).startswith(f"{file}: ")
     assert caught.value.__cause__ is not None
 
 
-def test_a_bad_file_leaves_no_half_module_behind(tmp_path: Path) -> None:
+def test_invalid_file_leaves_no_partial_module(tmp_path: Path) -> None:
     before = set(sys.modules)
     file = write(tmp_path / "tick.py", "1 / 0\n")
     with pytest.raises(TaskInvalid):
@@ -268,7 +268,7 @@ def test_a_bad_file_leaves_no_half_module_behind(tmp_path: Path) -> None:
     assert names(load(tmp_path)) == ["tick"]
 
 
-def test_two_tasks_of_one_name_are_told_with_both_places(tmp_path: Path) -> None:
+def test_duplicate_name_error_names_both_files(tmp_path: Path) -> None:
     one, two = (write(tmp_path / name, one_task("same")) for name in ("one.py", "two.py"))
     with pytest.raises(TaskDuplicate, match="'same'") as caught:
         load(tmp_path)
@@ -294,7 +294,7 @@ class Listed(Task):
 ORIGIN: dict[str, Any] = {"name": "dict", "description": "d", "scope": "any", "frequency": 0, "run": lambda params: 3}
 
 
-def test_a_list_may_have_tasks_in_any_form_and_each_several_times(tmp_path: Path) -> None:
+def test_list_may_repeat_tasks_in_any_form(tmp_path: Path) -> None:
     write(tmp_path / "one.py", one_task("one"))
     given = [listed, Listed, ORIGIN, tmp_path, listed, listed.options(priority=3), Listed, ORIGIN, str(tmp_path)]
     tasks = load(given)
@@ -302,37 +302,37 @@ def test_a_list_may_have_tasks_in_any_form_and_each_several_times(tmp_path: Path
     assert [one.handler(None).call({}) for one in tasks] == [1, 2, 3, None]
 
 
-def test_a_single_task_needs_no_list() -> None:
+def test_single_task_needs_no_list() -> None:
     assert [names(load(one)) for one in (listed, Listed, ORIGIN)] == [["listed"], ["class"], ["dict"]]
 
 
-def test_a_bad_element_of_a_list_is_refused() -> None:
+def test_invalid_list_element_is_rejected() -> None:
     with pytest.raises(TaskInvalid):
         load([listed, 5])
     with pytest.raises(TaskInvalid, match="decorate it"):
         load([len])
 
 
-def test_two_tasks_of_one_name_in_a_list_are_told_with_both_places() -> None:
+def test_duplicate_name_error_names_both_list_positions() -> None:
     other = task(name="listed")(lambda: None)
     with pytest.raises(TaskDuplicate, match=r"item 1 of the list and in item 3"):
         load([listed, Listed, other])
 
 
-def test_a_module_has_its_own_tasks_and_those_it_has_collected(app: Path) -> None:
+def test_explicit_module_includes_its_imported_tasks(app: Path) -> None:
     write(app / "one.py", one_task("one"))
     write(app / "all_tasks.py", "from one import one\nfrom zhero.tasks.task import Task\n" + one_task("two"))
     assert names(load(importlib.import_module("all_tasks"))) == ["one", "two"]
 
 
-def test_a_package_has_those_of_all_its_modules(app: Path) -> None:
+def test_package_includes_tasks_of_all_its_modules(app: Path) -> None:
     write(app / "jobs" / "__init__.py", "from jobs.mail import mail\n" + one_task("first"))
     write(app / "jobs" / "mail.py", one_task("mail"))
     write(app / "jobs" / "deep" / "clean.py", one_task("clean"))
     assert names(load(importlib.import_module("jobs"))) == ["mail", "first", "clean"]
 
 
-def test_a_bad_definition_in_a_module_is_told_with_its_name() -> None:
+def test_invalid_definition_error_names_its_module() -> None:
     module = ModuleType("mine")
     module.__dict__["tick"] = {**ORIGIN, "frequency": 5}
     with pytest.raises(TaskInvalid, match=r"^module mine: task dict: frequency=5"):
@@ -348,14 +348,14 @@ def result_of(tasks: list[Task], name: str) -> Any:
 
 @pytest.fixture(params=["importable", "not-importable"])
 def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A tasks folder, with a name in the application and without one."""
+    """A tasks folder, once with an importable name and once without."""
     if request.param == "importable":
         monkeypatch.syspath_prepend(str(tmp_path))
         return tmp_path / "tasks"
     return tmp_path / "my-tasks"
 
 
-def test_an_edit_is_seen_and_loaded(folder: Path) -> None:
+def test_edited_file_is_detected_and_reloaded(folder: Path) -> None:
     file = write(folder / "one.py", one_task("one", "return 1"))
     write(folder / "two.py", one_task("two", "return 2"))
     reloader = Reloader(folder)
@@ -366,11 +366,11 @@ def test_an_edit_is_seen_and_loaded(folder: Path) -> None:
     new = reloader.reload()
     assert reloader.changed() == set()
     assert (result_of(new, "one"), result_of(new, "two")) == (9, 2)
-    assert result_of(old, "one") == 1  # whatever runs it still can
+    assert result_of(old, "one") == 1  # the old task still works for running jobs
     assert next(one for one in new if one.name == "two") is next(one for one in old if one.name == "two")
 
 
-def test_an_edit_that_changes_neither_second_nor_size_is_loaded(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_edit_with_same_second_and_size_is_reloaded(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     file = write(app / "tasks" / "one.py", one_task("one", "return 1"))
     reloader = Reloader("tasks")
@@ -382,7 +382,7 @@ def test_an_edit_that_changes_neither_second_nor_size_is_loaded(app: Path, monke
     assert result_of(reloader.reload(), "one") == 9
 
 
-def test_the_application_imports_what_was_reloaded(app: Path) -> None:
+def test_application_imports_the_reloaded_module(app: Path) -> None:
     file = write(app / "tasks" / "one.py", one_task("one"))
     reloader = Reloader("tasks")
     reloader.load()
@@ -392,7 +392,7 @@ def test_the_application_imports_what_was_reloaded(app: Path) -> None:
     assert sys.modules["tasks"].one is sys.modules["tasks.one"]
 
 
-def test_new_files_come_and_files_that_are_gone_go(folder: Path) -> None:
+def test_reload_picks_up_added_and_removed_files(folder: Path) -> None:
     file = write(folder / "one.py", one_task("one"))
     reloader = Reloader([folder])
     reloader.load()
@@ -404,7 +404,7 @@ def test_new_files_come_and_files_that_are_gone_go(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("broken", ["def one(:\n", "1 / 0\n", "@task(frequency=5)\ndef one(): ...\n", one_task("two")])
-def test_a_broken_edit_is_told_once_and_leaves_everything_as_it_was(broken: str, app: Path) -> None:
+def test_broken_edit_is_reported_once_and_changes_nothing(broken: str, app: Path) -> None:
     one = write(app / "tasks" / "one.py", one_task("one", "return 1"))
     write(app / "tasks" / "two.py", one_task("two", "return 2"))
     alone = write(app / "tasks" / "also.py", one_task("also", "return 3"))
@@ -426,7 +426,7 @@ def test_a_broken_edit_is_told_once_and_leaves_everything_as_it_was(broken: str,
     assert [result_of(new, name) for name in ("one", "two", "also")] == [11, 2, 33]
 
 
-def test_a_broken_file_may_be_removed_again(folder: Path) -> None:
+def test_reload_succeeds_after_broken_file_is_removed(folder: Path) -> None:
     write(folder / "one.py", one_task("one"))
     reloader = Reloader(folder)
     reloader.load()
@@ -438,7 +438,7 @@ def test_a_broken_file_may_be_removed_again(folder: Path) -> None:
     assert names(reloader.reload()) == ["one"]
 
 
-def test_a_folder_that_appears_later_is_loaded_then(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_folder_created_later_is_loaded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     reloader = Reloader("tasks", base=tmp_path)
     assert reloader.load() == []
     caplog.clear()
@@ -449,7 +449,7 @@ def test_a_folder_that_appears_later_is_loaded_then(tmp_path: Path, caplog: pyte
     assert names(reloader.reload()) == ["one"]
 
 
-def test_a_running_coroutine_keeps_its_code(folder: Path) -> None:
+def test_running_coroutine_keeps_its_old_code(folder: Path) -> None:
     code = "@task\nasync def one(go):\n    await go.wait()\n    return value()\ndef value():\n    return {}\n"
     file = write(folder / "one.py", code.format(1))
     reloader = Reloader(folder)

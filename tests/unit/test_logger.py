@@ -1,4 +1,4 @@
-"""What a node writes is seen whatever a program does with its logging, and says which job it is from."""
+"""Tests that the `zhero` logger works with any logging configuration, and of `JobFilter`."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ Logs = pytest.LogCaptureFixture
 
 
 @pytest.fixture(autouse=True)
-def named() -> Iterator[logging.Logger]:
-    named = logging.getLogger("zhero")
-    yield named
-    named.disabled = False
-    named.setLevel(logging.NOTSET)
-    named.filters.clear()
+def zhero_logger() -> Iterator[logging.Logger]:
+    zhero_logger = logging.getLogger("zhero")
+    yield zhero_logger
+    zhero_logger.disabled = False
+    zhero_logger.setLevel(logging.NOTSET)
+    zhero_logger.filters.clear()
 
 
-def test_a_failure_is_written_also_where_the_log_was_disabled(named: logging.Logger, caplog: Logs) -> None:
-    named.disabled = True
+def test_errors_are_logged_even_if_the_logger_is_disabled(zhero_logger: logging.Logger, caplog: Logs) -> None:
+    zhero_logger.disabled = True
     LOG.error("! failed")
     assert caplog.messages == ["! failed"]
     assert caplog.records[0].name == "zhero"
 
 
-def test_levels_and_filters_of_the_log_hold(named: logging.Logger, caplog: Logs) -> None:
-    for level in (logging.DEBUG, logging.WARNING, logging.CRITICAL):  # each new one counts at once
-        named.setLevel(level)
+def test_level_and_filters_of_the_registered_logger_apply(zhero_logger: logging.Logger, caplog: Logs) -> None:
+    for level in (logging.DEBUG, logging.WARNING, logging.CRITICAL):  # each new level must take effect immediately
+        zhero_logger.setLevel(level)
         assert [LOG.isEnabledFor(it) for it in (10, 20, 30, 40, 50)] == [it >= level for it in (10, 20, 30, 40, 50)]
-    named.setLevel(logging.INFO)
-    named.addFilter(lambda record: "secret" not in record.getMessage())
+    zhero_logger.setLevel(logging.INFO)
+    zhero_logger.addFilter(lambda record: "secret" not in record.getMessage())
     LOG.info("a secret")
     LOG.info("no news")
     assert caplog.messages == ["no news"]
@@ -68,15 +68,15 @@ logging.config.dictConfig({"version": 1, "disable_existing_loggers": False,
         ("logging.basicConfig(format='%(message)s')", ["died"]),
         ("logging.getLogger('zhero').setLevel('WARNING')", ["died"]),
     ],
-    ids=["nothing is set up", "by a server, for itself", "all", "warnings alone", "the log has a level"],
+    ids=["unconfigured", "server logger only", "root at info", "root at warning", "zhero at warning"],
 )
-def test_what_a_task_says_is_seen_where_nobody_has_set_up_any_logging(setup: str, seen: list[str]) -> None:
+def test_task_messages_are_visible_when_logging_is_unconfigured(setup: str, seen: list[str]) -> None:
     program = PROGRAM.replace("{setup}", setup)
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
     assert ran.stderr.splitlines() == seen
 
 
-def test_records_of_a_job_carry_its_id_and_task(caplog: Logs) -> None:
+def test_job_filter_adds_job_id_and_task(caplog: Logs) -> None:
     caplog.handler.addFilter(zhero.JobFilter())
     log = logging.getLogger("shop")
 

@@ -1,4 +1,4 @@
-"""What is around each run sees it begin and end, wherever it runs."""
+"""Tests of middleware around runs and enqueues, and of the headers that jobs carry."""
 
 from __future__ import annotations
 
@@ -64,30 +64,30 @@ async def run(task: Any) -> Any:
 
 
 @pytest.mark.parametrize("task", [waits, plain])
-def test_each_run_is_inside_of_all(task: Any) -> None:
+def test_run_is_wrapped_by_all_middleware_in_order(task: Any) -> None:
     assert asyncio.run(run(task)) == "set by the middleware"
     assert [f"outer {task.name}", "inner", "runs", "inner ends", "outer ends"] == SEEN
 
 
-def test_it_sees_what_a_task_raises() -> None:
+def test_middleware_sees_the_task_exception() -> None:
     with pytest.raises(zhero.JobFailed, match="so"):
         asyncio.run(run(fails))
     assert SEEN == ["outer fails", "inner", "raised so", "outer ends"]
 
 
-def test_what_is_no_middleware_is_refused() -> None:
+def test_node_rejects_invalid_middleware() -> None:
     with pytest.raises(zhero.ConfigError, match="context manager"):
         zhero.Node(middleware=[outer()])  # type: ignore[list-item]
 
 
-# --- around an enqueue --------------------------------------------------------------------------------------------
+# --- enqueue hooks ----------------------------------------------------------------------------------------------------
 
 LANGUAGE: ContextVar[str] = ContextVar("language")
 USER: ContextVar[str | None] = ContextVar("user", default=None)
 
 
 class Traced(zhero.Middleware):
-    """Notes what it sees, and has a name travel."""
+    """Middleware that records its calls and sets a header with its name."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -126,14 +126,14 @@ WAYS = {
     "enqueue": lambda node: traced.enqueue(),
     "options": lambda node: traced.options(priority=1).enqueue(),
     "by name": lambda node: node.enqueue("traced"),
-    "origin's form": lambda node: node.task({"name": "traced"}).enqueue(),
+    "draft": lambda node: node.task({"name": "traced"}).enqueue(),
     "keyed": lambda node: traced.options(id="order-17").enqueue(),
     "pickled": lambda node: pickle.loads(pickle.dumps(traced.options(priority=1))).enqueue(),
 }
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_what_is_put_into_headers_is_there_in_the_run(way: str) -> None:
+def test_headers_set_at_enqueue_reach_the_run(way: str) -> None:
     async def main() -> None:
         async with TestNode([traced], middleware=[outer, Traced("node")]) as node:
             assert await (await WAYS[way](node)).result(timeout=10) == HEADERS
@@ -147,7 +147,7 @@ def test_what_is_put_into_headers_is_there_in_the_run(way: str) -> None:
     assert runs == ["outer traced", "run node sent with traced", "run own sent with traced"]
 
 
-def test_one_call_for_many_jobs_is_one_enqueue() -> None:
+def test_batch_enters_the_enqueue_hook_once() -> None:
     async def main() -> None:
         async with TestNode([traced]):
             jobs = await traced.options(run_in=0.01).enqueue_many([{}, {}])
@@ -158,18 +158,18 @@ def test_one_call_for_many_jobs_is_one_enqueue() -> None:
     assert SEEN[:2] == ["enqueue own traced 2 True", "accepted own"]
 
 
-def test_it_sees_that_a_job_is_refused() -> None:
+def test_enqueue_hook_sees_a_refusal() -> None:
     async def main() -> None:
         async with TestNode([plain], middleware=[Traced("node")]) as node:
             with pytest.raises(zhero.TaskNotFound):
-                await node.enqueue("nobody")
+                await node.enqueue("unknown")
 
     SEEN.clear()
     asyncio.run(main())
-    assert SEEN == ["enqueue node nobody 1 False", "refused TaskNotFound"]
+    assert SEEN == ["enqueue node unknown 1 False", "refused TaskNotFound"]
 
 
-def test_context_variables_travel_with_each_try() -> None:
+def test_carry_restores_context_variables_on_retries() -> None:
     async def main() -> None:
         async with TestNode([greets]):
             LANGUAGE.set("français")
@@ -185,7 +185,7 @@ def greets_elsewhere() -> tuple[str, dict[str, str]]:
     return LANGUAGE.get(), zhero.current().headers
 
 
-def test_they_travel_to_a_child_process() -> None:
+def test_carry_reaches_a_child_process() -> None:
     async def main() -> None:
         async with TestNode([greets_elsewhere]):
             LANGUAGE.set("dansk")
@@ -194,7 +194,7 @@ def test_they_travel_to_a_child_process() -> None:
     asyncio.run(main())
 
 
-def test_without_asyncio_it_is_the_same() -> None:
+def test_carry_works_without_asyncio() -> None:
     node = TestNode([greets])
     node.start()
     try:
@@ -205,7 +205,7 @@ def test_without_asyncio_it_is_the_same() -> None:
 
 
 @pytest.mark.parametrize(("value", "why"), [(7, "header 'trace'=7: names and"), ("x" * 4092, "4097 bytes")])
-def test_headers_that_cannot_travel_are_refused_before_anything_is_queued(value: Any, why: str) -> None:
+def test_invalid_headers_are_rejected_before_enqueueing(value: Any, why: str) -> None:
     class Wrong(zhero.Middleware):
         @contextmanager
         def enqueue(self, context: zhero.EnqueueContext) -> Iterator[None]:
@@ -221,8 +221,8 @@ def test_headers_that_cannot_travel_are_refused_before_anything_is_queued(value:
     asyncio.run(main())
 
 
-def test_what_is_no_middleware_of_a_task_is_refused() -> None:
+def test_task_and_carry_reject_invalid_middleware_arguments() -> None:
     with pytest.raises(zhero.TaskInvalid, match="middleware="):
         zhero.task(middleware=[Traced])(lambda: None)
-    with pytest.raises(zhero.ConfigError, match="name of its own"):
+    with pytest.raises(zhero.ConfigError, match="distinct names"):
         zhero.Carry(LANGUAGE, LANGUAGE)

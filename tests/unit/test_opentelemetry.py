@@ -1,4 +1,4 @@
-"""A trace goes on in the jobs that it enqueues."""
+"""Tests of the spans and metrics that the `Tracing` middleware records."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def gives_up() -> None:
 
 
 def spans_of(work: Callable[[TestNode], Awaitable[Any]]) -> dict[str, list[ReadableSpan]]:
-    """What is told when a request does that: name -> spans, in the order of their ends."""
+    """Run `work` inside a request span, and return the finished spans by name, in the order in which they ended."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
 
@@ -74,7 +74,7 @@ def parent_of(span: ReadableSpan) -> int:
     return 0 if span.parent is None else span.parent.span_id
 
 
-def test_a_job_that_runs_at_once_is_part_of_the_trace() -> None:
+def test_immediate_job_continues_the_trace() -> None:
     spans = spans_of(lambda node: charge.enqueue(17))
     way = ["request", "enqueue charge", "process charge", "enqueue send_receipt", "process send_receipt"]
     ordered = [span for name in way for span in spans[name]]
@@ -102,7 +102,7 @@ def test_a_job_that_runs_at_once_is_part_of_the_trace() -> None:
         lambda node: send_receipt.enqueue_many([{"order": 17}, {"order": 18}]),
     ],
 )
-def test_what_runs_later_or_is_one_of_many_links_to_the_trace(work: Callable[[TestNode], Awaitable[Any]]) -> None:
+def test_delayed_or_batched_job_links_to_the_trace(work: Callable[[TestNode], Awaitable[Any]]) -> None:
     spans = spans_of(work)
     (sent,) = spans["enqueue send_receipt"]
     for ran in spans["process send_receipt"]:
@@ -111,7 +111,7 @@ def test_what_runs_later_or_is_one_of_many_links_to_the_trace(work: Callable[[Te
         assert [link.context.span_id for link in ran.links] == [sent.get_span_context().span_id]
 
 
-def test_an_error_is_told_and_the_next_try_links_to_the_trace() -> None:
+def test_error_is_recorded_and_retry_links_to_the_trace() -> None:
     first, second = spans_of(lambda node: flaky.enqueue())["process flaky"]
     assert first.status.status_code is trace.StatusCode.ERROR
     assert (first.attributes or {})["error.type"] == "builtins.ConnectionError"
@@ -119,13 +119,13 @@ def test_an_error_is_told_and_the_next_try_links_to_the_trace() -> None:
     assert (second.parent, len(second.links), second.status.is_ok) == (None, 1, True)
 
 
-def test_what_a_task_says_of_its_job_is_no_error() -> None:
+def test_discard_is_not_an_error() -> None:
     (ran,) = spans_of(lambda node: gives_up.enqueue())["process gives_up"]
     assert ran.status.is_ok
     assert not ran.events
 
 
-def test_a_periodic_task_is_in_no_trace_of_the_start_of_its_node() -> None:
+def test_periodic_run_starts_its_own_trace() -> None:
     rounds = spans_of(lambda node: node.stats())["process tick"]
     assert len({trace_of(ran) for ran in rounds}) == len(rounds) == 2
     assert {(ran.parent, len(ran.links)) for ran in rounds} == {(None, 0)}

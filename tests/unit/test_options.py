@@ -1,4 +1,4 @@
-"""Options of tasks: units at the door, and what is refused."""
+"""Tests of the parsing and validation of task options."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ STRIPE = Limit("stripe", running=10)
         (0.0001, 1),
         (0.001, 1),
         (1.001, 1001),
-        (0.1 + 0.2, 300),  # a hair above, by the arithmetic of floats
+        (0.1 + 0.2, 300),  # slightly above 0.3 in floating point
         (timedelta(seconds=2), 2000),
         (timedelta(microseconds=1), 1),
         (SPAN_MAX_MS // 1000, SPAN_MAX_MS),
     ],
 )
-def test_a_span_is_seconds_or_a_timedelta_and_never_rounded_down(given: Any, expected_ms: int) -> None:
+def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expected_ms: int) -> None:
     assert options.span_ms(given) == expected_ms
 
 
@@ -47,7 +47,7 @@ def test_a_span_is_seconds_or_a_timedelta_and_never_rounded_down(given: Any, exp
     "given",
     [-1, -0.001, math.nan, math.inf, -math.inf, True, "1", None, Fraction(1), timedelta(seconds=-1), 10**400, 1e300],
 )
-def test_what_is_no_span_is_refused(given: Any) -> None:
+def test_invalid_duration_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match=r"seconds|between 0 and ten years"):
         options.span_ms(given)
 
@@ -56,29 +56,29 @@ def test_what_is_no_span_is_refused(given: Any) -> None:
     ("given", "expected_ms"),
     [(0, 0), (10, 10), (1000, 1000), (10.2, 11), (timedelta(seconds=1), 1000), (timedelta(0), 0)],
 )
-def test_a_frequency_is_milliseconds_or_a_timedelta(given: Any, expected_ms: int) -> None:
+def test_frequency_accepts_milliseconds_or_timedelta(given: Any, expected_ms: int) -> None:
     assert options.frequency_ms(given) == expected_ms
 
 
 @pytest.mark.parametrize("given", [1, 5, 9, 0.5, timedelta(milliseconds=9)])
-def test_a_frequency_that_must_have_meant_seconds_is_refused_with_a_hint(given: Any) -> None:
+def test_frequency_below_the_minimum_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match="milliseconds"):
         options.frequency_ms(given)
 
 
-def test_the_hint_on_a_frequency_says_what_to_write() -> None:
+def test_frequency_error_suggests_the_value_in_milliseconds() -> None:
     with pytest.raises(ValueError, match="frequency=5000"):
         options.frequency_ms(5)
 
 
 @pytest.mark.parametrize("given", [60, 60.0, 3600, 86_400])
-def test_a_minute_an_hour_or_a_day_in_seconds_is_no_frequency(given: float) -> None:
+def test_frequency_that_is_clearly_in_seconds_is_rejected(given: float) -> None:
     with pytest.raises(ValueError, match=rf"frequency={given * 1000:.0f} .*timedelta\(milliseconds={given:.0f}\)"):
         options.frequency_ms(given)
     assert options.frequency_ms(timedelta(milliseconds=given)) == given
 
 
-def test_a_frequency_that_may_mean_seconds_is_remarked_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_frequency_that_may_be_in_seconds_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     for frequency in (300, timedelta(milliseconds=300), 250, 0):
         assert options.define({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms is not None
     (told,) = caplog.messages
@@ -87,7 +87,7 @@ def test_a_frequency_that_may_mean_seconds_is_remarked_on(caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize("given", [-1, -1000, math.nan, math.inf, True, False, "1000", None, datetime.now(UTC)])
-def test_what_is_no_frequency_is_refused(given: Any) -> None:
+def test_invalid_frequency_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match=r"milliseconds|between 0 and ten years"):
         options.frequency_ms(given)
 
@@ -103,7 +103,7 @@ def test_what_is_no_frequency_is_refused(given: Any) -> None:
         (datetime(2030, 1, 1, 0, 0, 0, 1, tzinfo=UTC), 1893456000001),
     ],
 )
-def test_an_instant_is_ms_since_the_epoch_or_an_aware_datetime(given: Any, expected_ms: int) -> None:
+def test_timestamp_accepts_epoch_milliseconds_or_aware_datetime(given: Any, expected_ms: int) -> None:
     assert options.instant_ms(given) == expected_ms
 
 
@@ -118,12 +118,12 @@ def test_an_instant_is_ms_since_the_epoch_or_an_aware_datetime(given: Any, expec
         (math.inf, "number"),
     ],
 )
-def test_what_is_no_instant_is_refused_with_a_hint(given: Any, hint: str) -> None:
+def test_invalid_timestamp_is_rejected_with_a_hint(given: Any, hint: str) -> None:
     with pytest.raises(ValueError, match=hint):
         options.instant_ms(given)
 
 
-def test_all_options_of_a_task_are_read() -> None:
+def test_task_options_are_parsed_into_the_definition() -> None:
     definition = options.define(
         {
             "name": "tick",
@@ -154,49 +154,49 @@ def test_all_options_of_a_task_are_read() -> None:
     assert definition.executor == "thread"
 
 
-def test_what_is_not_said_has_its_default() -> None:
+def test_omitted_options_have_their_defaults() -> None:
     definition = options.define({"name": "tick"}, "task tick")
     assert definition.spec == TaskSpec("tick")
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (None, 0, Backoff())
     assert definition.executor == "auto"
 
 
-def test_retries_are_read() -> None:
+def test_retries_option_is_parsed() -> None:
     assert options.define({"name": "tick", "retries": 3}, "task tick").retries == 3
 
 
 @pytest.mark.parametrize("given", [None, 0, 1, 2])
-def test_copies_are_as_many_as_is_said_and_else_as_the_node_is_set(given: int | None) -> None:
+def test_backups_accepts_none_and_zero_to_two(given: int | None) -> None:
     assert options.define({"name": "tick", "backups": given}, "task tick").spec.backups == given
 
 
 @pytest.mark.parametrize(("given", "once"), [("at_least_once", False), ("at_most_once", True)])
-def test_delivery_is_at_least_once_or_at_most_once(given: str, once: bool) -> None:
+def test_delivery_sets_the_at_most_once_flag(given: str, once: bool) -> None:
     assert options.define({"name": "tick", "delivery": given}, "task tick").spec.once is once
 
 
-def test_at_most_once_and_retries_contradict_each_other() -> None:
-    with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once': .* retries=3 "):
+def test_at_most_once_conflicts_with_retries() -> None:
+    with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once': .* retries=3:"):
         options.define({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
     assert options.define({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
 
 
-def test_a_periodic_task_can_not_do_without_copies() -> None:
-    with pytest.raises(TaskInvalid, match=r"^task tick: backups=0: .* a death could skip a round"):
+def test_periodic_task_requires_a_backup() -> None:
+    with pytest.raises(TaskInvalid, match=r"^task tick: backups=0 .* a node failure could skip a run"):
         options.define({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
     assert options.define({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
 
 
-def test_max_running_is_a_limit_of_the_task_and_none_where_each_node_runs_it() -> None:
+def test_max_running_creates_a_limit_except_for_broadcasts() -> None:
     assert options.define({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
         CoreLimit("sync()", running=3),
     )
     assert options.define({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
-    with pytest.raises(TaskInvalid, match=r"^task sync: max_running is given, and with scope='all'"):
+    with pytest.raises(TaskInvalid, match=r"^task sync: max_running cannot be combined with scope='all'"):
         options.define({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
 
 
-def test_a_periodic_task_may_be_at_most_once() -> None:
+def test_periodic_task_may_be_at_most_once() -> None:
     assert options.define({"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick").spec.once
 
 
@@ -245,13 +245,13 @@ def test_a_periodic_task_may_be_at_most_once() -> None:
         ),
     ],
 )
-def test_a_wrong_value_is_refused_with_the_names_of_task_and_field(field: str, values: list[Any]) -> None:
+def test_invalid_value_error_names_task_and_option(field: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(TaskInvalid, match=f"^task tick: {field}="):
             options.define({"name": "tick", field: value}, "task tick")
 
 
-def test_a_time_of_day_is_read_with_its_zone() -> None:
+def test_cron_is_parsed_with_its_time_zone() -> None:
     given = {"name": "report", "cron": "0  9 * * MON-fri", "tz": "Europe/Berlin", "jitter": 30, "max_late": 3600}
     spec = options.define(given, "task report").spec
     assert spec == TaskSpec("report", cron="0 9 * * mon-fri Europe/Berlin", jitter_ms=30_000, max_late_ms=3_600_000)
@@ -260,7 +260,7 @@ def test_a_time_of_day_is_read_with_its_zone() -> None:
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", ZoneInfo("Asia/Tokyo")])
-def test_a_zone_is_a_name_or_an_object(zone: object) -> None:
+def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
     assert options.define({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron == "@daily Asia/Tokyo"
 
 
@@ -272,33 +272,33 @@ def test_a_zone_is_a_name_or_an_object(zone: object) -> None:
         ({"cron": "0 9 * * sat-sun"}, "write sat,sun"),
         ({"cron": "0 0 30 feb *"}, "no month has that day"),
         ({"cron": "@daily", "tz": "europe/berlin"}, "did you mean 'Europe/Berlin'"),
-        ({"cron": "@daily", "frequency": 1000}, "frequency is about periods"),
-        ({"cron": "@daily", "run_on_start": True}, "run_on_start is about periods"),
-        ({"cron": "@daily", "backups": 0}, "a death could skip a round"),
-        ({"tz": "Europe/Berlin"}, "there is no cron"),
-        ({"jitter": 5, "frequency": 1000}, "there is no cron"),
+        ({"cron": "@daily", "frequency": 1000}, "frequency cannot be combined with cron"),
+        ({"cron": "@daily", "run_on_start": True}, "run_on_start cannot be combined with cron"),
+        ({"cron": "@daily", "backups": 0}, "a node failure could skip a run"),
+        ({"tz": "Europe/Berlin"}, "tz requires cron"),
+        ({"jitter": 5, "frequency": 1000}, "jitter requires cron"),
     ],
 )
-def test_what_is_wrong_with_a_time_of_day_is_said_with_what_is_right(given: dict[str, Any], hint: str) -> None:
+def test_invalid_cron_options_are_rejected_with_advice(given: dict[str, Any], hint: str) -> None:
     with pytest.raises(TaskInvalid, match=f"^task tick: .*{re.escape(hint)}"):
         options.define({"name": "tick", **given}, "task tick")
 
 
-def test_each_option_has_its_wrong_values_tried() -> None:
+def test_invalid_values_are_tested_for_every_option() -> None:
     (tried,) = (
         mark
-        for mark in test_a_wrong_value_is_refused_with_the_names_of_task_and_field.pytestmark  # type: ignore[attr-defined]
+        for mark in test_invalid_value_error_names_task_and_option.pytestmark  # type: ignore[attr-defined]
         if mark.name == "parametrize"
     )
     assert sorted(field for field, _ in tried.args[1]) == sorted(options.NAMES)
 
 
-def test_a_long_first_wait_is_not_cut_by_the_longest_wait() -> None:
+def test_long_initial_backoff_raises_the_maximum_backoff() -> None:
     backoff = options.define({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
     assert backoff.first_ms == backoff.max_ms == 5 * 3600 * 1000
 
 
-def test_the_spelling_of_the_origin_is_accepted() -> None:
+def test_camel_case_option_names_are_accepted() -> None:
     given = {"toAnnounce": False, "runOnStart": True, "reenqueueOnError": False, "result_ttl": 5}
     assert options.respelt(given, options.NAMES, "option") == {
         "announce": False,
@@ -308,15 +308,15 @@ def test_the_spelling_of_the_origin_is_accepted() -> None:
     }
 
 
-def test_an_option_in_both_spellings_is_refused() -> None:
+def test_option_given_in_both_spellings_is_rejected() -> None:
     with pytest.raises(ValueError, match="twice"):
         options.respelt({"toAnnounce": False, "announce": False}, options.NAMES, "option")
 
 
-def test_an_unknown_option_is_refused_with_the_nearest_known_one() -> None:
+def test_unknown_option_error_suggests_known_names() -> None:
     with pytest.raises(ValueError, match=r"'frequncy'; did you mean frequency\?"):
         options.respelt({"frequncy": 1000}, options.NAMES, "option")
-    with pytest.raises(ValueError, match="known are announce, "):
+    with pytest.raises(ValueError, match="expected one of announce, "):
         options.respelt({"zzz": 1}, options.NAMES, "option")
     with pytest.raises(ValueError, match="unknown option 5"):
         options.respelt({5: 1}, options.NAMES, "option")  # type: ignore[dict-item]

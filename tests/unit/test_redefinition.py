@@ -1,4 +1,4 @@
-"""A task that is defined again replaces the one that a node runs."""
+"""Tests that redefining a task replaces it on running nodes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def notebook() -> dict[str, Any]:
     return {"__name__": "a_notebook", "task": task}
 
 
-def test_a_cell_that_is_run_again_gives_the_node_its_new_code(node: FakeNode) -> None:
+def test_rerun_notebook_cell_replaces_the_task(node: FakeNode) -> None:
     space = notebook()
     node.set_tasks([run_cell(space, 119), task(name="other")(notebook)])
     run_cell(space, 107, ", retries=2")
@@ -58,16 +58,16 @@ def test_a_cell_that_is_run_again_gives_the_node_its_new_code(node: FakeNode) ->
     assert list(node.tasks) == ["price", "other"]
 
 
-def test_a_task_that_the_node_does_not_run_is_not_given_to_it(node: FakeNode) -> None:
+def test_new_task_is_not_added_to_the_node(node: FakeNode) -> None:
     run_cell(notebook(), 107)
     assert node.tasks == {}
 
 
-def test_another_module_and_another_function_replace_nothing(node: FakeNode) -> None:
+def test_same_name_defined_elsewhere_replaces_nothing(node: FakeNode) -> None:
     space = notebook()
     first = run_cell(space, 119)
     node.set_tasks([first])
-    run_cell(notebook(), 107)  # as a file that is run anew, which may be broken further down
+    run_cell(notebook(), 107)  # like a reloaded file, which may still fail further down
     task(name="price")(space["price"].__wrapped__)
     exec("def make():\n  @task\n  def price(net):\n    return 1\n  return price\nmake()", space)
     assert node.tasks["price"] is first

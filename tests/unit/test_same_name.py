@@ -1,4 +1,4 @@
-"""Two functions of one name: a job runs the one that it was enqueued for, as long as a member has it."""
+"""Tests of different functions that share a task name. A job runs its own function if any member has it."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from .cluster import ALL, ONCE, Cluster, Peer, T, formed
 
 SHOP, BLOG = TaskSpec("clean", function="shop:clean"), TaskSpec("clean", function="blog:clean")
 OLD = TaskSpec("clean")
-"""As members of 0.1.0 tell it."""
+"""A spec without a function name, as members of version 0.1.0 send it."""
 
 
 def two_programs(*blogs: str, spec: TaskSpec = BLOG) -> Cluster:
-    """A cluster of three, in which these members have the other program's task."""
+    """Return a cluster of three nodes with the shop's task, in which the named nodes have `spec` instead."""
     cluster = formed("a", "b", "c", specs=(SHOP,))
     for name in blogs:
         cluster.peers[name].define(T, ONCE, ALL, spec)
@@ -32,14 +32,14 @@ def two_programs(*blogs: str, spec: TaskSpec = BLOG) -> Cluster:
 
 
 def put(peer: Peer, function: str, count: int = 30, delay_ms: int = 0) -> list[JobId]:
-    """Enqueue jobs that mean this function."""
+    """Enqueue jobs for the given function, and return their ids."""
     jobs = [peer.cluster.new_id() for _ in range(count)]
     peer.ask(Enqueue("clean", [(job, NO_PARAMS) for job in jobs], delay_ms=delay_ms, function=function))
     return jobs
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000])
-def test_jobs_go_to_members_that_have_the_function_they_mean(delay_ms: int) -> None:
+def test_jobs_go_to_members_that_have_their_function(delay_ms: int) -> None:
     cluster = two_programs("c")
     a, _, c = cluster.peers.values()
     of_shop, of_blog, of_any = put(a, "shop:clean", 30, delay_ms), put(a, "blog:clean", 30, delay_ms), put(c, "", 60)
@@ -51,7 +51,7 @@ def test_jobs_go_to_members_that_have_the_function_they_mean(delay_ms: int) -> N
     assert c.told(TaskMixed) == [TaskMixed("clean", 2, ("blog:clean", "shop:clean"))]
 
 
-def test_a_job_waits_for_a_busy_member_rather_than_run_what_it_does_not_mean() -> None:
+def test_job_waits_for_a_busy_member_with_its_function() -> None:
     cluster = two_programs("b", "c")
     for peer in cluster.peers.values():
         peer.works_ms = 500
@@ -60,7 +60,7 @@ def test_a_job_waits_for_a_busy_member_rather_than_run_what_it_does_not_mean() -
     assert cluster.shares(jobs) == {"a": 20}
 
 
-def test_after_a_rename_jobs_of_before_run_what_has_their_name_and_that_is_told_once() -> None:
+def test_missing_function_falls_back_to_name_and_warns_once() -> None:
     cluster = two_programs("b", "c")
     a, b, c = cluster.peers.values()
     jobs = put(a, "shop:clean", 10, delay_ms=5_000)
@@ -75,8 +75,8 @@ def test_after_a_rename_jobs_of_before_run_what_has_their_name_and_that_is_told_
     assert all(len(peer.told(FunctionMissing)) <= 1 for peer in (b, c))
 
 
-def test_a_member_that_has_the_function_and_no_worker_keeps_no_job_from_running() -> None:
-    """Such as a web server that only enqueues."""
+def test_member_without_workers_does_not_block_fallback() -> None:
+    """The only member with the function may be a web server that only enqueues."""
     cluster = two_programs("b", "c")
     a, b, _ = cluster.peers.values()
     a.do(lambda now_ms: a.engine.capacity(0, now_ms))
@@ -87,7 +87,7 @@ def test_a_member_that_has_the_function_and_no_worker_keeps_no_job_from_running(
     assert cluster.shares(jobs).total() == 60
 
 
-def test_an_all_job_runs_where_the_function_is() -> None:
+def test_broadcast_runs_only_on_members_with_the_function() -> None:
     everywhere = [TaskSpec(it.name, "all", function=it.function) for it in (SHOP, BLOG)]
     cluster = formed("a", "b", "c", specs=(everywhere[0],))
     cluster.peers["c"].define(T, ONCE, ALL, everywhere[1])
@@ -98,7 +98,7 @@ def test_an_all_job_runs_where_the_function_is() -> None:
     assert sorted(ran) == ["a", "b"]
 
 
-def test_members_of_the_released_version_do_not_tell_their_functions_and_run_all() -> None:
+def test_members_without_function_names_run_any_job() -> None:
     cluster = two_programs("b", "c", spec=OLD)
     jobs = put(cluster.peers["a"], "shop:clean", 60) + put(cluster.peers["b"], "", 60)
     cluster.run(10_000)
@@ -106,7 +106,7 @@ def test_members_of_the_released_version_do_not_tell_their_functions_and_run_all
     assert not any(peer.told(TaskMixed) + peer.told(FunctionMissing) for peer in cluster.peers.values())
 
 
-# --- what a function is called ------------------------------------------------------------------------------------
+# --- function names ---------------------------------------------------------------------------------------------------
 
 PROGRAM = """
 import zhero
@@ -125,8 +125,8 @@ def told(*command: str | Path, cwd: Path) -> str:
     ).stdout.strip()
 
 
-def test_a_function_is_called_the_same_however_its_module_was_started(tmp_path: Path) -> None:
-    """As program, as module, and as what others import."""
+def test_function_name_does_not_depend_on_how_python_started(tmp_path: Path) -> None:
+    """The module is run as a script, run with `-m`, and imported."""
     names: set[str] = set()
     for release in ("1", "2"):
         project = tmp_path / "releases" / release
@@ -142,9 +142,7 @@ def test_a_function_is_called_the_same_however_its_module_was_started(tmp_path: 
     assert names == {"app.jobs:clean"}
 
 
-def test_a_task_file_that_no_path_leads_to_is_called_by_its_place_in_the_project(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unimportable_task_file_is_named_by_project_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "clean.py").write_text(PROGRAM)
     monkeypatch.chdir(tmp_path)
@@ -153,22 +151,22 @@ def test_a_task_file_that_no_path_leads_to_is_called_by_its_place_in_the_project
     assert node.tasks["clean"].function_name == "tasks.clean:clean"
 
 
-def test_programs_without_a_file_are_told_apart_by_their_text(tmp_path: Path) -> None:
+def test_programs_without_a_file_are_named_by_their_source(tmp_path: Path) -> None:
     one, same, other = (told("-c", PROGRAM + more, cwd=tmp_path) for more in ("", "", "\n"))
     assert one == same != other
 
 
-def test_what_has_no_name_has_that_of_its_type() -> None:
+def test_callable_object_is_named_after_its_class() -> None:
     class Call:
         def __call__(self) -> None: ...
 
     assert function_name(Call()).endswith(".<locals>.Call")
-    assert function_name(test_what_has_no_name_has_that_of_its_type).endswith(
-        "test_same_name:test_what_has_no_name_has_that_of_its_type"
+    assert function_name(test_callable_object_is_named_after_its_class).endswith(
+        "test_function_names:test_callable_object_is_named_after_its_class"
     )
 
 
-def test_a_task_and_a_name_mean_the_function_that_this_program_has() -> None:
+def test_task_object_name_and_draft_run_the_local_function() -> None:
     @zhero.task
     async def clean() -> None: ...
 

@@ -1,4 +1,4 @@
-"""The forms in which a function takes its params, and what fits them."""
+"""Tests of the calling conventions of task functions, and of argument checking."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class Holder:
         (Holder().run, {"to": "ann"}, ("ann",)),
     ],
 )
-def test_a_function_gets_its_params_in_its_form(
+def test_function_receives_arguments_in_its_calling_convention(
     function: Callable[..., Taken], params: dict[str, Any], taken: Taken
 ) -> None:
     signature = Signature(function)
@@ -109,24 +109,24 @@ def test_a_function_gets_its_params_in_its_form(
     [
         (one_by_one, {}, "'to' is missing"),
         (one_by_one, {"subject": "x"}, "'to' is missing"),
-        (one_by_one, {"to": "ann", "sub": "x"}, "unexpected param 'sub'"),
-        (one_by_one, {"to": "ann", 5: "x"}, "key 5"),
-        (any_keys, {b"a": 1}, "key b'a'"),
-        (as_dict, {1: 1}, "key 1"),
+        (one_by_one, {"to": "ann", "sub": "x"}, "unexpected argument 'sub'"),
+        (one_by_one, {"to": "ann", 5: "x"}, "argument name 5"),
+        (any_keys, {b"a": 1}, "argument name b'a'"),
+        (as_dict, {1: 1}, "argument name 1"),
         (node_first, {}, "'to' is missing"),
-        (node_first, {"to": "ann", "api": 1}, "unexpected param 'api'"),
-        (node_and_any_keys, {"api": 1}, "unexpected param 'api'"),
-        (nothing, {"a": 1}, "unexpected param 'a'"),
+        (node_first, {"to": "ann", "api": 1}, "unexpected argument 'api'"),
+        (node_and_any_keys, {"api": 1}, "unexpected argument 'api'"),
+        (nothing, {"a": 1}, "unexpected argument 'a'"),
     ],
 )
-def test_params_that_do_not_fit_are_refused_with_task_and_key(
+def test_mismatched_arguments_error_names_task_and_key(
     function: Callable[..., Taken], params: dict[Any, Any], key: str
 ) -> None:
     with pytest.raises(ParamsInvalid, match=f"task it: .*{key}"):
         Signature(function).check("it", params)
 
 
-def test_a_misspelt_param_is_named_with_the_nearest_one() -> None:
+def test_misspelled_argument_error_suggests_the_closest_name() -> None:
     with pytest.raises(ParamsInvalid, match=r"'subjct'; did you mean 'subject'\?"):
         Signature(one_by_one).check("it", {"to": "ann", "subjct": "x"})
 
@@ -151,35 +151,35 @@ def test_a_misspelt_param_is_named_with_the_nearest_one() -> None:
         (only_others, (1,), {}, {"others": [1]}),
     ],
 )
-def test_a_call_becomes_params(
+def test_call_arguments_are_bound_to_parameter_names(
     function: Callable[..., Taken], args: Taken, kwargs: dict[str, Any], params: dict[str, Any]
 ) -> None:
     assert Signature(function).params_of("it", args, kwargs) == params
 
 
-def test_the_dict_of_the_caller_is_not_the_one_that_is_used() -> None:
+def test_dict_passed_by_the_caller_is_copied() -> None:
     given = {"a": 1}
     assert Signature(as_dict).params_of("it", (given,), {}) is not given
 
 
 @pytest.mark.parametrize(
-    ("function", "args", "kwargs", "complaint"),
+    ("function", "args", "kwargs", "message"),
     [
-        (one_by_one, ("ann", "x", "y"), {}, "takes 2 params by position, got 3"),
+        (one_by_one, ("ann", "x", "y"), {}, "takes 2 positional arguments, got 3"),
         (one_by_one, ("ann",), {"to": "bob"}, "'to' is given twice"),
-        (any_keys, (1,), {}, "takes 0 params by position"),
-        (as_dict, ({}, {}), {}, "as one dict"),
-        (as_dict, ({},), {"a": 1}, "as one dict"),
-        (as_dict, (5,), {}, "as one dict"),
-        (as_dict, (), {"params": 5}, "give a dict"),
-        (as_options, (), {"params": {}, "verbose": True}, "'verbose' can't be given beside it"),
+        (any_keys, (1,), {}, "takes 0 positional arguments"),
+        (as_dict, ({}, {}), {}, "or one dict"),
+        (as_dict, ({},), {"a": 1}, "or one dict"),
+        (as_dict, (5,), {}, "or one dict"),
+        (as_dict, (), {"params": 5}, "must be a dict"),
+        (as_options, (), {"params": {}, "verbose": True}, "'verbose' cannot be passed separately"),
         (only_others, (), {"others": "ann"}, r"params\['others'\]: give a list"),
     ],
 )
-def test_a_call_that_does_not_fit_is_refused(
-    function: Callable[..., Taken], args: Taken, kwargs: dict[str, Any], complaint: str
+def test_call_that_does_not_match_is_rejected(
+    function: Callable[..., Taken], args: Taken, kwargs: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ParamsInvalid, match=f"task it: .*{complaint}"):
+    with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
         Signature(function).params_of("it", args, kwargs)
 
 
@@ -188,18 +188,18 @@ class Kind(Enum):
 
 
 @pytest.mark.parametrize("annotation", [str, "str", dict[str, str], Kind, str | None, datetime])
-def test_a_first_param_called_api_is_refused_as_the_node_would_take_its_place(annotation: Any) -> None:
+def test_api_parameter_with_a_data_annotation_is_rejected(annotation: Any) -> None:
     def call(api: Any, path: str) -> None: ...
 
     call.__annotations__["api"] = annotation
-    with pytest.raises(ValueError, match=r"gets the node, .*: give the param another name"):
+    with pytest.raises(ValueError, match=r"receives the node, .*: rename the parameter"):
         Signature(call)
 
 
 @pytest.mark.parametrize(
     "annotation", [Any, object, "zhero.Node", Holder, Holder | None, Callable[..., Any], "Missing"]
 )
-def test_whatever_a_node_may_be_annotated_with_gets_it(annotation: Any) -> None:
+def test_api_parameter_with_other_annotations_receives_the_node(annotation: Any) -> None:
     def call(api: Any, path: str) -> None: ...
 
     call.__annotations__["api"] = annotation
@@ -212,20 +212,20 @@ def by_position(to: str, /) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("function", "complaint"),
+    ("function", "message"),
     [
-        (with_callback, "there are no callbacks: return, or raise"),
-        (with_more, "more would never be given"),
+        (with_callback, "return or raise instead of using a callback"),
+        (with_more, "more would never be passed"),
         (by_position, "remove the '/'"),
-        (5, "can't be read"),
+        (5, "cannot inspect its parameters"),
     ],
 )
-def test_a_function_that_params_can_not_reach_is_refused(function: Any, complaint: str) -> None:
-    with pytest.raises(ValueError, match=complaint):
+def test_function_with_unreachable_parameters_is_rejected(function: Any, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         Signature(function)
 
 
-def test_a_function_may_have_parameters_that_are_never_given() -> None:
+def test_optional_parameters_after_params_are_allowed() -> None:
     def lenient(params: dict[str, Any], more: int = 3, *rest: int) -> int:
         return more
 

@@ -1,4 +1,4 @@
-"""Which known word somebody may have meant."""
+"""Tests of the suggestions for misspelled names."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import pytest
 from zhero.spelling import nearest
 
 
-def test_the_nearest_word_is_found_if_it_is_near_enough() -> None:
+def test_closest_match_requires_minimum_similarity() -> None:
     assert nearest("retrys", ["timeout", "retries"]) == "retries"
     assert nearest("retrys", ["timeout", "retries"], 0.9) is None
     assert nearest("colour", ["timeout", "retries"]) is None
 
 
-def test_there_is_no_hint_where_nothing_can_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_suggestion_when_difflib_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "difflib", None)
     assert nearest("retrys", ["retries"]) is None

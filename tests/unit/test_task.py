@@ -1,4 +1,4 @@
-"""Definitions in all their forms, inline runs, and which node a task goes to."""
+"""Tests of task definitions in every form, inline runs, and the choice of a node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .hub import FakeHub
 
 @pytest.fixture
 def hub() -> Iterator[FakeHub]:
-    """The only node of the process."""
+    """A fake node, registered as the only running node."""
     made = FakeHub()
     running_nodes.append(made)
     yield made
@@ -33,7 +33,7 @@ def hub() -> Iterator[FakeHub]:
 
 @task(description="send one email", timeout=30, retries=5, priority=3)
 async def send_email(to: str, subject: str = "hi") -> str:
-    """Not this."""
+    """Overridden by the description option."""
     return f"{to}: {subject}"
 
 
@@ -41,7 +41,7 @@ async def send_email(to: str, subject: str = "hi") -> str:
 def add(a: int, b: int) -> int:
     """Add two numbers.
 
-    And no more.
+    This line is not part of the description.
     """
     return a + b
 
@@ -71,10 +71,10 @@ ORIGIN: dict[str, Any] = {
     "run": say_hi,
 }
 
-# --- all forms give the same record ---
+# --- forms of definition ----------------------------------------------------------------------------------------------
 
 
-def test_a_decorated_function_is_a_task_with_its_options() -> None:
+def test_decorated_function_is_a_task_with_its_options() -> None:
     assert isinstance(send_email, Task)
     assert send_email.spec == TaskSpec("send_email", priority=3)
     assert send_email.description == "send one email"
@@ -82,7 +82,7 @@ def test_a_decorated_function_is_a_task_with_its_options() -> None:
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (30_000, 5, Backoff())
 
 
-def test_a_decorated_function_stays_what_it_was() -> None:
+def test_decorated_function_still_behaves_like_the_function() -> None:
     assert asyncio.run(send_email("ann", subject="x")) == "ann: x"
     assert add(1, b=2) == 3
     assert add.__name__ == "add"
@@ -91,18 +91,18 @@ def test_a_decorated_function_stays_what_it_was() -> None:
     assert str(inspect.signature(add)) == "(a: 'int', b: 'int') -> 'int'"
 
 
-def test_the_description_is_the_first_line_of_the_docstring_where_none_is_given() -> None:
+def test_description_defaults_to_first_docstring_line() -> None:
     assert add.description == "Add two numbers."
     assert Clean().description == "Delete what is old."
 
 
-def test_a_class_is_a_task_with_its_options() -> None:
+def test_subclass_is_a_task_with_its_options() -> None:
     clean = Clean()
     assert clean.spec == TaskSpec("clean", "all", 60_000, result_ttl_ms=300_000)
     assert clean.name == "clean"
 
 
-def test_a_class_inherits_its_options() -> None:
+def test_subclass_inherits_options() -> None:
     class Cleaner(Clean):
         name = "cleaner"
         retries = 2
@@ -111,7 +111,7 @@ def test_a_class_inherits_its_options() -> None:
     assert Cleaner().definition.retries == 2
 
 
-def test_a_class_says_the_same_as_the_decorator_where_it_says_nothing() -> None:
+def test_class_and_decorator_have_the_same_defaults() -> None:
     class Plain(Task):
         name = "plain"
 
@@ -124,13 +124,13 @@ def test_a_class_says_the_same_as_the_decorator_where_it_says_nothing() -> None:
 
 
 @pytest.mark.parametrize("shape", [dict, lambda fields: SimpleNamespace(**fields)])
-def test_the_form_of_the_origin_is_a_task(shape: Callable[[dict[str, Any]], object]) -> None:
+def test_dict_or_object_defines_a_task(shape: Callable[[dict[str, Any]], object]) -> None:
     made = task_from(shape({**ORIGIN, "toAnnounce": False}))
     assert made.spec == TaskSpec("sayHi", "any", 1000, announce=False)
     assert made.description == "I say hi"
 
 
-def test_an_object_of_the_origin_may_have_attributes_of_its_own() -> None:
+def test_object_definition_may_have_other_attributes() -> None:
     class SayHi:
         name = "sayHi"
         description = "I say hi"
@@ -148,7 +148,7 @@ def test_an_object_of_the_origin_may_have_attributes_of_its_own() -> None:
     assert asyncio.run(made.call({}, None)) == "hello"
 
 
-def test_a_task_and_a_class_are_forms_too() -> None:
+def test_task_from_accepts_tasks_and_task_classes() -> None:
     assert task_from(add) is add
     assert isinstance(task_from(Clean), Clean)
 
@@ -157,7 +157,7 @@ def test_a_task_and_a_class_are_forms_too() -> None:
 
 
 @pytest.mark.parametrize("missing", sorted(ORIGIN))
-def test_the_form_of_the_origin_needs_each_of_its_fields(missing: str) -> None:
+def test_dict_definition_requires_every_field(missing: str) -> None:
     with pytest.raises(TaskInvalid, match=f"{missing} is missing"):
         task_from({field: value for field, value in ORIGIN.items() if field != missing})
 
@@ -166,12 +166,12 @@ def test_the_form_of_the_origin_needs_each_of_its_fields(missing: str) -> None:
     ("field", "wrong"),
     [("name", 5), ("description", None), ("scope", "some"), ("frequency", "1000"), ("run", "no function")],
 )
-def test_the_form_of_the_origin_needs_the_right_values(field: str, wrong: object) -> None:
+def test_dict_definition_rejects_invalid_values(field: str, wrong: object) -> None:
     with pytest.raises(TaskInvalid, match=f"^task .*: {field}="):
         task_from({**ORIGIN, field: wrong})
 
 
-def test_an_unknown_option_is_refused_with_the_nearest_one() -> None:
+def test_unknown_option_error_suggests_the_closest_name() -> None:
     with pytest.raises(TaskInvalid, match=r"task add: unknown option 'retry'; did you mean retries\?"):
         task(retry=3)(add.__wrapped__)  # type: ignore[call-overload,attr-defined]
     with pytest.raises(TaskInvalid, match=r"task sayHi: unknown option 'frequncy'; did you mean frequency\?"):
@@ -180,28 +180,28 @@ def test_an_unknown_option_is_refused_with_the_nearest_one() -> None:
         task_from(SimpleNamespace(**ORIGIN, frequncy=5))
 
 
-def test_a_frequency_in_seconds_is_refused_with_the_names_of_task_and_field() -> None:
+def test_frequency_in_seconds_error_names_task_and_option() -> None:
     with pytest.raises(TaskInvalid, match=r"task tick: frequency=5: .*milliseconds"):
 
         @task(frequency=5)
         def tick() -> None: ...
 
 
-def test_a_class_with_a_wrong_option_can_not_be_made() -> None:
+def test_class_with_invalid_option_fails_at_definition() -> None:
     with pytest.raises(TaskInvalid, match=r"class .*Wrong: frequency=5: .*milliseconds"):
 
         class Wrong(Task):
             frequency = 5
 
 
-def test_a_class_with_a_misspelt_option_can_not_be_made() -> None:
+def test_class_with_misspelled_option_fails_at_definition() -> None:
     with pytest.raises(TaskInvalid, match=r"class .*Wrong: unknown option frequncy; did you mean frequency\?"):
 
         class Wrong(Task):
             frequncy = 1000
 
 
-def test_a_class_without_name_or_run_is_refused_when_it_is_used() -> None:
+def test_class_without_name_or_run_fails_at_instantiation() -> None:
     class Nameless(Task):
         def run(self) -> None: ...
 
@@ -215,7 +215,7 @@ def test_a_class_without_name_or_run_is_refused_when_it_is_used() -> None:
 
 
 @pytest.mark.parametrize("wrong", [5, "sayHi", None, len, lambda: None])
-def test_what_is_no_definition_is_refused(wrong: object) -> None:
+def test_task_from_rejects_other_objects(wrong: object) -> None:
     with pytest.raises(TaskInvalid):
         task_from(wrong)
 
@@ -225,33 +225,33 @@ class NoTask:
 
 
 @pytest.mark.parametrize("wrong", [5, NoTask, add, "name"])
-def test_only_functions_are_decorated(wrong: Any) -> None:
+def test_decorator_accepts_only_functions(wrong: Any) -> None:
     with pytest.raises(TaskInvalid):
         task(wrong)
 
 
-def test_a_function_without_a_name_needs_one() -> None:
+def test_lambda_requires_the_name_option() -> None:
     with pytest.raises(TaskInvalid, match="name is missing"):
         task(lambda: None)
     assert task(name="quick")(lambda: None).name == "quick"
 
 
-def test_a_function_that_yields_is_refused() -> None:
-    with pytest.raises(TaskInvalid, match="task numbers: run: it yields"):
+def test_generator_function_is_rejected() -> None:
+    with pytest.raises(TaskInvalid, match="task numbers: run: a generator cannot be a task"):
 
         @task
         def numbers() -> Iterator[int]:
             yield 1
 
 
-def test_a_callback_of_the_origin_is_refused() -> None:
+def test_callback_parameter_is_rejected() -> None:
     def run(api: object, params: dict[str, Any], next: Any) -> None: ...
 
-    with pytest.raises(TaskInvalid, match=r"task sayHi: run: .*no callbacks"):
+    with pytest.raises(TaskInvalid, match=r"task sayHi: run: .*instead of using a callback"):
         task_from({**ORIGIN, "run": run})
 
 
-# --- where it runs ---
+# --- executors --------------------------------------------------------------------------------------------------------
 
 
 async def for_the_loop() -> None: ...
@@ -271,27 +271,25 @@ def with_api(api: object) -> None: ...
         (with_api, "auto", "thread"),
     ],
 )
-def test_the_executor_follows_from_the_function(function: Callable[..., Any], executor: Any, mode: str) -> None:
+def test_executor_depends_on_option_and_function_kind(function: Callable[..., Any], executor: Any, mode: str) -> None:
     assert task(name="it", executor=executor)(function).handler(None).mode == mode
 
 
 @pytest.mark.parametrize(
-    ("function", "executor", "complaint"),
+    ("function", "executor", "message"),
     [
-        (for_a_thread, "async", "would block the loop"),
-        (for_the_loop, "thread", "runs on the loop"),
-        (with_api, "process", "can't take api"),
+        (for_a_thread, "async", "would block the event loop"),
+        (for_the_loop, "thread", "cannot run in a thread"),
+        (with_api, "process", "cannot take api"),
         (lambda: None, "process", "top level of a module"),
     ],
 )
-def test_an_executor_that_can_not_run_it_is_refused(
-    function: Callable[..., Any], executor: Any, complaint: str
-) -> None:
-    with pytest.raises(TaskInvalid, match=f"task it: executor='{executor}': .*{complaint}"):
+def test_unsuitable_executor_is_rejected(function: Callable[..., Any], executor: Any, message: str) -> None:
+    with pytest.raises(TaskInvalid, match=f"task it: executor='{executor}': .*{message}"):
         task(name="it", executor=executor)(function)
 
 
-def test_a_local_class_can_not_run_in_a_process() -> None:
+def test_local_class_cannot_run_in_a_process() -> None:
     class Local(Task):
         name = "local"
         executor = "process"
@@ -324,7 +322,7 @@ larger = Sized(7)
 @pytest.mark.parametrize(
     ("made", "attribute"), [(in_a_child, "in_a_child"), (Sized(), "Sized"), (larger, "larger")], ids=str
 )
-def test_a_child_process_is_told_where_the_task_is(made: Task, attribute: str) -> None:
+def test_handler_records_the_import_path_for_child_processes(made: Task, attribute: str) -> None:
     source = made.handler(None).source
     assert source is not None
     assert (source.module, source.path) == (__name__, __file__)
@@ -345,13 +343,13 @@ def takes_n(n: int) -> int:
     ],
     ids=str,
 )
-def test_a_child_process_finds_it_there(made: Task, params: dict[str, Any], result: int) -> None:
+def test_child_process_finds_the_task_by_import_path(made: Task, params: dict[str, Any], result: int) -> None:
     source = made.handler(None).source
     assert source is not None
     assert find(source)(params) == result
 
 
-def test_a_dict_whose_function_takes_all_params_can_not_run_in_a_process() -> None:
+def test_dict_task_taking_params_cannot_run_in_a_process() -> None:
     made = task_from({**ORIGIN, "run": takes_params, "executor": "process"})
     with pytest.raises(TaskInvalid, match="decorate it with"):
         made.handler(None)
@@ -361,14 +359,14 @@ def takes_params(params: dict[str, Any]) -> int:
     return len(params)
 
 
-def test_a_handler_has_what_an_executor_needs() -> None:
+def test_handler_carries_mode_timeout_and_retries() -> None:
     handler = send_email.handler(None)
     assert (handler.name, handler.mode, handler.timeout_ms, handler.retries) == ("send_email", "async", 30_000, 5)
     assert handler.source is None
     assert asyncio.run(handler.call({"to": "ann"})) == "ann: hi"
 
 
-def test_a_handler_gives_the_node_to_a_function_that_takes_it(hub: FakeHub) -> None:
+def test_handler_passes_the_node_as_api(hub: FakeHub) -> None:
     assert task_from(ORIGIN).handler(hub).call({"a": 1}) == "hi {'a': 1}"
     assert hub.said == [("hi", "green")]
 
@@ -376,13 +374,13 @@ def test_a_handler_gives_the_node_to_a_function_that_takes_it(hub: FakeHub) -> N
 # --- inline ---
 
 
-def test_an_inline_run_needs_no_node_and_returns_what_the_function_returns() -> None:
+def test_inline_run_returns_the_result_without_a_node() -> None:
     assert asyncio.run(send_email.run("ann", subject="x")) == "ann: x"
     assert add.run(1, b=2) == 3
     assert asyncio.run(Clean().run(3)) == ["Clean", 3]
 
 
-def test_an_inline_run_works_on_a_copy() -> None:
+def test_inline_run_copies_its_arguments() -> None:
     given: list[Any] = [1, (2, {3})]
 
     @task
@@ -394,7 +392,7 @@ def test_an_inline_run_works_on_a_copy() -> None:
     assert given == [1, (2, {3})]
 
 
-def test_an_inline_run_of_a_class_works_on_a_copy() -> None:
+def test_inline_run_of_a_class_copies_its_arguments() -> None:
     class Change(Task):
         name = "change"
 
@@ -407,7 +405,7 @@ def test_an_inline_run_of_a_class_works_on_a_copy() -> None:
     assert given == [1]
 
 
-def test_a_class_may_call_the_run_of_its_base() -> None:
+def test_subclass_may_call_super_run() -> None:
     class Cleaner(Clean):
         name = "cleaner"
 
@@ -418,17 +416,17 @@ def test_a_class_may_call_the_run_of_its_base() -> None:
 
 
 @pytest.mark.parametrize("run", [add.run, add.enqueue_soon, lambda **given: asyncio.run(add.enqueue(**given))])
-def test_params_that_do_not_fit_are_refused_inline_and_queued_alike(run: Callable[..., Any], hub: FakeHub) -> None:
-    with pytest.raises(ParamsInvalid, match="task add: param 'b' is missing"):
+def test_inline_and_queued_calls_reject_the_same_arguments(run: Callable[..., Any], hub: FakeHub) -> None:
+    with pytest.raises(ParamsInvalid, match="task add: argument 'b' is missing"):
         run(a=1)
-    with pytest.raises(ParamsInvalid, match="task add: unexpected param 'c'"):
+    with pytest.raises(ParamsInvalid, match="task add: unexpected argument 'c'"):
         run(a=1, b=2, c=3)
     with pytest.raises(ParamsInvalid, match=r"task add: params\['b'\]"):
         run(a=1, b=object())
     assert hub.calls == []
 
 
-def test_what_an_inline_run_raises_reaches_the_caller() -> None:
+def test_inline_run_propagates_exceptions() -> None:
     @task
     async def fail() -> None:
         raise LookupError("nothing here")
@@ -437,7 +435,7 @@ def test_what_an_inline_run_raises_reaches_the_caller() -> None:
         asyncio.run(fail.run())
 
 
-def test_an_inline_run_gives_the_node_to_a_function_that_takes_it(hub: FakeHub) -> None:
+def test_inline_run_passes_the_node_as_api(hub: FakeHub) -> None:
     made = task_from(ORIGIN)
     assert made.run(a=1) == "hi {'a': 1}"
     assert made.run({"a": 1}) == "hi {'a': 1}"
@@ -447,7 +445,7 @@ def test_an_inline_run_gives_the_node_to_a_function_that_takes_it(hub: FakeHub) 
     assert (len(hub.said), len(other.said)) == (2, 2)
 
 
-def test_a_class_that_takes_the_node_is_run_as_it_is_written_or_without_it(hub: FakeHub) -> None:
+def test_class_run_accepts_an_explicit_or_implicit_node(hub: FakeHub) -> None:
     class Hi(Task):
         name = "hi"
 
@@ -460,23 +458,23 @@ def test_a_class_that_takes_the_node_is_run_as_it_is_written_or_without_it(hub: 
     assert Hi().on(other).run(a=1) == (other, {"a": 1})  # type: ignore[call-arg]
 
 
-# --- which node ---
+# --- choice of a node -------------------------------------------------------------------------------------------------
 
 
-def test_a_task_goes_to_the_only_node_of_the_process(hub: FakeHub) -> None:
+def test_task_uses_the_only_running_node(hub: FakeHub) -> None:
     job = asyncio.run(send_email.enqueue("ann"))
     (call,) = hub.enqueued
     assert call.task == "send_email"
     assert [(f"{job_id:032x}", decode(data)) for job_id, data in call.jobs] == [(job.id, {"to": "ann"})]
 
 
-def test_a_task_goes_to_the_node_that_is_chosen(hub: FakeHub) -> None:
+def test_task_uses_the_node_chosen_with_on(hub: FakeHub) -> None:
     other = FakeHub()
     asyncio.run(send_email.on(other).enqueue("ann"))
     assert (len(hub.calls), len(other.calls)) == (0, 1)
 
 
-def test_a_task_goes_to_the_node_of_the_running_job(hub: FakeHub) -> None:
+def test_task_uses_the_node_of_the_current_job(hub: FakeHub) -> None:
     other = FakeHub()
     run = Run(JobId(1), Header("outer"), b"", 1, 1, 0, 0)
 
@@ -488,16 +486,16 @@ def test_a_task_goes_to_the_node_of_the_running_job(hub: FakeHub) -> None:
     assert (len(hub.calls), len(other.calls)) == (0, 1)
 
 
-def test_without_a_node_a_task_is_not_bound() -> None:
-    with pytest.raises(NotBound, match="task send_email: no node runs in this process; start one"):
+def test_enqueue_without_a_node_raises_not_bound() -> None:
+    with pytest.raises(NotBound, match="task send_email: no node is running in this process; start one"):
         asyncio.run(send_email.enqueue("ann"))
 
 
-def test_with_several_nodes_a_task_is_not_bound(hub: FakeHub) -> None:
+def test_enqueue_with_several_nodes_raises_not_bound(hub: FakeHub) -> None:
     other = FakeHub()
     running_nodes.append(other)
     try:
-        with pytest.raises(NotBound, match=r"2 nodes run in this process; choose one: .*\.on\(node\)"):
+        with pytest.raises(NotBound, match=r"2 nodes are running in this process; choose one: .*\.on\(node\)"):
             asyncio.run(send_email.enqueue("ann"))
         with pytest.raises(NotBound):
             send_email.enqueue_soon("ann")
@@ -505,7 +503,7 @@ def test_with_several_nodes_a_task_is_not_bound(hub: FakeHub) -> None:
         running_nodes.remove(other)
 
 
-def test_wrong_params_are_told_before_a_missing_node() -> None:
+def test_invalid_arguments_are_reported_before_a_missing_node() -> None:
     with pytest.raises(ParamsInvalid):
         asyncio.run(send_email.enqueue(topic="x"))  # type: ignore[call-arg]
 
@@ -513,7 +511,7 @@ def test_wrong_params_are_told_before_a_missing_node() -> None:
 # --- options of a job ---
 
 
-def test_options_are_for_the_jobs_of_what_they_return(hub: FakeHub) -> None:
+def test_options_apply_only_to_the_returned_copy(hub: FakeHub) -> None:
     async def main() -> None:
         await send_email.options(run_in=30, priority=5, announce=False).enqueue("ann")
         await send_email.options(id="one").on(hub).enqueue("ann")
@@ -526,17 +524,17 @@ def test_options_are_for_the_jobs_of_what_they_return(hub: FakeHub) -> None:
     assert (plain.delay_ms, plain.priority, plain.announce, plain.keyed) == (0, None, None, False)
 
 
-def test_options_add_up(hub: FakeHub) -> None:
+def test_chained_options_are_merged(hub: FakeHub) -> None:
     asyncio.run(send_email.options(run_in=30, priority=5).options(run_in=1).enqueue("ann"))
     assert (hub.enqueued[0].delay_ms, hub.enqueued[0].priority) == (1000, 5)
 
 
-def test_a_wrong_option_of_a_job_is_refused_at_once() -> None:
+def test_invalid_job_option_is_rejected_immediately() -> None:
     with pytest.raises(ParamsInvalid, match="run_in=-1"):
         send_email.options(run_in=-1)
 
 
-def test_a_twin_is_used_like_its_task() -> None:
+def test_copy_with_options_behaves_like_the_task() -> None:
     class Sum(Task):
         name = "sum"
 

@@ -1,4 +1,4 @@
-"""Params typed in a shell: what a text means, by annotation and without."""
+"""Tests of the parsing of command-line arguments, with and without annotations."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Level(IntEnum):
         ("0.1234567890123456789", "0.1234567890123456789"),
     ],
 )  # fmt: skip
-def test_a_text_is_what_it_says_unless_it_would_come_back_as_another(text: str, value: Any) -> None:
+def test_guess_parses_json_unless_a_number_would_change(text: str, value: Any) -> None:
     got = guessed(text)
     assert (type(got), got) == (type(value), value)
 
@@ -70,7 +70,7 @@ def test_a_text_is_what_it_says_unless_it_would_come_back_as_another(text: str, 
         (Path, "5", "5"),
     ],
 )
-def test_a_text_is_what_the_annotation_says(hint: Any, text: str, value: Any) -> None:
+def test_text_is_parsed_by_its_annotation(hint: Any, text: str, value: Any) -> None:
     got = read_as(hint, Scope(__name__), text)
     assert (type(got), got) == (type(value), value)
 
@@ -79,6 +79,6 @@ def test_a_text_is_what_the_annotation_says(hint: Any, text: str, value: Any) ->
     ("hint", "text", "kinds"),
     [(int, "1.10", "int"), (int, "five", "int"), (int | None, "", "int or null"), (date, "tomorrow", "date")],
 )
-def test_a_text_that_is_nothing_of_the_kind_is_refused(hint: Any, text: str, kinds: str) -> None:
-    with pytest.raises(ValueError, match=f"{text!r} can't be read as {kinds}"):
+def test_text_that_does_not_match_its_annotation_is_rejected(hint: Any, text: str, kinds: str) -> None:
+    with pytest.raises(ValueError, match=f"{text!r} cannot be parsed as {kinds}"):
         read_as(hint, Scope(__name__), text)

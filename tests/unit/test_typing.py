@@ -1,4 +1,4 @@
-"""What checkers infer of tasks and jobs is what `tests/typing` says. (Pyright reads it too, as part of `make lint`.)"""
+"""Run mypy on the type assertions in `tests/typing`. `make lint` also checks them with pyright."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def test_mypy_infers_what_the_examples_say() -> None:
+def test_mypy_infers_the_asserted_types() -> None:
     checked = subprocess.run(
         [sys.executable, "-m", "mypy", "tests/typing"], cwd=ROOT, capture_output=True, text=True, timeout=100
     )
