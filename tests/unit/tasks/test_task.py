@@ -19,7 +19,7 @@ from zhero.runtime.execution.handlers import RUNNING, Backoff, Running
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task, running_nodes
 
-from .hub import FakeHub
+from ..hub import FakeHub
 
 
 @pytest.fixture

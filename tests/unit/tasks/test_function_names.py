@@ -15,7 +15,7 @@ from zhero.core.schema.requests import Enqueue, Leave
 from zhero.core.schema.values import NO_PARAMS, JobId, TaskSpec
 from zhero.tasks.function_names import function_name
 
-from .cluster import ALL, ONCE, Cluster, Peer, T, formed
+from ..cluster import ALL, ONCE, Cluster, Peer, T, formed
 
 SHOP, BLOG = TaskSpec("clean", function="shop:clean"), TaskSpec("clean", function="blog:clean")
 OLD = TaskSpec("clean")

@@ -67,7 +67,7 @@ from zhero.tasks.job import NO_OPTIONS, Job, build_enqueue, enqueue_all, enqueue
 from zhero.tasks.origin import Draft
 from zhero.views.outcomes import Outcomes
 
-from .hub import FakeHub
+from ..hub import FakeHub
 
 PATIENCE_S = 5.0
 

@@ -18,7 +18,7 @@ from zhero.errors import TaskInvalid
 from zhero.runtime.execution.child import find
 from zhero.tasks.decorator import task
 
-from .test_executor import Stage
+from ..test_executor import Stage
 
 Function = Callable[..., Any]
 

@@ -10,7 +10,7 @@ import pytest
 from zhero.tasks.decorator import task
 from zhero.tasks.task import Task, running_nodes
 
-from .hub import FakeHub
+from ..hub import FakeHub
 
 
 class FakeNode(FakeHub):

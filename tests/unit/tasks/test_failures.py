@@ -14,7 +14,7 @@ from zhero.runtime.execution.handlers import attempted
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task
 
-from .test_executor import Stage
+from ..test_executor import Stage
 
 Where = Literal["async", "thread", "process"]
 

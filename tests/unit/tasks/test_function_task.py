@@ -20,7 +20,7 @@ from zhero.tasks.decorator import task, task_from
 from zhero.tasks.loader import load
 from zhero.tasks.task import Task, running_nodes
 
-from .hub import FakeHub
+from ..hub import FakeHub
 
 
 @pytest.fixture
