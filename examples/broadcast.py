@@ -1,9 +1,9 @@
-"""A job for every node: scope "all".
+"""Broadcast a job to every node with `scope="all"`.
 
-    python examples/on_all_nodes.py
+    python examples/broadcast.py
 
-Three nodes: one in this program, two as processes of their own (`zhero run` with this file as their tasks). Each member
-of that moment runs the job once, and the result says what became of it at each of them.
+The example runs one node in this process and two more with `zhero run`, which loads this file. Each current member runs
+the job once, and the job's result contains the outcome on each of them.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from contextlib import asynccontextmanager
 
 import zhero
 
-CLUSTER = "example-on-all-nodes"
+CLUSTER = "example-broadcast"
 
 settings = {"debug": False}
-"""What each process of an application has for itself."""
+"""Per-process state, which a broadcast can change in all processes."""
 
 
 @zhero.task(scope="all")
@@ -29,15 +29,15 @@ async def set_debug(on: bool) -> int:
 
 
 @zhero.task(scope="all")
-async def check_disk(api: zhero.Node, needed_bytes: int) -> str:
-    if api.name == "web-1":
+async def check_disk(needed_bytes: int) -> str:
+    if zhero.current().node.name == "web-1":
         raise OSError(f"less than {needed_bytes} bytes are free")
     return "enough"
 
 
 @asynccontextmanager
 async def running_node(name: str) -> AsyncGenerator[None]:
-    """A node in a process of its own, which SIGTERM tells to finish and end."""
+    """Run a node in a subprocess, and shut it down gracefully on exit."""
     command = [sys.executable, "-m", "zhero", "run", "--tasks", __file__, "--cluster", CLUSTER, "--name", name]
     process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.DEVNULL)
     try:
@@ -48,10 +48,14 @@ async def running_node(name: str) -> AsyncGenerator[None]:
         await process.wait()
 
 
-async def all_here(node: zhero.Node) -> None:
-    """Until this one knows the others, their tasks, and that they have workers: else they would be skipped."""
+async def wait_for_members(node: zhero.Node) -> None:
+    """Wait until all three members have announced their tasks and worker slots, so that the broadcast skips none."""
+
+    def is_ready(member: zhero.MemberView) -> bool:
+        return member.standing == "alive" and "set_debug" in member.tasks and member.slots > 0
+
     async with asyncio.timeout(30):
-        while sum("set_debug" in it.tasks and it.slots > 0 for it in node.members() if it.standing == "alive") < 3:
+        while sum(map(is_ready, node.members())) < 3:
             await asyncio.sleep(0.05)
 
 
@@ -61,19 +65,19 @@ async def main() -> None:
         running_node("web-2"),
         running_node("web-3"),
     ):
-        await all_here(node)
+        await wait_for_members(node)
         job = await set_debug.enqueue(True)
         outcomes = await job.result(timeout=20)
-        print("all did it:", outcomes.ok)
+        print("succeeded everywhere:", outcomes.ok)
         for member, pid in sorted(outcomes.results().items()):
             print(f"{member}: done in {'this process' if pid == os.getpid() else 'another process'}")
         print("debug:", settings["debug"])
 
-        checking = await check_disk.enqueue(1_000_000_000)
-        checked = await checking.result(timeout=20)  # does not raise: it may have failed on some only
-        print("all did it:", checked.ok)
-        print("enough on:", sorted(checked.results()))
-        for member, error in checked.failed.items():
+        disk_job = await check_disk.enqueue(1_000_000_000)
+        disk_outcomes = await disk_job.result(timeout=20)  # does not raise if the job fails on some nodes
+        print("succeeded everywhere:", disk_outcomes.ok)
+        print("enough space on:", sorted(disk_outcomes.results()))
+        for member, error in disk_outcomes.failed.items():
             print(f"{member}: {error}")
 
 

@@ -1,9 +1,11 @@
-"""A TCP chat server with a node in it, whose task `pingSocketClients` drops the clients that are dead.
+"""A TCP chat server that uses the task `pingSocketClients` to drop dead connections.
 
-    python -m examples.chat_server        (in the folder above this one, as it uses tasks/ping_socket_clients.py)
+Run it from the root of the repository, because it imports `tasks/ping_socket_clients.py`:
 
-Two clients connect. Ann answers pings; Bob has stopped doing anything, as a machine without power would. A ping round
-finds out, Bob's connection is dropped, and Ann's stays. In production the round comes by itself, once a minute.
+    python -m examples.chat_server
+
+Two clients connect. Ann answers pings, but Bob does not, as if his machine had lost power. The task closes Bob's
+connection and keeps Ann's. This example runs the task directly; in production, it runs once a minute.
 """
 
 from __future__ import annotations
@@ -15,24 +17,24 @@ from tasks.ping_socket_clients import SocketClient, clients, ping_socket_clients
 
 
 async def chat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Serve one client: each line that it says goes to the others."""
-    me = SocketClient(writer)
-    clients.add(me)
+    """Serve one client, and forward each line that it sends to the other clients."""
+    client = SocketClient(writer)
+    clients.add(client)
     try:
         async for line in reader:
-            me.heard()
+            client.mark_alive()
             if line != b"pong\n":
-                for other in clients - {me}:
+                for other in clients - {client}:
                     other.writer.write(line)
     except ConnectionError:
-        pass  # as good as a goodbye
+        pass  # treat it as a normal disconnect
     finally:
-        clients.discard(me)
+        clients.discard(client)
         writer.close()
 
 
 async def answer_pings(port: int) -> None:
-    """A client that is alive."""
+    """Connect as a healthy client, and answer every ping."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     async for line in reader:
         if line == b"ping\n":
@@ -50,7 +52,7 @@ async def main() -> None:
             await asyncio.sleep(0.01)
 
         print("connected:", len(clients))
-        print("ping round:", await ping_socket_clients.run(timeout_s=1))
+        print("ping result:", await ping_socket_clients.run(timeout_s=1))
         print("connected:", len(clients))
 
         bob.close()

@@ -1,9 +1,9 @@
-"""A short program that is no node: it finds one that runs, hands it jobs and asks about them.
+"""Enqueue and inspect jobs from a short-lived client that does not join the cluster.
 
     python examples/client.py
 
-The node is another process: `zhero run` with this file as its tasks. The client needs nothing of them but their names;
-it finds the node by the name of the cluster, as every process of this user on this host can.
+The example starts `zhero run` in another process, with this file as its task file. The client finds that node by the
+cluster name, and needs to know only the names of the tasks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ async def convert(celsius: float) -> float:
 
 @asynccontextmanager
 async def running_node() -> AsyncGenerator[None]:
-    """A node in a process of its own, which SIGTERM tells to finish and end."""
+    """Run a node in a subprocess, and shut it down gracefully on exit."""
     command = [sys.executable, "-m", "zhero", "run", "--tasks", __file__, "--cluster", CLUSTER, "--name", "worker-1"]
     process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.DEVNULL)
     try:
@@ -33,11 +33,11 @@ async def running_node() -> AsyncGenerator[None]:
     finally:
         if process.returncode is None:
             process.terminate()
-        print("node ended with", await process.wait())
+        print("node exited with", await process.wait())
 
 
-async def connected(stack: AsyncExitStack) -> zhero.Client:
-    """A client, as soon as the node can be found; it is closed with the stack."""
+async def connect(stack: AsyncExitStack) -> zhero.Client:
+    """Wait until the node is reachable, and return a client that the stack will close."""
     async with asyncio.timeout(20):
         while True:
             try:
@@ -48,7 +48,7 @@ async def connected(stack: AsyncExitStack) -> zhero.Client:
 
 async def main() -> None:
     async with running_node(), AsyncExitStack() as stack:
-        client = await connected(stack)
+        client = await connect(stack)
         job = await client.enqueue("convert", {"celsius": 100})
         print("100 degrees:", await job.result(timeout=5))
 

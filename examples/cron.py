@@ -1,11 +1,11 @@
-"""Tasks that run by the calendar: each night, and each Monday at nine, in Berlin.
+"""Run tasks on cron schedules in a time zone, across a change to daylight saving time.
 
     pip install cronsim tzdata
-    python examples/time_of_day.py
+    python examples/cron.py
 
-On the last Sunday of March the clocks go from 02:00 to 03:00, so that day has no 02:30: the task runs at 03:00. A
-`TestNode` lets three days pass at once. In an application it is `zhero.Node(tasks=[night, monday])`, and however many
-processes have one, each time comes once.
+In Berlin, the clocks jump from 02:00 to 03:00 on the last Sunday of March. That day has no 02:30, so the nightly task
+runs at 03:00. The example uses a `TestNode`, whose virtual clock can skip three days. An application would use
+`zhero.Node(tasks=[night, monday])`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from zhero.testing import TestNode
 
 @zhero.task(cron="30 2 * * *", tz="Europe/Berlin", max_late=3600, retries=3)
 async def night() -> None:
-    planned = zhero.current().planned_at  # the same in each retry, and however late it begins
+    planned = zhero.current().planned_at  # the scheduled time, even in a retry or a late run
     assert planned is not None
     print(f"night: for {planned.date()}, planned at {planned:%H:%M %z}")
 
@@ -36,7 +36,7 @@ async def main() -> None:
     try:
         zhero.task(name="digest", cron="0 9 * * sat-sun")(print)
     except zhero.TaskInvalid as error:
-        print("refused:", error)
+        print("rejected:", error)
 
     saturday = datetime(2026, 3, 28, tzinfo=ZoneInfo("Europe/Berlin"))
     async with TestNode([night, monday], now=saturday) as node:

@@ -1,9 +1,8 @@
-"""Jobs for later: after a span, at an instant, and one that is cancelled before its time.
+"""Delay jobs by a duration or until a given time, and cancel one before it is due.
 
     python examples/delayed.py
 
-A job never starts before its time; when all workers are busy it starts later. Until it is due it is in the queue
-"delayed".
+A delayed job waits in the queue "delayed". It never starts early, but it starts late if all worker slots are busy.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import zhero
 
 @zhero.task
 async def remind(text: str, not_before: float) -> str:
-    """`not_before`: seconds, on the monotonic clock."""
+    """Report whether the job started before `not_before`, a value of `time.monotonic()`."""
     early = time.monotonic() < not_before
     return f"{text}: {'TOO EARLY' if early else 'not early'}"
 
@@ -25,16 +24,16 @@ async def remind(text: str, not_before: float) -> str:
 async def main() -> None:
     async with zhero.Node(tasks=[remind]) as node:
         now = time.monotonic()
-        at = datetime.now(UTC) + timedelta(seconds=0.6)
+        due_at = datetime.now(UTC) + timedelta(seconds=0.6)
         jobs = [
             await remind.options(run_in=0.3).enqueue("run_in", now + 0.3),
-            await remind.options(run_at=at).enqueue("run_at", now + 0.6),
+            await remind.options(run_at=due_at).enqueue("run_at", now + 0.6),
             await remind.enqueue("at once", now),
         ]
-        never = await remind.options(run_in=timedelta(hours=1)).enqueue("in an hour", 0)
+        unwanted = await remind.options(run_in=timedelta(hours=1)).enqueue("in an hour", 0)
 
         print("delayed:", await node.queue_length("delayed"))
-        print("cancelled:", await never.cancel())
+        print("cancelled:", await unwanted.cancel())
         for job in jobs:
             print(await job.result(timeout=10))
         print("delayed:", await node.queue_length("delayed"))

@@ -1,9 +1,9 @@
-"""Jobs that are described as a dict first, and tasks as objects: the original form.
+"""Use the ActionHero style: a task defined as a dict, job drafts, and actions.
 
-    python examples/origin_style.py
+    python examples/dict_tasks.py
 
-`node.task({...})` checks name and params when it is made. It can then be enqueued, run here and now, or cancelled.
-`runAction` is a task that every node has: it runs a function of the application by its name.
+`node.task({...})` validates the task name and the arguments, and returns a draft. You can enqueue the draft, run it
+directly, or cancel it. The built-in task `runAction` calls a registered function by its name.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ async def send(api: zhero.Node, params: dict[str, Any]) -> str:
 
 send_email = {
     "name": "sendEmail",
-    "description": "I send an email",
+    "description": "Send an email",
     "scope": "any",
     "frequency": 0,
     "run": send,
@@ -41,7 +41,7 @@ async def main() -> None:
         draft = node.task({"name": "sendEmail", "params": {"to": "ann"}, "toAnnounce": True})
         job = await draft.enqueue()
         print("enqueued:", await job.result(timeout=5))
-        print("here and now:", await draft.run())
+        print("run directly:", await draft.run())
 
         in_an_hour_ms = (time.time() + 3600) * 1000
         later = node.task({"name": "sendEmail", "runAt": in_an_hour_ms, "params": {"to": "bob"}})
@@ -51,7 +51,7 @@ async def main() -> None:
         try:
             node.task({"name": "sendFax"})
         except zhero.TaskNotFound as error:
-            print("refused:", error)
+            print("rejected:", error)
 
         job = await node.enqueue("runAction", {"action": "count_users", "country": "Peru"})
         print("action:", await job.result(timeout=5))

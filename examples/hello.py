@@ -1,9 +1,9 @@
-"""The smallest whole program: a node inside it, one job, its result.
+"""Start a node, enqueue a job and wait for its result.
 
     python examples/hello.py
 
-`enqueue` returns when the job is accepted; a worker of the node runs it; `result` waits for its end, and raises
-`JobFailed`, with the traceback of where it ran, if it failed.
+`enqueue` returns when the job is accepted. `result` waits until the job has finished. If the job failed, `result`
+raises `JobFailed`, which contains the task's traceback.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""A web application with a node in it: a request enqueues a job, and is answered before it has run.
+"""An asyncio web server that enqueues a job and responds before the job has run.
 
     python examples/inside_a_web_app.py
 
-    POST /reports?about=sales    202 and the id of the job
-    GET  /reports/ID             200 and the result; 202: not ready; 404: there is no such job; 500: it failed
+    POST /reports?about=sales    202 with the job id
+    GET  /reports/ID             200 with the result, 202 if it is not ready, 404 if unknown, 500 if the job failed
 
-The server is a few lines over asyncio's streams, in the place of a framework. What matters is in `main`: the node is
-entered where the application starts and left where it stops, as in a lifespan of an ASGI application; it lives on the
-same loop, so an enqueue is a function call. The program makes a few requests to itself, and ends.
+A few lines of asyncio streams replace a web framework here. The important part is in `main`: the node starts and stops
+with the application, as it would in an ASGI lifespan, and shares its event loop. The example sends a few requests to
+its own server and exits.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from urllib.parse import parse_qs, urlsplit
 
 import zhero
 
-Answer = tuple[int, dict[str, object]]
-"""Status and body."""
+Response = tuple[int, dict[str, object]]
+"""An HTTP status and a JSON body."""
 
 
-figures = asyncio.Event()
-"""Set when there is something to report."""
+data_is_ready = asyncio.Event()
+"""Blocks the report until the example has shown the "not ready" response."""
 
 
 @zhero.task(timeout=30, retries=2)
 async def make_report(about: str) -> str:
-    await figures.wait()
+    await data_is_ready.wait()
     return f"all is well with {about}"
 
 
-async def post_report(about: str) -> Answer:
+async def post_report(about: str) -> Response:
     job = await make_report.enqueue(about)
     return 202, {"id": job.id}
 
 
-async def get_report(node: zhero.Node, job_id: str) -> Answer:
+async def get_report(node: zhero.Node, job_id: str) -> Response:
     try:
         return 200, {"result": await node.result(job_id, timeout=0.02)}
     except TimeoutError:
@@ -51,7 +51,7 @@ async def get_report(node: zhero.Node, job_id: str) -> Answer:
 
 
 class App:
-    """Reads requests and writes answers, one per connection."""
+    """A minimal HTTP server that handles one request per connection."""
 
     def __init__(self, node: zhero.Node) -> None:
         self._node = node
@@ -59,7 +59,7 @@ class App:
     async def __call__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
         method, target, _ = head.decode("latin-1").split(" ", 2)
-        status, body = await self._answer(method, target)
+        status, body = await self._route(method, target)
         data = json.dumps(body).encode()
         writer.write(
             f"HTTP/1.1 {status} .\r\nContent-Type: application/json\r\n"
@@ -69,7 +69,7 @@ class App:
         await writer.drain()
         writer.close()
 
-    async def _answer(self, method: str, target: str) -> Answer:
+    async def _route(self, method: str, target: str) -> Response:
         url = urlsplit(target)
         match method, url.path.strip("/").split("/"):
             case "POST", ["reports"]:
@@ -80,8 +80,8 @@ class App:
                 return 404, {"error": "no such page"}
 
 
-def request(method: str, url: str) -> Answer:
-    """What a browser does."""
+def request(method: str, url: str) -> Response:
+    """Send an HTTP request, and return its status and JSON body."""
     try:
         with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=10) as response:
             return response.status, json.load(response)
@@ -94,18 +94,18 @@ async def main() -> None:
     async with zhero.Node(tasks=[make_report]) as node:
         server = await asyncio.start_server(App(node), "127.0.0.1", 0)
         async with server:
-            site = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            status, body = await asyncio.to_thread(request, "POST", f"{site}/reports?about=sales")
+            base_url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            status, body = await asyncio.to_thread(request, "POST", f"{base_url}/reports?about=sales")
             print("POST /reports:", status)
-            report = f"{site}/reports/{body['id']}"
+            report = f"{base_url}/reports/{body['id']}"
             status, body = await asyncio.to_thread(request, "GET", report)
-            print("GET at once:", status)
-            figures.set()
+            print("GET immediately:", status)
+            data_is_ready.set()
             while status == 202:
                 status, body = await asyncio.to_thread(request, "GET", report)
             print("GET later:", status, body)
-            status, body = await asyncio.to_thread(request, "GET", f"{site}/reports/{'0' * 32}")
-            print("GET of no job:", status)
+            status, body = await asyncio.to_thread(request, "GET", f"{base_url}/reports/{'0' * 32}")
+            print("GET unknown job:", status)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
-"""A shop calls an API that takes ten orders a second, and each customer's orders one after another.
+"""Limit calls to an API to ten per second, and process each customer's orders in sequence.
 
-Start it twice: both processes together keep to the limits.
+    python examples/limits.py
+
+The limits apply to the whole cluster. If you start this program twice, both processes share them.
 """
 
 import asyncio
@@ -9,14 +11,14 @@ from typing import Annotated
 
 import zhero
 
-api = zhero.Limit("api", rate="10/s")
-BEGAN = time.monotonic()
+api_limit = zhero.Limit("api", rate="10/s")
+STARTED_AT_S = time.monotonic()
 
 
-@zhero.task(limits=[api])
+@zhero.task(limits=[api_limit])
 async def order(customer: Annotated[str, zhero.Limit(in_order=True)], number: int) -> str:
     await asyncio.sleep(0.05)
-    return f"{customer} {number}: after {time.monotonic() - BEGAN:.1f} s"
+    return f"{customer} {number}: after {time.monotonic() - STARTED_AT_S:.1f} s"
 
 
 async def main() -> None:

@@ -1,9 +1,10 @@
-"""A task that runs by itself: once per period in the whole cluster, however many nodes there are.
+"""Run a task at an interval, once per interval in the whole cluster.
 
     python examples/periodic.py
 
-A bare `frequency` is in milliseconds. The first round is due one period after the start (with `run_on_start=True` at
-once), each further one a period after the end of the last. Nobody enqueues it; it can be stopped and started again.
+A plain number for `frequency` is in milliseconds. The first run is due one interval after the start, or immediately
+with `run_on_start=True`. Each later run is due one interval after the previous run has finished. You cannot enqueue a
+periodic task yourself, but you can stop and restart its schedule.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ import time
 
 import zhero
 
-ends: list[float] = []
-"""When the rounds ended, on the monotonic clock, in seconds."""
-three_rounds = asyncio.Event()
+finished_at_s: list[float] = []
+"""The value of `time.monotonic()` at the end of each run."""
+ran_three_times = asyncio.Event()
 
 
 @zhero.task(frequency=200, announce=False)
 async def tick() -> None:
-    early = bool(ends) and time.monotonic() - ends[-1] < 0.2
-    print(f"round {len(ends) + 1}: {'TOO EARLY' if early else 'not early'}")
-    ends.append(time.monotonic())
-    if len(ends) == 3:
-        three_rounds.set()
+    early = bool(finished_at_s) and time.monotonic() - finished_at_s[-1] < 0.2
+    print(f"run {len(finished_at_s) + 1}: {'TOO EARLY' if early else 'not early'}")
+    finished_at_s.append(time.monotonic())
+    if len(finished_at_s) == 3:
+        ran_three_times.set()
 
 
 async def main() -> None:
@@ -32,12 +33,12 @@ async def main() -> None:
         try:
             await tick.enqueue()
         except zhero.AlreadyQueued as error:
-            print("refused:", error)
+            print("rejected:", error)
 
-        await three_rounds.wait()
+        await ran_three_times.wait()
         print("stopped:", await node.stop_task("tick"))
-        (plan,) = (await node.status()).plans
-        print("schedule:", plan.name, "stopped" if plan.stopped else "running")
+        (schedule,) = (await node.status()).plans
+        print("schedule:", schedule.name, "stopped" if schedule.stopped else "running")
 
 
 if __name__ == "__main__":

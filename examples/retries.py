@@ -1,13 +1,15 @@
-"""What may become of a job that does not succeed at once.
+"""Retry, postpone and discard jobs.
 
     python examples/retries.py
 
-    raise anything           failed: again after a growing wait, while `retries` last
-    raise Retry(run_in=...)  the same, after that wait
-    raise Snooze(run_in=...) not yet: again later, and it costs no try
-    raise Discard("why")     never again
+The exception that a task raises decides what happens to its job:
 
-A job that failed for good is a dead letter: kept, with its traceback, until a person retries or discards it.
+    any ordinary exception    retry with exponential backoff, up to `retries` times
+    Retry(run_in=...)         retry after the given delay
+    Snooze(run_in=...)        run again after the given delay, without using a retry
+    Discard("reason")         fail without a retry
+
+A job that has failed permanently is a dead letter. It is kept, with its traceback, until you retry or discard it.
 """
 
 from __future__ import annotations
@@ -17,46 +19,48 @@ import asyncio
 import zhero
 
 shop = {"open": False, "calls": 0, "stock": 0}
-"""A service that is not always there."""
+"""The state of a simulated, unreliable service."""
 
 
 @zhero.task(retries=3, backoff=0.05)  # seconds
 async def call_shop() -> str:
     shop["calls"] += 1
     if shop["calls"] == 1:
-        raise ConnectionError("nobody answers")
+        raise ConnectionError("no response")
     if shop["calls"] == 2:
-        raise zhero.Retry("it is busy", run_in=0.05)
-    return f"reached at try {zhero.current().tries}"
+        raise zhero.Retry("the shop is busy", run_in=0.05)
+    return f"succeeded on try {zhero.current().tries}"
 
 
-@zhero.task  # no retries, and it may snooze nevertheless
-async def buy(thing: str) -> str:
+@zhero.task  # Snooze works even without retries
+async def buy(item: str) -> str:
     if not shop["open"]:
         shop["open"] = True
         raise zhero.Snooze(run_in=0.05)
-    if thing == "moon":
+    if item == "moon":
         raise zhero.Discard("not for sale")
     if not shop["stock"]:
         raise LookupError("out of stock")
-    return f"bought a {thing}"
+    return f"bought a {item}"
 
 
 async def main() -> None:
     async with zhero.Node(tasks=[call_shop, buy]) as node:
-        print("call_shop:", await (await call_shop.enqueue()).result(timeout=10))
+        job = await call_shop.enqueue()
+        print("call_shop:", await job.result(timeout=10))
 
-        for thing in ("lamp", "moon"):
+        for item in ("lamp", "moon"):
+            job = await buy.enqueue(item)
             try:
-                await (await buy.enqueue(thing)).result(timeout=10)
+                await job.result(timeout=10)
             except zhero.JobDiscarded as error:
                 print("discarded:", error)
             except zhero.JobFailed as error:
                 print("failed:", error)
 
-        for job_id, letter in (await node.failed_jobs("buy")).items():
-            print("dead letter:", letter.params["thing"], "-", letter.error)
-            if letter.status == "failed":
+        for job_id, failed in (await node.failed_jobs("buy")).items():
+            print("dead letter:", failed.params["item"], "-", failed.error)
+            if failed.status == "failed":
                 shop["stock"] = 1
                 await node.retry(job_id)
                 print("retried:", await node.result(job_id, timeout=10))

@@ -1,7 +1,9 @@
-"""A journal: a process is killed in the middle of its work, and the next one goes on with it.
+"""Restore jobs from the journal after a process is killed.
 
-The program starts itself once more as the process that is killed. Jobs that it had accepted run in the next one; those
-whose end was recorded do not run again.
+    python examples/survives_a_crash.py
+
+The example starts a copy of itself, which enqueues eight jobs and is killed while it runs them. A second node then
+opens the same journal and runs the remaining jobs. Jobs that were recorded as finished do not run again.
 """
 
 from __future__ import annotations
@@ -23,22 +25,22 @@ async def resize(picture: int) -> str:
     return f"{picture}.jpg"
 
 
-def node(folder: Path) -> zhero.Node:
-    # durability="power" would sync each accept to the disk; "process" survives the death of processes.
+def create_node(folder: Path) -> zhero.Node:
+    # The default durability survives a killed process. To survive a power failure too, set durability="power".
     return zhero.Node(resize, workers=2, cluster="survives", runtime_dir=folder / "run", data_dir=folder / "data")
 
 
-async def first(folder: Path) -> None:
-    async with node(folder) as it:
-        jobs = await it.enqueue_many(resize, [{"picture": n} for n in range(8)])
+async def run_and_crash(folder: Path) -> None:
+    async with create_node(folder) as node:
+        jobs = await node.enqueue_many(resize, [{"picture": n} for n in range(8)])
         await jobs[2].result(timeout=10)
         print("\n".join(["killed", *(job.id for job in jobs)]), flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def second(folder: Path, ids: list[str]) -> None:
-    async with node(folder) as it:
-        results = [await it.result(job_id, timeout=10) for job_id in ids]
+async def recover(folder: Path, ids: list[str]) -> None:
+    async with create_node(folder) as node:
+        results = [await node.result(job_id, timeout=10) for job_id in ids]
         print("results:", results)
 
 
@@ -47,11 +49,11 @@ async def main() -> None:
         folder = Path(name)
         (folder / "run").mkdir(mode=0o700)
         child = await asyncio.create_subprocess_exec(sys.executable, __file__, name, stdout=asyncio.subprocess.PIPE)
-        said, _ = await child.communicate()
-        before, _, ids = said.decode().partition("killed\n")
+        output, _ = await child.communicate()
+        before, _, ids = output.decode().partition("killed\n")
         print("before the crash:", sorted(set(before.split()) - {"resizing"}), flush=True)
-        await second(folder, ids.split())
+        await recover(folder, ids.split())
 
 
 if __name__ == "__main__":
-    asyncio.run(first(Path(sys.argv[1])) if sys.argv[1:] else main())
+    asyncio.run(run_and_crash(Path(sys.argv[1])) if sys.argv[1:] else main())

@@ -1,9 +1,9 @@
-"""A program without asyncio: the node lives on a loop of its own, in a thread of its own.
+"""Use zhero without asyncio. The node runs its own event loop in a background thread.
 
     python examples/sync_program.py
 
-`enqueue_soon` and `result_sync` are for any thread. Plain functions run in threads, and may enqueue and wait like the
-program itself: a job that waits for another gives it its worker, so even one worker is enough.
+You can call `enqueue_soon` and `result_sync` from any thread, including from a task. A job releases its worker slot
+while it waits for another job, so this example works with a single slot.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def main() -> None:
             print(line)
     finally:
         lost = node.stop()
-    print("jobs that will not run:", lost)
+    print("lost jobs:", lost)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
-"""Three nodes, and one is killed with its work: everything that it had accepted is done all the same.
+"""Kill one of three nodes, and watch the other two finish all its jobs.
 
     python examples/three_nodes_and_a_kill.py
 
-Three processes of this file are the cluster. web-1 enqueues sixty jobs; when a quarter of them has ended it gets
-SIGKILL, which nobody can catch. Its backup takes over what web-1 answered for: jobs that others were running run on,
-those that web-1 itself was running start again, the others start where there is room. This program is no member: it
-reads what the jobs write down when they start and end, and asks a survivor who owns the delayed queue.
+The example starts three copies of itself, which form a cluster. web-1 enqueues sixty jobs, and is killed with SIGKILL
+when a quarter of them have finished. Its backup then takes over. Jobs that were running on the other nodes continue,
+jobs that were running on web-1 restart, and the waiting jobs run as usual.
+
+The parent process is not a member of the cluster. It follows the progress through a log file that the jobs write.
 """
 
 from __future__ import annotations
@@ -23,44 +24,45 @@ import zhero
 CLUSTER = "example-three-nodes-and-a-kill"
 NODES = ("web-1", "web-2", "web-3")
 JOBS = 60
-PATIENCE_S = 40.0
+TIMEOUT_S = 40.0
 
 
-# --- what each node does ------------------------------------------------------------------------------------------
+# --- the nodes ------------------------------------------------------------------------------------------------------
 
 
 @zhero.task(announce=False)
-async def work(api: zhero.Node, number: int, book: str) -> None:
-    """`book`: a file, in which its start and its end are written down."""
-    note(book, f"{number} starts {api.name}")
+async def work(number: int, log_file: str) -> None:
+    """Record the start and the end of this job in the log file."""
+    name = zhero.current().node.name
+    append_line(log_file, f"{number} starts {name}")
     await asyncio.sleep(0.1)
-    note(book, f"{number} ends {api.name}")
+    append_line(log_file, f"{number} ends {name}")
 
 
-def note(book: str, line: str) -> None:
-    with open(book, "a") as file:  # a short line that is appended is written as a whole
+def append_line(log_file: str, line: str) -> None:
+    with open(log_file, "a") as file:  # appending a short line is atomic
         file.write(f"{line}\n")
 
 
-async def be_a_node(name: str, book: str) -> None:
-    """Work until the program that started this process closes its end of the pipe; web-1 enqueues first."""
+async def run_node(name: str, log_file: str) -> None:
+    """Run a node until the parent process closes stdin. The first node also enqueues the jobs."""
     async with zhero.Node(tasks=[work], cluster=CLUSTER, name=name, workers=4) as node:
         if name == NODES[0]:
-            while sum("work" in it.tasks for it in node.members() if it.standing == "alive") < len(NODES):
+            while sum("work" in member.tasks for member in node.members() if member.standing == "alive") < len(NODES):
                 await asyncio.sleep(0.05)
-            jobs = await node.enqueue_many(work, [{"number": number, "book": book} for number in range(JOBS)])
+            jobs = await node.enqueue_many(work, [{"number": number, "log_file": log_file} for number in range(JOBS)])
             print(len(jobs), flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
 
-# --- who starts and kills them ------------------------------------------------------------------------------------
+# --- the parent process ---------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def running_node(name: str, book: Path) -> AsyncGenerator[asyncio.subprocess.Process]:
-    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+async def running_node(name: str, log_file: Path) -> AsyncGenerator[asyncio.subprocess.Process]:
+    pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, __file__, name, str(book)), stdin=pipe, stdout=pipe, stderr=nothing
+        *(sys.executable, __file__, name, str(log_file)), stdin=pipe, stdout=pipe, stderr=devnull
     )
     assert process.stdin is not None
     try:
@@ -70,27 +72,27 @@ async def running_node(name: str, book: Path) -> AsyncGenerator[asyncio.subproce
         await process.wait()
 
 
-async def main(book: Path) -> None:
-    async with AsyncExitStack() as stack, asyncio.timeout(PATIENCE_S):
-        first, *_ = [await stack.enter_async_context(running_node(name, book)) for name in NODES]
+async def main(log_file: Path) -> None:
+    async with AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
+        first, *_ = [await stack.enter_async_context(running_node(name, log_file)) for name in NODES]
         assert first.stdout is not None
         accepted = int(await first.stdout.readline())
-        while len(told(book, "ends")) < accepted // 4:
+        while len(read_events(log_file, "ends")) < accepted // 4:
             await asyncio.sleep(0.01)
         first.kill()
         await first.wait()
         print("accepted:", accepted, "jobs by web-1")
-        print("killed: web-1, when", len(told(book, "ends")), "of them had ended")
+        print("killed: web-1, when", len(read_events(log_file, "ends")), "of them had finished")
 
         try:
-            while len(told(book, "ends")) < accepted:
+            while len(read_events(log_file, "ends")) < accepted:
                 await asyncio.sleep(0.05)
         finally:
-            print("ended:", len(told(book, "ends")), "of", accepted)
-        by_name = Counter(name for names in told(book, "ends").values() for name in names)
+            print("finished:", len(read_events(log_file, "ends")), "of", accepted)
+        by_name = Counter(name for names in read_events(log_file, "ends").values() for name in names)
         for name in sorted(by_name):
             print(f"{name}: {by_name[name]} jobs")
-        print("started again:", sum(len(names) > 1 for names in told(book, "starts").values()))
+        print("restarted:", sum(len(names) > 1 for names in read_events(log_file, "starts").values()))
 
         client = await stack.enter_async_context(zhero.Client(CLUSTER))
         while (owner := (await client.status()).owner) is None or owner.name == NODES[0]:
@@ -98,19 +100,19 @@ async def main(book: Path) -> None:
         print("owner: one of the survivors")
 
 
-def told(book: Path, what: str) -> dict[str, list[str]]:
-    """Number of each job of which that is written down -> names of the nodes that wrote it."""
-    found: dict[str, list[str]] = {}
-    for line in book.read_text().splitlines():
-        number, happened, name = line.split()
-        if happened == what:
-            found.setdefault(number, []).append(name)
-    return found
+def read_events(log_file: Path, event: str) -> dict[str, list[str]]:
+    """Return the names of the nodes that logged this event, by job number."""
+    nodes_by_job: dict[str, list[str]] = {}
+    for line in log_file.read_text().splitlines():
+        number, logged_event, name = line.split()
+        if logged_event == event:
+            nodes_by_job.setdefault(number, []).append(name)
+    return nodes_by_job
 
 
 if __name__ == "__main__":
     if len(sys.argv) == 3:
-        asyncio.run(be_a_node(*sys.argv[1:]))
+        asyncio.run(run_node(*sys.argv[1:]))
     else:
-        with tempfile.NamedTemporaryFile() as written:
-            asyncio.run(main(Path(written.name)))
+        with tempfile.NamedTemporaryFile() as temporary:
+            asyncio.run(main(Path(temporary.name)))

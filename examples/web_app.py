@@ -1,15 +1,17 @@
-"""A Starlette application under uvicorn with three workers: each worker is a node, and together they are the cluster.
+"""A Starlette application with three uvicorn workers, whose nodes form a cluster.
 
     python examples/web_app.py
 
-    POST /thumbnails?picture=cat.png     202 and the id of the job
-    GET  /thumbnails/ID                  200 and the result, whichever worker is asked; 202: not ready; 404: no such job
-    GET  /sweeps                         the rounds of the periodic task, by the worker that ran them
-    GET  /members                        names of the members
+    POST /thumbnails?picture=cat.png     202 with the job id
+    GET  /thumbnails/ID                  200 with the result from any worker, 202 if it is not ready, 404 if unknown
+    GET  /sweeps                         the runs of the periodic task, by worker
+    GET  /members                        the names of the members
 
-All it takes is the lifespan: a node is entered where a worker starts and left where it ends. The periodic task is
-defined in every worker, and runs once per period in all of them together. In production the server is started from a
-shell, `uvicorn --app-dir examples --workers 3 web_app:app`; this program does the same, makes some requests, and ends.
+The lifespan is the only setup: it starts a node with each worker and stops it when the worker exits. Every worker
+defines the periodic task, but it runs only once per interval in the whole cluster.
+
+The example starts the server, sends some requests and exits. To start only the server, run
+`uvicorn --app-dir examples --workers 3 web_app:app`.
 """
 
 from __future__ import annotations
@@ -39,13 +41,13 @@ import zhero
 CLUSTER = "example-web-app"
 WORKERS = 3
 PICTURES = 30
-PATIENCE_S = 40.0
+TIMEOUT_S = 40.0
 
 
 # --- tasks --------------------------------------------------------------------------------------------------------
 
 sweeps: list[int] = []
-"""Rounds of the periodic task that this worker has run."""
+"""The run numbers of the periodic task that ran in this worker."""
 
 
 @zhero.task(timeout=30, announce=False)
@@ -59,7 +61,7 @@ async def sweep() -> None:
 
 
 @zhero.task(scope="all", announce=False)
-async def tell_sweeps() -> list[int]:
+async def list_sweeps() -> list[int]:
     return sweeps
 
 
@@ -68,7 +70,7 @@ async def tell_sweeps() -> list[int]:
 
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncGenerator[None]:
-    async with zhero.Node(tasks=[make_thumbnail, sweep, tell_sweeps], cluster=CLUSTER) as node:
+    async with zhero.Node(tasks=[make_thumbnail, sweep, list_sweeps], cluster=CLUSTER) as node:
         app.state.node = node
         yield
 
@@ -89,13 +91,14 @@ async def get_thumbnail(request: Request) -> JSONResponse:
 
 
 async def get_sweeps(request: Request) -> JSONResponse:
-    outcomes = await (await tell_sweeps.enqueue()).result(timeout=20)
+    job = await list_sweeps.enqueue()
+    outcomes = await job.result(timeout=20)
     return JSONResponse(outcomes.results())
 
 
 async def get_members(request: Request) -> JSONResponse:
-    members = request.app.state.node.members()
-    return JSONResponse([it.name for it in members if it.standing == "alive" and "tell_sweeps" in it.tasks])
+    alive = [member for member in request.app.state.node.members() if member.standing == "alive"]
+    return JSONResponse([member.name for member in alive if "list_sweeps" in member.tasks])
 
 
 app = Starlette(
@@ -109,11 +112,11 @@ app = Starlette(
 )
 
 
-# --- a server, and somebody who uses it ---------------------------------------------------------------------------
+# --- starting the server and sending requests -----------------------------------------------------------------------
 
 
 def request(method: str, url: str) -> tuple[int, Any]:
-    """What a browser does; status 0: nobody listens yet."""
+    """Send an HTTP request, and return its status and JSON body. The status is 0 if the server is not up yet."""
     try:
         with urllib.request.urlopen(urllib.request.Request(url, method=method), timeout=30) as response:
             return response.status, json.load(response)
@@ -124,45 +127,47 @@ def request(method: str, url: str) -> tuple[int, Any]:
         return 0, None
 
 
-def until(url: str, enough: Callable[[Any], bool]) -> Any:
-    """Ask again and again until the answer is as it has to be, whichever worker gives it."""
-    until_s = time.monotonic() + PATIENCE_S
+def poll(url: str, is_complete: Callable[[Any], bool]) -> Any:
+    """Request the URL repeatedly, and return the first successful body that `is_complete` accepts."""
+    deadline_s = time.monotonic() + TIMEOUT_S
     while True:
         status, body = request("GET", url)
-        if status == 200 and enough(body):
+        if status == 200 and is_complete(body):
             return body
-        if status not in (0, 200, 202) or time.monotonic() > until_s:
-            raise RuntimeError(f"{url} answers {status}: {body}")
+        if status not in (0, 200, 202) or time.monotonic() > deadline_s:
+            raise RuntimeError(f"{url} returned {status}: {body}")
         time.sleep(0.05)
 
 
-def use(site: str) -> None:
-    until(f"{site}/members", lambda names: len(names) == WORKERS)
+def send_requests(base_url: str) -> None:
+    poll(f"{base_url}/members", lambda names: len(names) == WORKERS)
     print("members:", WORKERS)
 
-    posted = [request("POST", f"{site}/thumbnails?picture={number}.png") for number in range(PICTURES)]
+    posted = [request("POST", f"{base_url}/thumbnails?picture={number}.png") for number in range(PICTURES)]
     print("POST:", *{status for status, _ in posted})
-    made = [until(f"{site}/thumbnails/{body['id']}", lambda _: True) for _, body in posted]
-    print("thumbnails:", len({it["picture"] for it in made}), "made by", len({it["worker"] for it in made}), "workers")
+    results = [poll(f"{base_url}/thumbnails/{body['id']}", lambda _: True) for _, body in posted]
+    pictures = {result["picture"] for result in results}
+    workers = {result["worker"] for result in results}
+    print("thumbnails:", len(pictures), "made by", len(workers), "workers")
 
-    rounds = until(f"{site}/sweeps", lambda found: len(found) == WORKERS and sum(map(len, found.values())) >= 5)
-    numbers = [number for worker in rounds.values() for number in worker]
+    runs = poll(f"{base_url}/sweeps", lambda body: len(body) == WORKERS and sum(map(len, body.values())) >= 5)
+    numbers = [number for worker in runs.values() for number in worker]
     print("sweeps: 5 or more, each in one worker only:", len(numbers) == len(set(numbers)))
-    print("GET of no job:", request("GET", f"{site}/thumbnails/{'0' * 32}")[0])
+    print("GET unknown job:", request("GET", f"{base_url}/thumbnails/{'0' * 32}")[0])
 
 
 def main() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    where = ["--app-dir", str(Path(__file__).parent), "--port", str(port), "--workers", str(WORKERS)]
+    options = ["--app-dir", str(Path(__file__).parent), "--port", str(port), "--workers", str(WORKERS)]
     with subprocess.Popen(
-        [sys.executable, "-m", "uvicorn", *where, "--log-level", "warning", "web_app:app"], stderr=subprocess.DEVNULL
+        [sys.executable, "-m", "uvicorn", *options, "--log-level", "warning", "web_app:app"], stderr=subprocess.DEVNULL
     ) as server:
         try:
-            use(f"http://127.0.0.1:{port}")
+            send_requests(f"http://127.0.0.1:{port}")
         finally:
             server.send_signal(signal.SIGTERM)
-            print("server ended with", server.wait(30))
+            print("server exited with", server.wait(30))
 
 
 if __name__ == "__main__":

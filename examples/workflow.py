@@ -1,11 +1,12 @@
-"""A workflow: a document is split into its pages, each page is read by a child process, and the texts go out by mail.
+"""Run a workflow that splits a document into pages, reads the pages in parallel, and mails the text.
 
     python examples/workflow.py
 
-What `flow.add` returns stands for the result of that job. So the order follows from what is passed on, and there is one
-job for each page, however many there are. One page can't be read at first: all others are, and nothing is sent. When
-the page has been mended a retry goes on from there. The document and the mail are plain files, so that nothing has to
-be installed.
+`flow.add` returns a placeholder for the step's result, and passing it to another step creates a dependency. `flow.map`
+creates one job per page. One page is unreadable at first, so the workflow fails and sends no mail. The example then
+fixes the page and retries the workflow, which continues from the failed step.
+
+The document and the mail are plain files, so the example needs no other packages.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ PAGES = ["Invoice 17\n2 chairs  80", "1 lamp  35\n", "\N{REPLACEMENT CHARACTER}"
 
 @zhero.task
 def split(document: Path) -> list[Path]:
-    """Put each page into a file of its own. Places are passed on, and not what is large."""
+    """Write each page to its own file, and return the paths, which are smaller than the contents."""
     pages: list[Path] = []
     for number, page in enumerate(document.read_text(encoding="utf-8").split("\f"), 1):
         pages.append(document.with_suffix(f".{number}"))
@@ -33,7 +34,7 @@ def split(document: Path) -> list[Path]:
 def read_page(page: Path) -> str:
     text = page.read_text(encoding="utf-8")
     if "\N{REPLACEMENT CHARACTER}" in text:
-        raise ValueError(f"page {page.suffix[1:]} can't be read")
+        raise ValueError(f"page {page.suffix[1:]} is unreadable")
     return " ".join(text.split())
 
 
@@ -46,8 +47,8 @@ def send(texts: list[str], to: str, outbox: Path) -> str:
 
 @zhero.task
 def clean_up(document: Path, texts: list[str] | None) -> None:
-    """Runs whatever has become of the pages; without texts the pages are still needed."""
-    print("clean up:", "all read" if texts is not None else "not all read, so the pages stay")
+    """Run even if a page fails. In that case `texts` is None, and the page files are needed for the retry."""
+    print("clean up:", "all pages were read" if texts is not None else "keeping the pages for a retry")
 
 
 async def main(folder: Path) -> None:
@@ -74,5 +75,5 @@ async def main(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as place:
-        asyncio.run(main(Path(place)))
+    with tempfile.TemporaryDirectory() as directory:
+        asyncio.run(main(Path(directory)))

@@ -1,10 +1,10 @@
-"""cleanLogFiles: each node deletes the log files of its own host that have grown too large.
+"""The task `cleanLogFiles`, which deletes oversized log files on every node.
 
-It looks once a minute, in the folder `log` below the working directory; where there is none, there is nothing to clean.
-An application that logs elsewhere derives from it:
+The task runs once a minute and checks the directory `log` in the working directory, if it exists. It is an example of a
+class-based task. To clean a different directory, subclass it:
 
     class CleanOurLogs(CleanLogFiles):
-        name = "cleanOurLogs"
+        name = "clean_our_logs"
 
         def run(self, folder: str = "/var/log/shop", max_bytes: int = 50_000_000) -> int:
             return super().run(folder, max_bytes)
@@ -18,7 +18,7 @@ import zhero
 
 
 class CleanLogFiles(zhero.Task):
-    """Delete log files above a size."""
+    """A periodic broadcast task that deletes log files above a size limit."""
 
     name = "cleanLogFiles"
     description = "delete log files above a size"
@@ -26,16 +26,17 @@ class CleanLogFiles(zhero.Task):
     frequency = 60_000  # milliseconds
 
     def run(self, folder: str = "log", max_bytes: int = 10_000_000) -> int:
-        """A plain function, so it runs in a thread: a slow disk does not hold up the loop.
+        """Delete the oversized log files on this host.
 
-        A program that has a deleted file open goes on writing to it, where nobody sees it, until it opens it anew.
+        This is a plain function, so it runs in a thread and a slow disk does not block the event loop. A program that
+        still has a deleted file open keeps writing to it, invisibly, until it reopens the file.
 
         Args:
-            folder: whose `*.log` files are looked at; folders and links in it are left alone.
-            max_bytes: a file may have so many, and stays.
+            folder: The directory whose `*.log` files are checked. Subdirectories and symbolic links are ignored.
+            max_bytes: The size of the largest file that is kept.
 
         Returns:
-            How many files were deleted here.
+            The number of files that this node deleted.
         """
         deleted = 0
         for file in sorted(Path(folder).glob("*.log")):
@@ -44,5 +45,5 @@ class CleanLogFiles(zhero.Task):
                     file.unlink()
                     deleted += 1
             except FileNotFoundError:
-                pass  # another node on this host was quicker
+                pass  # another node on this host deleted it first
         return deleted

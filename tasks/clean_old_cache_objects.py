@@ -1,11 +1,11 @@
-"""cleanOldCacheObjects: each node forgets what has expired in the cache of its own process.
+"""The task `cleanOldCacheObjects`, which removes expired entries from each process's in-memory cache.
 
     from tasks.clean_old_cache_objects import cache
 
     cache.put("price of 17", 9.99, ttl_s=30)
     cache.get("price of 17")
 
-An expired object is never handed out; the task is there to free the memory of those that nobody asks for any more.
+`get` never returns an expired entry. The task only frees the memory of such entries.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import zhero
 
 
 class Cache:
-    """Objects that are valid for a while. Used from any thread.
+    """A thread-safe cache whose entries expire.
 
-    State: key -> the object, and when it expires, on the monotonic clock in seconds. Bound: what is put in within the
-    longest `ttl_s` and one period of the task.
+    The cache has no size limit. An entry stays in memory until the first run of the task after it expires.
     """
 
     def __init__(self) -> None:
+        # Maps each key to its value and its expiry time on the monotonic clock.
         self._objects: dict[str, tuple[object, float]] = {}
         self._lock = threading.Lock()
 
@@ -31,23 +31,23 @@ class Cache:
         return len(self._objects)
 
     def put(self, key: str, value: object, ttl_s: float) -> None:
-        """Keep an object for `ttl_s` seconds, in the place of one of the same key."""
+        """Store a value for `ttl_s` seconds, replacing any entry with the same key."""
         with self._lock:
             self._objects[key] = value, time.monotonic() + ttl_s
 
     def get(self, key: str) -> object | None:
-        """The object, or None: there is none, or it has expired."""
-        value, until_s = self._objects.get(key, (None, 0.0))
-        return value if time.monotonic() < until_s else None
+        """Return the value for a key, or None if it is missing or has expired."""
+        value, expires_at_s = self._objects.get(key, (None, 0.0))
+        return value if time.monotonic() < expires_at_s else None
 
     def remove_expired(self) -> int:
-        """Forget what has expired; returns how many objects that were."""
+        """Remove the expired entries, and return their number."""
         with self._lock:
             now_s = time.monotonic()
-            old = [key for key, (_, until_s) in self._objects.items() if until_s <= now_s]
-            for key in old:
+            expired = [key for key, (_, expires_at_s) in self._objects.items() if expires_at_s <= now_s]
+            for key in expired:
                 del self._objects[key]
-        return len(old)
+        return len(expired)
 
 
 cache = Cache()
@@ -56,5 +56,5 @@ cache = Cache()
 
 @zhero.task(name="cleanOldCacheObjects", scope="all", frequency=10_000)  # milliseconds
 async def clean_old_cache_objects() -> int:
-    """Remove expired objects from the cache; the result says how many, for each node."""
+    """Remove the expired entries from this node's cache, and return their number."""
     return cache.remove_expired()

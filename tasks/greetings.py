@@ -1,9 +1,9 @@
-"""sayHello, every second, and sayGoodbye, when somebody asks for it: two tasks in one file, in the original form.
+"""The tasks `sayHello` and `sayGoodbye`, written in the ActionHero style.
 
-    zhero run --tasks tasks        # says hello once a second
-    zhero enqueue sayGoodbye       # from another terminal
+    zhero run --tasks tasks        # logs a greeting once a second
+    zhero enqueue sayGoodbye       # run this in another terminal
 
-A task in this form takes the node, which can log in a colour, and its params as one dict.
+In this style, a task receives the node as `api` and all its arguments in the dict `params`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import zhero
 
 @zhero.task(name="sayHello", description="I say hello", scope="any", frequency=1000)  # milliseconds
 async def say_hello(api: zhero.Node, params: dict[str, Any]) -> None:
-    """Say hello on one node, about once a second, for as long as there are nodes."""
+    """Log a greeting on one node, about once a second."""
     api.log("----- Hi There! ----", "green")
 
 
 @zhero.task(name="sayGoodbye", description="I say goodbye", scope="any", frequency=0)
 async def say_goodbye(api: zhero.Node, params: dict[str, Any]) -> None:
-    """Say goodbye on one node; with a frequency of 0 it never runs by itself."""
+    """Log a goodbye message on one node. A frequency of 0 means that the task has no schedule."""
     api.log("----- Goodbye! ----", "blue")

@@ -1,11 +1,11 @@
-"""pingSocketClients: each node pings the TCP clients that are connected to itself, and drops those that are dead.
+"""The task `pingSocketClients`, with which every node pings its own TCP clients and drops the dead ones.
 
-The server of the application tells who is connected: it puts a `SocketClient` into `clients` when one comes, calls its
-`heard` for whatever that one says, and takes it out when it goes. `examples/chat_server.py` is such a server. A client
-has to answer the line `ping` with some line.
+Your server must add a `SocketClient` to `clients` for each new connection, call `mark_alive` whenever it receives data,
+and remove the client when it disconnects. `examples/chat_server.py` shows how. A client must reply to the line `ping`
+with any line.
 
-Server and node live on the same event loop (`async with zhero.Node(...)` in the server's program), as asyncio's streams
-belong to one loop.
+The server and the node must share an event loop, because asyncio streams cannot be used from another loop. Start the
+node with `async with zhero.Node(...)` in the server's program.
 """
 
 from __future__ import annotations
@@ -20,40 +20,40 @@ class SocketClient:
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
-        self._heard = asyncio.Event()
+        self._received_data = asyncio.Event()
 
-    def heard(self) -> None:
-        """It has said something, so it is alive."""
-        self._heard.set()
+    def mark_alive(self) -> None:
+        """Record that the client has sent data."""
+        self._received_data.set()
 
     async def is_alive(self, timeout_s: float) -> bool:
-        """Whether it answers a ping in time."""
-        self._heard.clear()
+        """Send a ping, and return whether the client replies within `timeout_s` seconds."""
+        self._received_data.clear()
         try:
             async with asyncio.timeout(timeout_s):
                 self.writer.write(b"ping\n")
                 await self.writer.drain()
-                await self._heard.wait()
+                await self._received_data.wait()
         except (TimeoutError, ConnectionError):
             return False
         return True
 
 
 clients: set[SocketClient] = set()
-"""Those who are connected to this process. Bound: the connections that its server takes."""
+"""The clients that are connected to this process."""
 
 
 @zhero.task(name="pingSocketClients", scope="all", frequency=60_000)  # milliseconds
 async def ping_socket_clients(timeout_s: float = 5.0) -> dict[str, int]:
-    """Ping all clients of this process at once; whoever has not answered after `timeout_s` seconds is dropped.
+    """Ping all clients of this process, and drop those that do not reply within `timeout_s` seconds.
 
     Returns:
-        How many are "alive", and how many were "dropped", for each node.
+        The numbers of "alive" and "dropped" clients on this node.
     """
-    asked = list(clients)
-    alive = await asyncio.gather(*[client.is_alive(timeout_s) for client in asked])
-    dead = [client for client, answered in zip(asked, alive, strict=True) if not answered]
+    pinged = list(clients)
+    alive = await asyncio.gather(*[client.is_alive(timeout_s) for client in pinged])
+    dead = [client for client, answered in zip(pinged, alive, strict=True) if not answered]
     for client in dead:
         clients.discard(client)
-        client.writer.transport.abort()  # closing politely would wait for it to read what was sent
-    return {"alive": len(asked) - len(dead), "dropped": len(dead)}
+        client.writer.transport.abort()  # close() would wait until the client has read the buffered data
+    return {"alive": len(pinged) - len(dead), "dropped": len(dead)}

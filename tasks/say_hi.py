@@ -1,6 +1,6 @@
-"""sayHi: a task as a plain dict, which is all a definition needs to be.
+"""The task `sayHi`, defined as a plain dict in the ActionHero style.
 
-zhero enqueue sayHi -p to=Ann --wait
+Try it with `zhero enqueue sayHi -p to=Ann --wait`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ async def _run(api: zhero.Node, params: dict[str, Any]) -> str:
 
 say_hi = {
     "name": "sayHi",
-    "description": "I say hi to somebody, and return what I said",
+    "description": "Log a greeting and return it",
     "scope": "any",
     "frequency": 0,
     "run": _run,

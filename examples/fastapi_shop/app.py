@@ -1,11 +1,11 @@
-"""FastAPI under uvicorn: whoever pays gets a receipt, also if the worker that took the order is killed.
+"""FastAPI under uvicorn: every order gets a receipt, even if the worker that took the order is killed.
 
-In this folder:
+Run these commands in `examples/fastapi_shop`:
 
     uvicorn --workers 3 app:app
     curl localhost:8000/orders --json '{"number": 17, "items": [{"name": "lamp", "cents": 1999}]}'
-    kill -9 WORKER                      # as the answer says; another worker sends the receipt
-    curl localhost:8000/receipts/ID     # any worker knows it
+    kill -9 WORKER                      # use the process id from the response; another worker takes over
+    curl localhost:8000/receipts/ID     # any worker can return the result
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 
-from fastapi import FastAPI
+from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel
 
 import zhero
@@ -38,7 +38,7 @@ class Receipt(BaseModel):
 
 @zhero.task(retries=5)
 async def send_receipt(order: Order) -> Receipt:
-    await asyncio.sleep(1)  # mail takes its time
+    await asyncio.sleep(1)  # simulates sending an email
     cents = sum(item.cents for item in order.items)
     return Receipt(order=order.number, cents=cents, attempt=zhero.current().attempt)
 
@@ -54,4 +54,7 @@ async def pay(order: Order) -> dict[str, str | int]:
 
 @app.get("/receipts/{job_id}")
 async def get_receipt(job_id: str, node: Node) -> dict[str, Receipt]:
-    return {"receipt": await node.result(job_id, timeout=30)}
+    try:
+        return {"receipt": await node.result(job_id, timeout=30)}
+    except zhero.JobNotFound:
+        raise HTTPException(404, "unknown or expired job") from None

@@ -1,11 +1,11 @@
 """Flask under gunicorn: every order gets a receipt, even if the worker that took the order is killed.
 
-In this folder:
+Run these commands in `examples/flask_shop`:
 
     gunicorn --workers 3 app:app
     curl localhost:8000/orders --json '{"number": 17, "items": [{"name": "lamp", "cents": 1999}]}'
-    kill -9 WORKER                      # as the answer says; another worker sends the receipt
-    curl localhost:8000/receipts/ID     # any worker knows it
+    kill -9 WORKER                      # use the process id from the response; another worker takes over
+    curl localhost:8000/receipts/ID     # any worker can return the result
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import time
 from dataclasses import dataclass
 
-from flask import Flask, request
+from flask import Flask, abort, request
 
 import zhero
 from zhero.flask import Zhero
@@ -41,7 +41,7 @@ class Receipt:
 
 @zhero.task(retries=5)
 def send_receipt(order: Order) -> Receipt:
-    time.sleep(1)  # mail takes its time
+    time.sleep(1)  # simulates sending an email
     return Receipt(order.number, sum(item.cents for item in order.items), zhero.current().attempt)
 
 
@@ -51,12 +51,15 @@ node = Zhero(app, tasks=[send_receipt]).node
 
 @app.post("/orders")
 def pay() -> tuple[dict[str, object], int]:
-    told = request.get_json()
-    order = Order(told["number"], [Item(**item) for item in told["items"]])
+    body = request.get_json()
+    order = Order(body["number"], [Item(**item) for item in body["items"]])
     job = node.enqueue_sync(send_receipt, {"order": order})
     return {"id": job.id, "worker": os.getpid()}, 202
 
 
 @app.get("/receipts/<job_id>")
 def get_receipt(job_id: str) -> dict[str, object]:
-    return {"receipt": node.result_sync(job_id, timeout=30)}
+    try:
+        return {"receipt": node.result_sync(job_id, timeout=30)}
+    except zhero.JobNotFound:
+        abort(404, "unknown or expired job")

@@ -1,7 +1,7 @@
-"""The two examples that the original task system came with, under a real `zhero run`.
+"""Run the two examples from ActionHero's task documentation under a real `zhero run`.
 
-There a task ended by calling `next`, and both `next(true)` and `next(null, true)` were success. Here it returns: True
-and None are success alike, as is whatever else it returns.
+In ActionHero, a task finished by calling `next`, and both `next(true)` and `next(null, true)` meant success. In zhero,
+a task succeeds by returning any value, including True and None.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-PATIENCE_S = 20.0
-SHIPPED = Path(__file__).parents[2] / "tasks" / "greetings.py"
+TIMEOUT_S = 20.0
+GREETINGS_FILE = Path(__file__).parents[2] / "tasks" / "greetings.py"
 
 HELLO = """\
 async def run(api, params):
@@ -40,64 +40,64 @@ say_hello = {
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty tasks folder of an application, whose folder is the working directory."""
+    """Create a project in the working directory, and return its empty tasks folder."""
     (tmp_path / "zhero.toml").touch()
     (tmp_path / "tasks").mkdir()
     monkeypatch.chdir(tmp_path)
     return tmp_path / "tasks"
 
 
-def until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+def wait_until(condition: Callable[[], object], message: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < deadline, what
+        assert time.monotonic() < deadline, message
         time.sleep(0.02)
 
 
 @contextmanager
-def run_of(folder: Path) -> Generator[Callable[[], str]]:
-    """A `zhero run` whose output so far the value reads; in the end SIGTERM ends it with exit code 0."""
-    said = folder.parent / "said"
-    found = Path(os.environ["ZHERO_RUNTIME_DIR"])
-    with open(said, "wb") as file:
+def running_node(folder: Path) -> Generator[Callable[[], str]]:
+    """Start `zhero run`, and yield a function that reads its output. On exit, check that SIGTERM stops it cleanly."""
+    log_file = folder.parent / "output.log"
+    runtime_dir = Path(os.environ["ZHERO_RUNTIME_DIR"])
+    with open(log_file, "wb") as file:
         process = subprocess.Popen(
             [sys.executable, "-m", "zhero", "run", "--tasks", str(folder)], stdout=file, stderr=file
         )
     try:
-        until(lambda: process.poll() is not None or list(found.glob("*/*.json")), "the node did not start")
-        yield said.read_text
+        wait_until(lambda: process.poll() is not None or list(runtime_dir.glob("*/*.json")), "the node did not start")
+        yield log_file.read_text
         process.send_signal(signal.SIGTERM)
-        assert process.wait(PATIENCE_S) == 0, said.read_text()
+        assert process.wait(TIMEOUT_S) == 0, log_file.read_text()
     finally:
-        process.kill()  # no harm where it has ended
+        process.kill()  # does nothing if it has already exited
         process.wait()
 
 
-def shell(*argv: str) -> str:
-    """What the command line prints."""
+def run_command(*argv: str) -> str:
+    """Run a zhero command, check that it succeeds, and return its stdout."""
     done = subprocess.run(
-        [sys.executable, "-m", "zhero", *argv], capture_output=True, text=True, check=False, timeout=PATIENCE_S
+        [sys.executable, "-m", "zhero", *argv], capture_output=True, text=True, check=False, timeout=TIMEOUT_S
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_hello_is_said_every_second_when_it_returns_true(folder: Path) -> None:
+def test_periodic_dict_task_succeeds_by_returning_true(folder: Path) -> None:
     (folder / "any_name.py").write_text(HELLO)
-    with run_of(folder) as said:
-        until(lambda: said().count("succeeded sayHello") >= 2, "it was not said twice")
-    assert said().count("----- Hi There! ----") >= 2
-    assert "failed" not in said()
+    with running_node(folder) as read_output:
+        wait_until(lambda: read_output().count("succeeded sayHello") >= 2, "sayHello did not run twice")
+    assert read_output().count("----- Hi There! ----") >= 2
+    assert "failed" not in read_output()
 
 
-def test_hello_and_goodbye_live_in_one_file_and_return_nothing(folder: Path) -> None:
-    shutil.copy(SHIPPED, folder)
-    with run_of(folder) as said:
-        assert shell("enqueue", "sayGoodbye", "--wait") == "null\n"
-        assert said().count("----- Goodbye! ----") == 1
-        until(lambda: "succeeded sayHello" in said(), "hello was not said")
-        assert "----- Hi There! ----" in said()
-        done = json.loads(shell("stats", "--json"))["tasks"]
-        assert done["sayGoodbye"]["succeeded"] == 1
-        assert done["sayHello"]["succeeded"] >= 1
-        assert done["sayHello"]["dead"] == done["sayGoodbye"]["dead"] == 0
+def test_two_tasks_in_one_file_succeed_by_returning_none(folder: Path) -> None:
+    shutil.copy(GREETINGS_FILE, folder)
+    with running_node(folder) as read_output:
+        assert run_command("enqueue", "sayGoodbye", "--wait") == "null\n"
+        assert read_output().count("----- Goodbye! ----") == 1
+        wait_until(lambda: "succeeded sayHello" in read_output(), "sayHello did not run")
+        assert "----- Hi There! ----" in read_output()
+        counters = json.loads(run_command("stats", "--json"))["tasks"]
+        assert counters["sayGoodbye"]["succeeded"] == 1
+        assert counters["sayHello"]["succeeded"] >= 1
+        assert counters["sayHello"]["dead"] == counters["sayGoodbye"]["dead"] == 0

@@ -1,6 +1,7 @@
-"""The tasks in tasks/, each through a real node, with real files and real connections.
+"""Run the example tasks in tasks/ on a real node, with real files and real connections.
 
-Other tests have folders named `tasks` of their own, so this one is imported within the tests, and forgotten after each.
+Other tests create their cache packages named `tasks`. This one is therefore imported inside each test, and removed from
+`sys.modules` afterwards.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from zhero.tasks.loader import load
 
 ROOT = Path(__file__).parents[2]
 TASKS = ROOT / "tasks"
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 MB = 1_000_000
 
-FORM = {
+EXPECTED_TASKS = {
     "sayHello": ("any", 1_000),
     "sayGoodbye": ("any", 0),
     "sayHi": ("any", 0),
@@ -32,38 +33,38 @@ FORM = {
     "cleanOldCacheObjects": ("all", 10_000),
     "pingSocketClients": ("all", 60_000),
 }
-"""Task -> its scope and its frequency, ms."""
+"""The scope of each task, and its frequency in milliseconds."""
 
 
 @pytest.fixture(autouse=True)
-def imports_undone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Within a test `tasks` and `examples` are those of this project, each time anew."""
+def isolate_imports(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make each test import this repository's `tasks` and `examples` packages afresh."""
 
-    def forget() -> None:
+    def unload_modules() -> None:
         for name in [name for name in sys.modules if name.partition(".")[0] in ("tasks", "examples")]:
             del sys.modules[name]
 
     monkeypatch.syspath_prepend(str(ROOT))
-    forget()
+    unload_modules()
     yield
-    forget()
+    unload_modules()
 
 
 @asynccontextmanager
-async def shipped() -> AsyncGenerator[zhero.Node]:
-    """A node with the whole folder."""
+async def example_node() -> AsyncGenerator[zhero.Node]:
+    """Run a node that has all the example tasks."""
     async with zhero.Node(TASKS, name="one", bind="tcp://127.0.0.1:0", drain_timeout=5) as node:
         yield node
 
 
-async def round_of(node: zhero.Node, name: str) -> Any:
-    """What the next round of a periodic task results in, without waiting a whole period for it."""
+async def run_periodic_now(node: zhero.Node, name: str) -> Any:
+    """Run a periodic task without waiting for its interval, and return the result."""
     assert await node.stop_task(name)
-    return await (await node.enqueue(name, run_in=0.01)).result(PATIENCE_S)
+    return await (await node.enqueue(name, run_in=0.01)).result(TIMEOUT_S)
 
 
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+async def wait_until(condition: Callable[[], Any]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.005)
 
@@ -71,14 +72,14 @@ async def until(condition: Callable[[], Any]) -> None:
 # --- the folder ---------------------------------------------------------------------------------------------------
 
 
-def test_the_folder_loads_without_complaint_and_has_exactly_these(caplog: pytest.LogCaptureFixture) -> None:
-    found = load(TASKS)
-    assert {task.name: (task.scope, task.spec.frequency_ms) for task in found} == FORM
-    assert [task.name for task in found if not task.description] == []
+def test_folder_loads_the_expected_tasks_without_warnings(caplog: pytest.LogCaptureFixture) -> None:
+    loaded = load(TASKS)
+    assert {task.name: (task.scope, task.spec.frequency_ms) for task in loaded} == EXPECTED_TASKS
+    assert [task.name for task in loaded if not task.description] == []
     assert caplog.records == []
 
 
-def test_running_all_of_them_with_their_defaults_changes_no_file(
+def test_default_arguments_leave_the_working_directory_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -86,12 +87,12 @@ def test_running_all_of_them_with_their_defaults_changes_no_file(
         file.truncate(20 * MB)
 
     async def main() -> None:
-        async with shipped() as node:
-            for name, (_, frequency_ms) in FORM.items():
+        async with example_node() as node:
+            for name, (_, frequency_ms) in EXPECTED_TASKS.items():
                 if frequency_ms:
-                    await round_of(node, name)
+                    await run_periodic_now(node, name)
                 else:
-                    await (await node.enqueue(name)).result(PATIENCE_S)
+                    await (await node.enqueue(name)).result(TIMEOUT_S)
             assert await node.failed_jobs() == {}
 
     asyncio.run(main())
@@ -102,25 +103,25 @@ def test_running_all_of_them_with_their_defaults_changes_no_file(
 # --- greetings ----------------------------------------------------------------------------------------------------
 
 
-def test_hello_and_goodbye_are_said_in_colour(caplog: pytest.LogCaptureFixture) -> None:
+def test_greetings_are_logged_in_colour(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "zhero")
 
     async def main() -> None:
-        async with shipped() as node:
-            assert await round_of(node, "sayHello") is None
-            assert await (await node.enqueue("sayGoodbye")).result(PATIENCE_S) is None
+        async with example_node() as node:
+            assert await run_periodic_now(node, "sayHello") is None
+            assert await (await node.enqueue("sayGoodbye")).result(TIMEOUT_S) is None
 
     asyncio.run(main())
-    said = [(record.getMessage(), record.__dict__.get("colour")) for record in caplog.records]
-    assert ("----- Hi There! ----", "green") in said
-    assert ("----- Goodbye! ----", "blue") in said
+    logged = [(record.getMessage(), record.__dict__.get("colour")) for record in caplog.records]
+    assert ("----- Hi There! ----", "green") in logged
+    assert ("----- Goodbye! ----", "blue") in logged
 
 
-def test_hi_is_said_to_somebody_and_returned() -> None:
+def test_say_hi_returns_the_greeting() -> None:
     async def main() -> None:
-        async with shipped() as node:
-            assert await (await node.enqueue("sayHi", {"to": "Ann"})).result(PATIENCE_S) == "Hi, Ann!"
-            assert await (await node.enqueue("sayHi")).result(PATIENCE_S) == "Hi, there!"
+        async with example_node() as node:
+            assert await (await node.enqueue("sayHi", {"to": "Ann"})).result(TIMEOUT_S) == "Hi, Ann!"
+            assert await (await node.enqueue("sayHi")).result(TIMEOUT_S) == "Hi, there!"
 
     asyncio.run(main())
 
@@ -130,7 +131,7 @@ def test_hi_is_said_to_somebody_and_returned() -> None:
 
 @pytest.fixture
 def logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder `log` of the working directory, with files below and above ten megabytes."""
+    """Create the folder `log` in the working directory, with files below and above the size limit."""
     monkeypatch.chdir(tmp_path)
     folder = tmp_path / "log"
     (folder / "inner.log").mkdir(parents=True)
@@ -142,12 +143,12 @@ def logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_log_files_above_the_limit_are_deleted_and_nothing_else(logs: Path) -> None:
+def test_only_oversized_log_files_are_deleted(logs: Path) -> None:
     async def main() -> None:
-        async with shipped() as node:
-            outcomes = await round_of(node, "cleanLogFiles")
+        async with example_node() as node:
+            outcomes = await run_periodic_now(node, "cleanLogFiles")
             assert outcomes.results() == {"one": 1}
-            assert (await round_of(node, "cleanLogFiles")).results() == {"one": 0}
+            assert (await run_periodic_now(node, "cleanLogFiles")).results() == {"one": 0}
 
     asyncio.run(main())
     left = sorted(path.name for path in logs.iterdir())
@@ -155,7 +156,7 @@ def test_log_files_above_the_limit_are_deleted_and_nothing_else(logs: Path) -> N
     assert (logs / "inner.log" / "x.log").exists()
 
 
-def test_an_application_cleans_its_own_folder_with_its_own_limit(logs: Path) -> None:
+def test_subclass_overrides_log_folder_and_size_limit(logs: Path) -> None:
     from tasks.clean_log_files import CleanLogFiles
 
     class CleanOurLogs(CleanLogFiles):
@@ -170,11 +171,11 @@ def test_an_application_cleans_its_own_folder_with_its_own_limit(logs: Path) -> 
     async def main() -> None:
         async with zhero.Node([clean], name="one", drain_timeout=5) as node:
             job = await node.enqueue(clean)
-            assert (await job.result(PATIENCE_S)).results() == {"one": 1}
+            assert (await job.result(TIMEOUT_S)).results() == {"one": 1}
             assert list((logs / "inner.log").iterdir()) == []
             assert (logs / "big.log").exists()
             job = await node.enqueue(clean, {"folder": str(logs), "max_bytes": 5})
-            assert (await job.result(PATIENCE_S)).results() == {"one": 2}
+            assert (await job.result(TIMEOUT_S)).results() == {"one": 2}
 
     asyncio.run(main())
     assert sorted(path.name for path in logs.glob("*.log")) == ["inner.log", "link.log", "small.log"]
@@ -183,16 +184,16 @@ def test_an_application_cleans_its_own_folder_with_its_own_limit(logs: Path) -> 
 # --- cache --------------------------------------------------------------------------------------------------------
 
 
-def test_expired_objects_leave_the_cache_and_others_stay() -> None:
+def test_cleanup_removes_only_expired_cache_entries() -> None:
     from tasks.clean_old_cache_objects import cache
 
     async def main() -> None:
-        async with shipped() as node:
+        async with example_node() as node:
             cache.put("stale", object(), ttl_s=0)
             cache.put("renewed", 1, ttl_s=0)
             cache.put("renewed", 2, ttl_s=3600)
             assert len(cache) == 2
-            assert (await round_of(node, "cleanOldCacheObjects")).results() == {"one": 1}
+            assert (await run_periodic_now(node, "cleanOldCacheObjects")).results() == {"one": 1}
             assert len(cache) == 1
             assert cache.get("renewed") == 2
             assert cache.get("stale") is None
@@ -201,46 +202,46 @@ def test_expired_objects_leave_the_cache_and_others_stay() -> None:
     assert cache.remove_expired() == 0
 
 
-def test_an_expired_object_is_never_handed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_never_returns_an_expired_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     from tasks.clean_old_cache_objects import Cache
 
     now_s = 100.0
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
-    own = Cache()
-    own.put("key", "value", ttl_s=5)
+    cache = Cache()
+    cache.put("key", "value", ttl_s=5)
     now_s = 104.9
-    assert own.get("key") == "value"
+    assert cache.get("key") == "value"
     now_s = 105.0
-    assert own.get("key") is None
-    assert own.remove_expired() == 1
-    assert len(own) == 0
+    assert cache.get("key") is None
+    assert cache.remove_expired() == 1
+    assert len(cache) == 0
 
 
 # --- connected clients --------------------------------------------------------------------------------------------
 
 
-class Connected:
-    """A TCP client of a test. `alive`: whether it answers pings. `gone`: the server has ended the connection."""
+class ChatClient:
+    """A TCP client for the chat server, which answers pings only if `alive` is true."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, alive: bool) -> None:
         self.writer = writer
-        self.heard: list[bytes] = []
-        self.gone = asyncio.Event()
+        self.received: list[bytes] = []
+        self.disconnected = asyncio.Event()
         self._reader = reader
         self._alive = alive
 
     async def listen(self) -> None:
         async for line in self._reader:
-            self.heard.append(line)
+            self.received.append(line)
             if line == b"ping\n" and self._alive:
                 self.writer.write(b"pong\n")
-        self.gone.set()
+        self.disconnected.set()
         self.writer.close()
 
 
 @asynccontextmanager
-async def chat_server() -> AsyncGenerator[Callable[..., Awaitable[Connected]]]:
-    """A server, and what connects a client to it; all connections are ended in the end."""
+async def chat_server() -> AsyncGenerator[Callable[..., Awaitable[ChatClient]]]:
+    """Start the chat server and yield a function that connects a client. Close all connections on exit."""
     from examples.chat_server import chat
     from tasks.ping_socket_clients import clients
 
@@ -248,53 +249,53 @@ async def chat_server() -> AsyncGenerator[Callable[..., Awaitable[Connected]]]:
     port = server.sockets[0].getsockname()[1]
     async with server, asyncio.TaskGroup() as group:
 
-        async def connect(*, alive: bool) -> Connected:
+        async def connect(*, alive: bool) -> ChatClient:
             before = len(clients)
-            one = Connected(*await asyncio.open_connection("127.0.0.1", port), alive=alive)
-            group.create_task(one.listen())
-            await until(lambda: len(clients) == before + 1)
-            return one
+            client = ChatClient(*await asyncio.open_connection("127.0.0.1", port), alive=alive)
+            group.create_task(client.listen())
+            await wait_until(lambda: len(clients) == before + 1)
+            return client
 
         yield connect
         for client in clients:
             client.writer.close()
-        await until(lambda: not clients)
+        await wait_until(lambda: not clients)
 
 
-def test_a_ping_round_keeps_clients_that_answer_and_drops_dead_ones() -> None:
+def test_ping_drops_only_unresponsive_clients() -> None:
     from tasks.ping_socket_clients import clients, ping_socket_clients
 
-    # The same function without a period, so that it can be given other params.
+    # Wrap the same function in a task without a schedule, so that the test can pass arguments.
     ping_now = zhero.task(name="pingNow", scope="all")(ping_socket_clients.__wrapped__)
 
     async def main() -> None:
-        async with chat_server() as connect, shipped() as node:
-            assert (await round_of(node, "pingSocketClients")).results() == {"one": {"alive": 0, "dropped": 0}}
+        async with chat_server() as connect, example_node() as node:
+            assert (await run_periodic_now(node, "pingSocketClients")).results() == {"one": {"alive": 0, "dropped": 0}}
             ann = await connect(alive=True)
-            assert (await round_of(node, "pingSocketClients")).results() == {"one": {"alive": 1, "dropped": 0}}
+            assert (await run_periodic_now(node, "pingSocketClients")).results() == {"one": {"alive": 1, "dropped": 0}}
 
             bob = await connect(alive=False)
             node.set_tasks([ping_now])
             job = await node.enqueue(ping_now, {"timeout_s": 1.0})
-            assert (await job.result(PATIENCE_S)).results() == {"one": {"alive": 1, "dropped": 1}}
-            await asyncio.wait_for(bob.gone.wait(), PATIENCE_S)
-            assert (ann.heard, bob.heard) == ([b"ping\n"] * 2, [b"ping\n"])
-            assert not ann.gone.is_set()
+            assert (await job.result(TIMEOUT_S)).results() == {"one": {"alive": 1, "dropped": 1}}
+            await asyncio.wait_for(bob.disconnected.wait(), TIMEOUT_S)
+            assert (ann.received, bob.received) == ([b"ping\n"] * 2, [b"ping\n"])
+            assert not ann.disconnected.is_set()
             assert len(clients) == 1
 
     asyncio.run(main())
 
 
-def test_lines_of_a_chat_go_to_the_others_and_who_leaves_is_no_client_any_more() -> None:
+def test_chat_server_forwards_lines_and_forgets_disconnected_clients() -> None:
     from tasks.ping_socket_clients import clients
 
     async def main() -> None:
         async with chat_server() as connect:
             ann, bob = await connect(alive=True), await connect(alive=True)
             ann.writer.write(b"hello\n")
-            await until(lambda: bob.heard == [b"hello\n"])
-            assert ann.heard == []
+            await wait_until(lambda: bob.received == [b"hello\n"])
+            assert ann.received == []
             ann.writer.close()
-            await until(lambda: len(clients) == 1)
+            await wait_until(lambda: len(clients) == 1)
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""Each program in examples/ runs, ends by itself, and prints what it is there to show."""
+"""Run each program in examples/, and check that it exits by itself with the expected output."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
-PATIENCE_S = 60.0
-ENDING_S = 5.0
-"""What helps a server's workers to start and end may outlive them for a moment."""
+TIMEOUT_S = 60.0
+EXIT_GRACE_S = 5.0
+"""How long the helper processes of a web server may keep running after the example has exited."""
 
-SHOWN = {
+EXPECTED_OUTPUT = {
     "hello": [
         "result: hello Ann",
         "inline, no queue: good morning Bob",
@@ -25,35 +25,35 @@ SHOWN = {
     ],
     "delayed": ["cancelled: True", "run_in: not early", "run_at: not early", "at once: not early", "delayed: 0"],
     "periodic": [
-        "refused: task tick runs by itself, and its next round is queued already",
-        "round 1: not early",
-        "round 2: not early",
-        "round 3: not early",
+        "rejected: task tick runs by itself, and its next round is queued already",
+        "run 1: not early",
+        "run 2: not early",
+        "run 3: not early",
         "stopped: True",
         "schedule: tick stopped",
     ],
-    "time_of_day": [
-        "refused: task digest: cron='0 9 * * sat-sun': Bad day-of-week",
+    "cron": [
+        "rejected: task digest: cron='0 9 * * sat-sun': Bad day-of-week",
         "night: for 2026-03-28, planned at 02:30 +0100",
         "night: for 2026-03-29, planned at 03:00 +0200",
         "night: for 2026-03-30, planned at 02:30 +0200",
         "monday: planned at 09:00 +0200",
     ],
-    "on_all_nodes": [
-        "all did it: True",
+    "broadcast": [
+        "succeeded everywhere: True",
         "web-1: done in this process",
         "web-2: done in another process",
         "web-3: done in another process",
         "debug: True",
-        "all did it: False",
-        "enough on: ['web-2', 'web-3']",
+        "succeeded everywhere: False",
+        "enough space on: ['web-2', 'web-3']",
         "web-1: check_disk failed: OSError: less than 1000000000 bytes are free",
     ],
     "three_nodes_and_a_kill": [
         "accepted: 60 jobs by web-1",
         "killed: web-1",
-        "ended: 60 of 60",
-        "started again: ",
+        "finished: 60 of 60",
+        "restarted: ",
         "owner: one of the survivors",
     ],
     "survives_a_crash": [
@@ -61,7 +61,7 @@ SHOWN = {
         "results: ['0.jpg', '1.jpg', '2.jpg', '3.jpg', '4.jpg', '5.jpg', '6.jpg', '7.jpg']",
     ],
     "retries": [
-        "call_shop: reached at try 3",
+        "call_shop: succeeded on try 3",
         "failed: buy failed: LookupError: out of stock",
         "discarded: buy was discarded by its task: Discard: not for sale",
         "dead letter: lamp - LookupError: out of stock",
@@ -69,8 +69,8 @@ SHOWN = {
         "retried: bought a lamp",
     ],
     "workflow": [
-        "clean up: not all read, so the pages stay",
-        "failed: page 3 can't be read",
+        "clean up: keeping the pages for a retry",
+        "failed: page 3 is unreadable",
         "sent: False",
         "retried: 3 pages sent to ann@example.com",
         "Invoice 17 2 chairs 80",
@@ -80,15 +80,15 @@ SHOWN = {
     "processes": [
         "primes: 1229 counted in a child process",
         "primes: 2262 counted in a child process",
-        "JobTimedOut: think_for_ever ran longer than its timeout",
+        "JobTimedOut: loop_forever ran longer than its timeout",
         "JobCrashed: crash ended with the child process that ran it",
-        "and the node goes on: 25",
+        "the node still works: 25",
     ],
     "sync_program": [
         "accepted",
         "cat.png at 200, resized in another thread",
         "cat.png at 800, resized in another thread",
-        "jobs that will not run: 0",
+        "lost jobs: 0",
     ],
     "plain_threads": [
         "POST: 202",
@@ -96,21 +96,21 @@ SHOWN = {
         "GET: 200",
         "a chair, packed in another thread",
         "a lamp, packed in another thread",
-        "jobs that will not run: 0",
+        "lost jobs: 0",
     ],
     "web_app": [
         "members: 3",
         "POST: 202",
         "thumbnails: 30 made by ",
-        "GET of no job: 404",
+        "GET unknown job: 404",
         "sweeps: 5 or more, each in one worker only: True",
-        "server ended with 0",
+        "server exited with 0",
     ],
     "inside_a_web_app": [
         "POST /reports: 202",
-        "GET at once: 202",
+        "GET immediately: 202",
         "GET later: 200 {'result': 'all is well with sales'}",
-        "GET of no job: 404",
+        "GET unknown job: 404",
     ],
     "client": [
         "100 degrees: 212.0",
@@ -118,43 +118,46 @@ SHOWN = {
         "delayed: 1",
         "cancelled: True",
         "members: ['worker-1']",
-        "node ended with 0",
+        "node exited with 0",
     ],
     "limits": [f"{customer} {number}: after " for number in range(4) for customer in ("ann", "bob", "cleo")],
-    "origin_style": [
+    "dict_tasks": [
         "enqueued: sent to ann",
-        "here and now: sent to ann",
+        "run directly: sent to ann",
         "cancelled: True",
-        "refused: no member has a task named 'sendFax'",
+        "rejected: no member has a task named 'sendFax'",
         "action: 4",
         "failed: runAction failed: TaskNotFound: no action named 'nothing' on this node",
     ],
-    "chat_server": ["connected: 2", "ping round: {'alive': 1, 'dropped': 1}", "connected: 1"],
+    "chat_server": ["connected: 2", "ping result: {'alive': 1, 'dropped': 1}", "connected: 1"],
 }
-"""Example -> how lines of its output begin."""
+"""For each example, the prefixes of lines that it must print."""
 
-LOGGED = {
+EXPECTED_LOG = {
     "hello": ["! failed divide "],
-    "on_all_nodes": ["! failed check_disk "],
+    "broadcast": ["! failed check_disk "],
     "retries": ["! retry of call_shop ", "! failed buy ", "! discarded buy "],
     "workflow": ["! failed read_page ", "! failed runFlow "],
-    "processes": ["! crashed crash ", "! timed_out think_for_ever "],
-    "origin_style": ["! failed runAction "],
+    "processes": ["! crashed crash ", "! timed_out loop_forever "],
+    "dict_tasks": ["! failed runAction "],
 }
-"""Example -> how the log lines of what goes wrong in it on purpose begin. The others log nothing."""
+"""For each example with deliberate failures, the prefixes of its warnings. All other examples must log nothing."""
 
-NEEDS = {"web_app": ("starlette", "uvicorn")}
-"""Those that use what zhero itself does not; without it they are not run."""
+REQUIRED_PACKAGES = {"web_app": ("starlette", "uvicorn")}
+"""Optional packages that an example needs. The example is skipped if they are not installed."""
 
-AS_MODULES = {"chat_server"}
-"""Those that use what lies beside their folder."""
+RUN_AS_MODULE = {"chat_server"}
+"""Examples that import from `tasks/`, and must therefore run with `python -m`."""
 
 
 def run(name: str) -> tuple[int, str, str]:
-    """Exit code, stdout and stderr, which names what the program has left running; that is ended."""
-    place = ["-m", f"examples.{name}"] if name in AS_MODULES else [str(EXAMPLES / f"{name}.py")]
+    """Run an example, and return its exit code, stdout and stderr.
+
+    If the example leaves a process running, kill it and append a note to stderr.
+    """
+    target = ["-m", f"examples.{name}"] if name in RUN_AS_MODULE else [str(EXAMPLES / f"{name}.py")]
     process = subprocess.Popen(
-        [sys.executable, "-W", "error", *place],
+        [sys.executable, "-W", "error", *target],
         cwd=ROOT,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -164,26 +167,26 @@ def run(name: str) -> tuple[int, str, str]:
     )
     with process:
         try:
-            out, err = process.communicate(timeout=PATIENCE_S)
+            out, err = process.communicate(timeout=TIMEOUT_S)
         finally:
-            left = end_group(process.pid)
-    return process.returncode, out, err + ("a process is left running" if left else "")
+            has_leftovers = kill_group(process.pid)
+    return process.returncode, out, err + ("a process is left running" if has_leftovers else "")
 
 
-def end_group(group: int) -> bool:
-    """End the processes of a group that do not end by themselves now that its first has; False: there are none."""
-    until = time.monotonic() + ENDING_S
-    while (left := runs(group)) and time.monotonic() < until:
+def kill_group(group: int) -> bool:
+    """Wait for a process group to exit, then kill what remains. Return whether any process had to be killed."""
+    deadline_s = time.monotonic() + EXIT_GRACE_S
+    while (has_leftovers := is_running(group)) and time.monotonic() < deadline_s:
         time.sleep(0.05)
     try:
         os.killpg(group, signal.SIGKILL)
     except ProcessLookupError:
         pass
-    return left
+    return has_leftovers
 
 
-def runs(group: int) -> bool:
-    """Whether a process of the group runs. One that has ended, and that nobody waits for any more, does not."""
+def is_running(group: int) -> bool:
+    """Return whether the group has a running process, not counting zombies."""
     try:
         os.killpg(group, 0)
     except ProcessLookupError:
@@ -193,25 +196,25 @@ def runs(group: int) -> bool:
     return any(pgid == str(group) and not stat.startswith("Z") for pgid, stat in rows)
 
 
-@pytest.mark.parametrize("name", SHOWN)
-def test_the_example_shows_what_it_is_there_for(name: str) -> None:
-    for module in NEEDS.get(name, ()):
+@pytest.mark.parametrize("name", EXPECTED_OUTPUT)
+def test_example_prints_the_expected_output(name: str) -> None:
+    for module in REQUIRED_PACKAGES.get(name, ()):
         pytest.importorskip(module)
     code, out, err = run(name)
     assert code == 0, err
     logged = [line for line in err.splitlines() if line.startswith("! ")]
-    begins = LOGGED.get(name, [])
-    assert all(any(line.startswith(begin) for line in logged) for begin in begins), err
-    assert all(line.startswith(tuple(begins)) for line in logged), err
-    assert begins or err == "", err
+    prefixes = EXPECTED_LOG.get(name, [])
+    assert all(any(line.startswith(prefix) for line in logged) for prefix in prefixes), err
+    assert all(line.startswith(tuple(prefixes)) for line in logged), err
+    assert prefixes or err == "", err
     assert "a process is left running" not in err
     lines = out.splitlines()
-    missing = [begin for begin in SHOWN[name] if not any(line.startswith(begin) for line in lines)]
+    missing = [prefix for prefix in EXPECTED_OUTPUT[name] if not any(line.startswith(prefix) for line in lines)]
     assert missing == [], out
 
 
-def test_every_example_is_run_and_listed() -> None:
+def test_every_example_is_tested_and_listed() -> None:
     programs = {file.stem for file in EXAMPLES.glob("*.py")}
-    assert programs == set(SHOWN)
+    assert programs == set(EXPECTED_OUTPUT)
     readme = (EXAMPLES / "README.md").read_text()
     assert [name for name in programs if f"| `{name}.py` |" not in readme] == []

@@ -1,11 +1,11 @@
 """Django under gunicorn: every order gets a receipt, even if the worker that took the order is killed.
 
-In the folder above this one:
+Run these commands in `examples/django_shop`:
 
     gunicorn --workers 3 shop.wsgi
     curl localhost:8000/orders --json '{"number": 17, "items": [{"name": "lamp", "cents": 1999}]}'
-    kill -9 WORKER                      # as the answer says; another worker sends the receipt
-    curl localhost:8000/receipts/ID     # any worker knows it
+    kill -9 WORKER                      # use the process id from the response; another worker takes over
+    curl localhost:8000/receipts/ID     # any worker can return the result
 
-The setup is `TASKS` in `settings.py` and the last line of `wsgi.py`.
+zhero is configured by `TASKS` in `settings.py` and by the last line of `wsgi.py`.
 """

@@ -1,4 +1,4 @@
-"""As little as Django needs."""
+"""Minimal Django settings, with zhero as the task backend."""
 
 SECRET_KEY = "an example has no secrets"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]

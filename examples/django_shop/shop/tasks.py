@@ -13,6 +13,6 @@ except ImportError:  # Django 5.2 with django-tasks
 
 @task(takes_context=True)
 def send_receipt(context: TaskContext, order: dict[str, Any]) -> dict[str, int]:
-    time.sleep(1)  # stands in for sending mail
+    time.sleep(1)  # simulates sending an email
     cents = sum(item["cents"] for item in order["items"])
     return {"order": order["number"], "cents": cents, "attempt": context.attempt}
