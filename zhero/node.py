@@ -408,7 +408,7 @@ class Node(Hub):
     async def _leave_to_child(self) -> None:
         """Stop the node if this process becomes a file watcher whose child serves, as with `app.run(debug=True)`."""
         if await until_reloader():
-            self._log.info("· stopping, because this process is now only a reloader for its child node=%s", self.name)
+            self._log.info("· node stopping node=%s: this process is now a reloader, and its child serves", self.name)
             self._life.stop_within(self.settings.drain_timeout)
 
     def _clock(self) -> Clock:

@@ -277,7 +277,7 @@ class Planning(Channel):
         ran = not (last and await self._is_live(last))
         if not ran:
             LOG.warning(
-                "! scheduled run skipped, the previous job has not finished id=%r previous=%r",
+                "! scheduled run skipped id=%r previous=%r: the previous job has not finished",
                 order.job_id(instant_ms),
                 last,
             )

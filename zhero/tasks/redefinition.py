@@ -36,7 +36,7 @@ def replace_older(new: Task, function: Callable[..., Any]) -> None:
         old = tasks.get(new.name)
         if old is not None and _is_again(function, getattr(old, "__wrapped__", None)):
             node.set_tasks([new if it is old else it for it in tasks.values()])  # type: ignore[attr-defined]
-            _log.info("task redefined, its next job runs the new code task=%s", new.name)
+            _log.info("task redefined task=%s: its next job runs the new code", new.name)
 
 
 def _is_again(new: object, old: object) -> bool:
