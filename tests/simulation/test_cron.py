@@ -27,8 +27,8 @@ def test_instants_are_missed_and_made_up_for() -> None:
     seen: Counter[str] = Counter()
     for seed in SEEDS:
         seen.update(lived(seed).seen)
-    assert seen["instant"] > 500
-    assert seen["instant left out"] > 0
+    assert seen["cron occurrence"] > 500
+    assert seen["cron time skipped"] > 0
 
 
 def test_the_command_line_has_such_worlds_too(capsys: pytest.CaptureFixture[str]) -> None:

@@ -37,7 +37,7 @@ def test_everything_that_matters_happens_in_some_seed() -> None:
     summary = Summary()
     for seed in (*SEEDS, *FIXED):
         summary.add(lived(seed))
-    rare = {"one that never comes back", "one that stays away", "left alone, and came back"}
+    rare = {"node never restarted", "node stayed down", "only node left and restarted"}
     assert [what for what in OF_DISKS if not summary.seen[what] and what not in rare] == []
 
 

@@ -17,8 +17,8 @@ def test_limits_hold_under_faults() -> None:
         lived = live(seed, more=("limits",))
         assert not lived.story, lived.failure()
         seen.update(lived.seen)
-    assert seen["limit: all places taken"]
-    assert seen["limit: start paced"]
+    assert seen["limit: all permits taken"]
+    assert seen["limit: rate-limited start"]
 
 
 def test_the_command_runs_such_worlds() -> None:

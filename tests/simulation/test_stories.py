@@ -91,7 +91,7 @@ def test_a_task_that_is_stopped_and_started_again_while_it_runs_goes_on_after_th
     assert ask(world, StartTask("every")) == Did(True)
     wait(world, 3000)
     assert world.seen["task stopped while it ran"] == 1
-    assert world.seen["round"] == 3
+    assert world.seen["occurrence"] == 3
     world.settle()
 
 
@@ -154,5 +154,5 @@ def test_an_executor_that_reports_one_end_three_times_ends_one_job() -> None:
     assert report.verdict is Verdict.DONE
     world.node.executor.repeat(report, report)
     wait(world, 100)
-    assert world.seen["late verdict ignored"] == 2
+    assert world.seen["late report ignored"] == 2
     world.settle()

@@ -1,4 +1,4 @@
-"""`python -m zhero.sim`: run seeded worlds, replay one, or go on for a while."""
+"""The simulator's command line, `python -m zhero.sim`: run many seeds, replay one seed, or run a soak test."""
 
 from __future__ import annotations
 
@@ -22,45 +22,49 @@ TELL_EVERY_S = 60.0
 _SEED_MAX = 10**9
 
 EPILOG = """examples:
-  python -m zhero.sim --seeds 200             200 worlds on all cores, one summary
-  python -m zhero.sim --seed 17               one world: what was drawn, and how it went
-  python -m zhero.sim --seed 17 --trace       the same with every step
-  python -m zhero.sim --failed                all worlds that have ever broken a promise
-  python -m zhero.sim --soak --minutes 30     new worlds for half an hour, one line per round
+  python -m zhero.sim --seeds 200             run 200 seeds on all cores and print a summary
+  python -m zhero.sim --seed 17               run one seed and print its settings and result
+  python -m zhero.sim --seed 17 --trace       also print every step
+  python -m zhero.sim --failed                run every seed that has failed in the past
+  python -m zhero.sim --soak --minutes 30     run new seeds for half an hour, one line per batch
 """
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Returns: 0 if every promise was kept, else 1."""
+    """Run the command. Return 0 if all invariants held, 1 on a failure and 130 after Ctrl-C."""
     parser = argparse.ArgumentParser(
         prog="python -m zhero.sim",
-        description="Run the engine in seeded worlds under faults, in virtual time, and check every promise.",
+        description="Run the engine in seeded simulations with injected faults, and check its invariants.",
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--seed", type=int, metavar="N", help="replay the world of this seed")
-    what.add_argument("--seeds", type=int, metavar="N", help="run so many seeds")
-    what.add_argument("--failed", action="store_true", help="run every seed that has ever broken a promise")
-    what.add_argument("--soak", action="store_true", help="run new seeds until --minutes are over")
+    what.add_argument("--seed", type=int, metavar="N", help="replay the simulation with this seed")
+    what.add_argument("--seeds", type=int, metavar="N", help="run N consecutive seeds")
+    what.add_argument("--failed", action="store_true", help="run every seed that has failed in the past")
+    what.add_argument("--soak", action="store_true", help="run new seeds until --minutes have passed")
     parser.add_argument("--trace", action="store_true", help="with --seed: print every step")
-    parser.add_argument("--from", type=int, dest="first", metavar="K", help="the first seed (0; with --soak, any)")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="P", help="processes (all cores)")
-    parser.add_argument("--minutes", type=float, default=10, metavar="M", help="with --soak (10)")
     parser.add_argument(
-        "--disks", choices=("some", "all", "none"), default="some", help="worlds that have disks: as drawn (some), ..."
+        "--from", type=int, dest="first", metavar="K", help="first seed (default: 0; random with --soak)"
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, metavar="P", help="number of processes (default: one per core)"
+    )
+    parser.add_argument("--minutes", type=float, default=10, metavar="M", help="duration of --soak (default: 10)")
+    parser.add_argument(
+        "--disks", choices=("some", "all", "none"), default="some", help="which simulations have disks (default: some)"
     )
     helps: dict[More, str] = {
-        "cron": "worlds whose tasks run by the calendar, too",
-        "limits": "worlds whose tasks have limits, too",
-        "flows": "worlds whose callers enqueue flows, too",
+        "cron": "add tasks with cron schedules",
+        "limits": "add tasks with concurrency limits and rate limits",
+        "flows": "let callers also enqueue workflows",
     }
     for one, text in helps.items():
         parser.add_argument(f"--{one}", action="append_const", dest="more", const=one, help=text)
     options = parser.parse_args(arguments)
     more: tuple[More, ...] = tuple(options.more or ())
     if options.jobs < 1 or (options.seeds is not None and options.seeds < 1):
-        parser.error("--seeds and --jobs are at least 1")
+        parser.error("--seeds and --jobs must be at least 1")
     try:
         if options.seed is not None:
             return replay(options.seed, options.disks, more, trace=options.trace)
@@ -75,7 +79,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def replay(seed: int, disks: Draw, more: tuple[More, ...], *, trace: bool) -> int:
-    """Run one world and tell of it; the same text each time."""
+    """Run one seed and print its settings and result. The output is identical on every run."""
     world = World(seed, disks=disks, more=more)
     for drawn in (world.options, world.scene):
         for one in fields(drawn):
@@ -91,29 +95,29 @@ def replay(seed: int, disks: Draw, more: tuple[More, ...], *, trace: bool) -> in
             print("\n".join(step.lines()))
     about = f"{world.now_us / 1_000_000:.3f} s virtual, {len(world.story)} steps, {world.jobs_count} jobs"
     if broken is None:
-        print(f"seed {seed}: every promise was kept; {about}")
+        print(f"seed {seed}: all invariants held; {about}")
         return 0
-    print(f"seed {seed}: a promise was broken; {about}")
+    print(f"seed {seed}: an invariant was violated; {about}")
     print(broken)
     return 1
 
 
 def run(count: int, first: int, processes: int, disks: Draw, more: tuple[More, ...]) -> int:
-    """Run `count` seeds, and print what broke and the summary."""
+    """Run `count` consecutive seeds, print the failures and a summary, and return the exit code."""
     summary = sum_up(live_all(range(first, first + count), processes, disks, more))
     print("\n".join(summary.lines()))
     return 0 if summary.is_good else 1
 
 
 def run_failed(processes: int) -> int:
-    """The same with all of `FAILED`, whatever happens in them."""
+    """Run every seed in `FAILED_SEEDS` and return the exit code. Coverage is not checked."""
     summary = sum_up(chain.from_iterable(live_all(seeds, processes, disks) for disks, seeds in FAILED.items()))
-    print(f"failed once: {summary.line()}")
+    print(f"previously failed: {summary.line()}")
     return 1 if summary.broken else 0
 
 
 def sum_up(lives: Iterable[Lived]) -> Summary:
-    """Print what breaks at once, and now and then how far it is."""
+    """Collect results into a summary. Print each failure immediately, and a progress line periodically."""
     summary, told_s = Summary(), time.monotonic()
     for lived in lives:
         summary.add(lived)
@@ -126,7 +130,7 @@ def sum_up(lives: Iterable[Lived]) -> Summary:
 
 
 def soak(minutes: float, first: int, processes: int, disks: Draw, more: tuple[More, ...]) -> int:
-    """Run round after round of new seeds; stop at the first broken promise."""
+    """Run batches of new seeds until a batch fails or the time is up. Return the exit code."""
     ends_s = time.monotonic() + minutes * 60
     while True:
         summary = Summary()

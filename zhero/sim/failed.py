@@ -1,6 +1,7 @@
-"""Seeds whose worlds have broken a promise at some time: `python -m zhero.sim --failed` runs them all again.
+"""Seeds that have violated an invariant in the past. `python -m zhero.sim --failed` runs them all again.
 
-One more goes to the end of its list. Tests take the first of each, so that they do not take longer with each failure.
+Add a new seed at the end of its list. The test suite runs only the first seeds of each list, so that it does not get
+slower with every new entry.
 """
 
 from __future__ import annotations
@@ -110,4 +111,4 @@ FAILED: dict[Draw, tuple[int, ...]] = {
         900411,
     ),
 }
-"""Which worlds have disks, as `--disks` says it -> seeds."""
+"""The seeds, keyed by the value of `--disks` with which they failed."""

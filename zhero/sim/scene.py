@@ -1,7 +1,8 @@
-"""What is drawn once per world of its cluster: how many nodes, how they find each other, and what is done to them.
+"""The scenario of a simulation: how many nodes it has, how they find each other, and which faults are injected.
 
-Each world has some kinds of faults and not others (swarm testing): where everything goes wrong at once, what takes a
-quiet minute to show never does. Some worlds have none at all, so that it is seen what happens then: nothing.
+Each scenario enables only some kinds of faults (swarm testing). If everything failed at once, the bugs that need a
+quiet minute to appear would stay hidden. Some scenarios have no faults, which verifies that a healthy cluster stays
+healthy.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from .surroundings.wires import Weather
 
 MANY_COUNT = 50
 _MANY_EVERY = 128
-"""One seed in so many has `MANY_COUNT` nodes."""
+"""One in this many seeds has `LARGE_CLUSTER_COUNT` nodes."""
 _MANY_REST = 77
 
 Seeds = Literal["all", "some", "first"]
@@ -36,36 +37,49 @@ FAULTS: dict[str, tuple[int, int]] = {
     "false hint": (2_000, 8_000),
     "twin": (15_000, 40_000),
 }
-"""Kind -> the least and the greatest mean time between two of them, in virtual ms."""
+"""For each kind of fault, the range from which the mean interval between injections is drawn, in virtual ms.
+
+A "split" is a network partition, and a "bridge" is a partition in which one node reaches both sides. A "swizzle"
+isolates several nodes one after another. A "loss" breaks connections, and a "false hint" reports a broken connection
+that is intact. A "twin" is a second process with an existing node id.
+"""
 
 FIREWALL = (3_000, 12_000)
-"""The same for one that refuses for a moment, as when its rules are loaded anew. One world in `_FIREWALL_EVERY` has it,
-drawn from a generator of its own, so that other worlds stay as they are."""
+"""The range of the mean interval for a firewall that briefly refuses connections, as when its rules are reloaded.
+
+One in `_FIREWALL_EVERY` seeds has this fault. It is drawn from a separate generator, so it does not alter other seeds.
+"""
 _FIREWALL_EVERY = 8
 
 _ALONE = ("crash", "pause", "block")
-"""What can be done to a world of one node."""
+"""The faults that apply to a single node."""
 _NO_FAULTS = ("leave", "block", "loss")
-"""What must not be taken for one: a loop is late for less than `STUCK_AFTER_MS`, a connection is made anew."""
+"""Disturbances that the cluster must not treat as faults.
+
+These are a graceful shutdown, a loop blocked for less than `STUCK_AFTER_MS`, and a reconnect.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """What is drawn once per world of its cluster.
+    """The shape of a simulated cluster and the faults to inject into it.
 
     Attributes:
-        nodes: how many there are at first; `hosts`: on how many machines.
-        profile: name of it.
-        together: they start at once.
-        seeds: whom each is told of at its start; `first_knows`: the first one too.
-        discovers: they are told again and again who is there.
-        later: more nodes that join while there is load.
-        idle: nobody asks for anything.
-        calm: nothing goes wrong: nodes come and go, loops are late, and no more.
-        drift_ppm: clocks go so much too fast or slow, at most.
-        advertised: how many of the nodes are reached through a proxy.
-        faults: kind -> mean ms between two.
-        returns: how likely a process that is gone has a successor.
+        nodes: The initial number of nodes.
+        hosts: The number of machines that the nodes run on.
+        profile: The name of the timing profile.
+        starts_together: Whether the nodes start at the same time.
+        seeds: Which other nodes each node gets as seed endpoints.
+        first_has_seeds: Whether the first node gets seed endpoints too.
+        has_discovery: Whether the nodes periodically receive the endpoints of all live nodes.
+        late_nodes: The number of additional nodes that join during the load phase.
+        idle: Whether callers send no requests.
+        calm: Whether only harmless disturbances occur, such as joins, graceful shutdowns and briefly blocked loops.
+        drift_ppm: The maximum clock drift, in parts per million.
+        advertised: The fraction of nodes that are reached through a proxy.
+        network_quality: The delay and loss rate of the network.
+        faults: The mean interval in milliseconds for each enabled kind of fault.
+        restart_probability: The probability that a process is restarted after it exits.
     """
 
     nodes: int = 1
@@ -109,7 +123,8 @@ class Scene:
             weather=weather,
             calm=calm,
             faults=_faults(rng, nodes, many=many, calm=calm) | _firewall(seed, nodes, calm=calm),
-            returns=rng.choice((0.5, 0.8, 1.0)) if nodes > 2 else 1.0,  # else nobody is left to do anything
+            # With one or two nodes, always restart them, or no node may be left to do the work.
+            returns=rng.choice((0.5, 0.8, 1.0)) if nodes > 2 else 1.0,
         )
 
 
@@ -129,7 +144,7 @@ def _firewall(seed: int, nodes: int, *, calm: bool) -> dict[str, int]:
 
 
 _OPTIONAL_EVERY = 4
-"""In one of so many worlds with disks nobody has asked for the journals."""
+"""One in this many simulations with disks has optional journals, which the user did not explicitly enable."""
 OUTAGES: dict[str, tuple[int, int]] = {
     "blackout": (4_000, 15_000),
     "power cut": (6_000, 20_000),
@@ -139,19 +154,21 @@ OUTAGES: dict[str, tuple[int, int]] = {
     "failing sync": (8_000, 25_000),
     "damage": (8_000, 25_000),
 }
-"""What happens to disks, or to all processes at once -> the least and the greatest mean time between two, in ms."""
+"""For each kind of disk fault or blackout, the range from which the mean interval is drawn, in virtual ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class Disks:
-    """What is drawn once per world of its disks; from a generator of its own, so that other worlds stay as they are.
+    """The disks of a simulation and the outages to inject.
+
+    These values are drawn from a separate generator, so they do not alter the seeds without disks.
 
     Attributes:
-        share: of the places, so many have one.
-        levels: of their journals, one is drawn for each.
-        outages: kind -> mean ms between two.
-        returns: how likely somebody starts again from a disk that lies there when all is healed.
-        wait_ms: nobody has asked for the journals, and nothing waits longer than that for one; 0: they were asked for.
+        share: The fraction of addresses that have a disk.
+        levels: The durability levels from which each journal draws its own.
+        outages: The mean interval in milliseconds for each enabled kind of outage.
+        restart_probability: The probability that a node restarts from an unused disk when all faults are healed.
+        wait_ms: How long a node waits for an optional journal. 0 means that journals are required.
     """
 
     share: float = 1.0
@@ -161,13 +178,12 @@ class Disks:
     wait_ms: int = 0
 
     def optional(self, seed: int) -> Disks:
-        """The same, or in some worlds journals that nobody has asked for."""
+        """Return this scenario unchanged or, for some seeds, a variant with optional journals."""
         rng = Random(f"journals by default of {seed}")
         if rng.randrange(_OPTIONAL_EVERY):
             return self
-        outages = {
-            kind: mean_ms for kind, mean_ms in self.outages.items() if kind != "failing sync"
-        }  # it costs no node
+        # The failure of an optional journal does not stop the node, so that outage does not apply.
+        outages = {kind: mean_ms for kind, mean_ms in self.outages.items() if kind != "failing sync"}
         return replace(self, outages=outages, wait_ms=rng.choice((60, 1_000)))
 
     @classmethod

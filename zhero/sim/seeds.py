@@ -1,8 +1,7 @@
-"""Many worlds, on all cores: each seed in one process of a pool, and one summary.
+"""Runs many seeds in a process pool and summarizes the results.
 
-A seed that breaks a promise is reported with the command that replays it and the story of what it broke. Besides, what
-only happens sometimes has to have happened in one of many seeds: a run that never had a full queue shows nothing
-about full queues, and fails too.
+A failed seed is reported with the command that replays it and the relevant part of its trace. A large run also fails if
+a situation listed in `coverage` never occurred: a run in which no queue was ever full proves nothing about full queues.
 """
 
 from __future__ import annotations
@@ -22,14 +21,22 @@ from .workload import More
 from .world import Draw, World
 
 ENOUGH_SEEDS = 60
-"""From so many seeds on, all of `SOMETIMES` has to have happened; from so many with disks on, all of `OF_DISKS`."""
+"""The number of seeds from which a run must cover all `COMMON_SITUATIONS`.
+
+A run with this many seeds that have disks must also cover all `DISK_SITUATIONS`.
+"""
 MANY_SEEDS = 400
-"""From so many on, all of `RARELY`, too."""
+"""The number of seeds from which a run must also cover all `RARE_SITUATIONS`."""
 
 
 @dataclass(slots=True)
 class Lived:
-    """What became of one seed. `story`: of the promise that it broke; empty if it broke none."""
+    """The result of running one seed.
+
+    Attributes:
+        coverage: How often each situation occurred.
+        violation: The violated invariant with its trace, or an empty string if the seed passed.
+    """
 
     seed: int
     disks: Draw = "some"
@@ -42,17 +49,18 @@ class Lived:
     jobs_count: int = 0
 
     def failure(self) -> str:
-        """What it broke, and how to see it again; empty if nothing."""
+        """Return the violation and the command that replays it, or an empty string if the seed passed."""
         if not self.story:
             return ""
         disks = "" if self.disks == "some" else f" --disks {self.disks}"
         more = "".join([f" --{one}" for one in self.more])
         replay = f"python -m zhero.sim --seed {self.seed} --trace{disks}{more}"
-        return f"seed {self.seed} broke a promise; to replay it: {replay}\n{self.story}\n"
+        return f"seed {self.seed} violated an invariant; replay with: {replay}\n{self.story}\n"
 
 
 def live(seed: int, disks: Draw = "some", more: tuple[More, ...] = ()) -> Lived:
-    """Run one world to its end. What it holds grows until then, so nothing is gained by looking for garbage in it."""
+    """Run one simulation to its end and return the result."""
+    # A simulation keeps almost every object until it ends, so garbage collection would only cost time.
     gc.disable()
     try:
         return _live(seed, disks, more=more)
@@ -69,7 +77,7 @@ def _live(seed: int, disks: Draw, more: tuple[More, ...]) -> Lived:
         world.run()
     except BrokenPromise as broken:
         lived.story = str(broken)
-    except Exception:  # of the simulator itself: told like any other failure
+    except Exception:  # a bug in the simulator itself is reported like any other failure
         lived.story = traceback.format_exc()
     lived.seen = world.seen
     lived.cpu_s = time.process_time() - began_s
@@ -82,7 +90,7 @@ def _live(seed: int, disks: Draw, more: tuple[More, ...]) -> Lived:
 def live_all(
     seeds: Iterable[int], processes: int, disks: Draw = "some", more: tuple[More, ...] = ()
 ) -> Iterator[Lived]:
-    """Run many worlds, several at a time; in the order in which they end."""
+    """Run several seeds in parallel and yield their results in the order in which they finish."""
     if processes == 1:
         yield from map(partial(live, disks=disks, more=more), seeds)
         return
@@ -92,7 +100,7 @@ def live_all(
 
 @dataclass(slots=True)
 class Summary:
-    """What many seeds have shown."""
+    """The combined results of many seeds."""
 
     seen: Counter[str] = field(default_factory=Counter[str])
     broken: list[Lived] = field(default_factory=list[Lived])
@@ -116,10 +124,10 @@ class Summary:
 
     @property
     def never(self) -> list[str]:
-        """What should have happened, and did not."""
+        """The situations that the run should have covered but did not."""
         disks_count = self.seen["world with disks"]
         asked = list[str](OF_DISKS if disks_count >= ENOUGH_SEEDS else ())
-        if disks_count < self.seeds_count:  # else none was a single node that is compared with a model
+        if disks_count < self.seeds_count:  # only simulations without disks compare a single node with the model
             asked += [*SOMETIMES, *(RARELY if self.seeds_count >= MANY_SEEDS else ())]
         return [what for what in asked if not self.seen[what]]
 
@@ -128,19 +136,19 @@ class Summary:
         return not self.broken and (self.seeds_count < ENOUGH_SEEDS or not self.never)
 
     def line(self) -> str:
-        """All in one line."""
+        """Return the totals as one line."""
         mean_s = self.cpu_s / max(1, self.seeds_count)
         return (
-            f"{self.seeds_count} seeds, {len(self.broken)} broken: {self.virtual_s:.0f} s virtual, "
+            f"{self.seeds_count} seeds, {len(self.broken)} failed: {self.virtual_s:.0f} s virtual, "
             f"{self.steps_count} steps, {self.jobs_count} jobs, {self.cpu_s:.1f} s of CPU "
-            f"({mean_s:.2f} a seed, at most {self.cpu_max_s:.2f})"
+            f"({mean_s:.2f} per seed, at most {self.cpu_max_s:.2f})"
         )
 
     def lines(self) -> Iterator[str]:
-        """The table of what happened, and the one line."""
+        """Yield the coverage table, followed by the totals."""
         width = max(map(len, SOMETIMES))
         for what in [*SOMETIMES, *RARELY, *OF_DISKS]:
             yield f"{what:<{width}} {self.seen[what]:>9}"
         if self.never and self.seeds_count >= ENOUGH_SEEDS:
-            yield f"! never happened: {', '.join(self.never)}: the workload has a hole"
+            yield f"! never happened: {', '.join(self.never)}: the workload has a coverage gap"
         yield self.line()

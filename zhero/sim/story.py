@@ -1,10 +1,10 @@
-"""What happens in a world, step by step, and how it is told.
+"""The trace of a simulation: its steps, their text form, and the exception that quotes them.
 
-A step is one input of one engine with all that came of it: the entries it decided and the effects it asked for. The
-checkers judge steps, a trace prints them, and a broken promise quotes those that touch the broken job. Steps hold
-references, nothing is turned into text before somebody reads it.
+A *step* is one input to one engine, together with the log entries and effects that it produced. Checkers inspect steps,
+`--trace` prints them, and an `InvariantViolation` quotes the steps that mention the affected job. Steps hold references
+to objects and are formatted only on demand.
 
-Lines are marked like those of a node: `→` it came in, `←` it went out, `·` it happened, `!` somebody should look.
+Trace lines use the markers of a node's log: `→` input, `←` output, `·` event, `!` warning.
 """
 
 from __future__ import annotations
@@ -49,32 +49,37 @@ _LIST_MAX_COUNT = 6
 _BYTES_MAX = 12
 _STORY_MAX_COUNT = 30
 _STORY_FIRST_COUNT = 10
-"""Of a longer story the first lines are told too: who asked for the job, and of whom."""
+"""The number of leading lines kept when a long trace is shortened. They show which caller enqueued the job, and where.
+"""
 _LINE_MAX_CHARS = 300
 _AROUND_CHARS = (60, 160)
 _OF_MEMBERS = (
     *(PeerJoined, PeerSuspected, PeerRefuted, PeerDied, PeerLeft, PeerLagging, PeerMisbehaved),
     IdentityTaken,
 )
-_JOB_BITS_MIN = 64  # ids of jobs are 128 bits, nothing else here comes near
+_JOB_BITS_MIN = 64  # job ids have 128 bits, and no other integer in a trace comes close
 
 
 @dataclass(slots=True)
 class Step:
-    """One input of one engine.
+    """One input to one engine, and everything that the engine produced in response.
 
     Attributes:
-        at_us: true time, in microseconds since the world began.
-        own_us: the same by the clock of the node.
-        now_ms: what that clock says to the engine.
-        what: the method of the engine.
-        given: what it was given.
-        calls: the calls in it, with who asked, in their order; what was enqueued before the node had joined comes then.
-        joins, joined: whether the node became a member in it; whether it is one now.
-        done_count: so many of the effects are carried out, since the process ends then; None: all are.
-        entries: what was decided, each with the name of its shard.
-        more: whether it is acted on later, together with what follows.
-        is_about_jobs: whether a caller, a job or an executor has a part in it; known from `sum_up` on.
+        at_us: The true time, in microseconds since the simulation started.
+        node_clock_us: The time since the simulation started, as measured by the node's clock.
+        now_ms: The time that was passed to the engine.
+        node: The name of the node.
+        method: The name of the input, which is usually the engine method that was called.
+        argument: The value passed to the engine.
+        calls: The calls in this input, in order, each with its caller. With a single node, an enqueue call made before
+            the node joined is listed in the step in which it joins.
+        entries: The new log entries, each with the name of its shard.
+        effects: The effects that the engine returned.
+        joins_now: Whether the node became a member in this step.
+        has_joined: Whether the node is a member after this step.
+        executed_count: The number of effects executed before the process crashes, or None if all are executed.
+        has_more: Whether the engine has postponed work until a later input.
+        is_about_jobs: Whether the step involves a caller, a job or an executor. Set by `classify`.
     """
 
     at_us: int
@@ -93,7 +98,7 @@ class Step:
     is_about_jobs: bool = False
 
     def answers(self) -> dict[Asker, list[Answer]]:
-        """Who was answered, and what; the parts of a long list are put together."""
+        """Return the replies in this step by caller. The parts of a long job list are joined into one reply."""
         found: dict[Asker, list[Answer]] = {}
         parts: dict[Asker, list[Any]] = {}
         for effect in self.effects[: self.done_count]:
@@ -114,7 +119,7 @@ class Step:
         return found
 
     def told_parts(self) -> set[Asker]:
-        """Who heard a part of a long list, of which more follows."""
+        """Return the callers that received a part of a long job list and will receive more."""
         sent = [effect for effect in self.effects[: self.done_count] if isinstance(effect, Send)]
         return {
             (effect.to, message.ref)
@@ -124,11 +129,11 @@ class Step:
         }
 
     def sum_up(self) -> None:
-        """The engine has acted: see what the step is about, for all who judge it."""
+        """Set `is_about_jobs` for the checkers, after the engine has processed the input."""
         self.is_about_jobs = bool(self.calls or self.entries) or any(map(_is_about_jobs, self.effects))
 
     def lines(self, most: int = _LIST_MAX_COUNT) -> Iterator[str]:
-        """The step as it is told; of a list, the first `most` items."""
+        """Yield the trace lines of this step, showing at most `max_items` items of each list."""
         yield f"{self.at_us / 1000:>11.3f} → {self.node} {self.what} {text(self.given, most)}".rstrip()
         for name, entry in self.entries:
             yield f"{'':>11} · {name}: {text(entry, most)}"
@@ -154,7 +159,7 @@ def _effect_lines(effect: Effect, most: int) -> Iterator[str]:
     elif isinstance(effect, Send):
         yield f"← to {text(effect.to)}: {_frame_text(effect.frame, most)}"
     elif isinstance(effect, Knock):
-        yield f"← knock at {effect.endpoint}: {_frame_text(effect.frame, most)}"
+        yield f"← join request to {effect.endpoint}: {_frame_text(effect.frame, most)}"
     elif isinstance(effect, (Connect, Probe)):
         yield f"← {type(effect).__name__.lower()} {effect.member.name} {text(effect.member.life)}"
     elif isinstance(effect, Disconnect):
@@ -173,17 +178,20 @@ def _frame_text(frame: Frame, most: int) -> str:
 
 
 def _run_text(run: Run) -> str:
-    number = f" round={run.number}" if run.number else ""
+    number = f" occurrence={run.number}" if run.number else ""
     return f"{run.header.task} {job_name(run.job)} attempt={run.attempt} tries={run.tries}{number}"
 
 
 def job_name(job: JobId) -> str:
-    """The full id, as people see it and as a story is searched for it."""
+    """Format a job id in full, as users see it and as it appears in a trace."""
     return f"{job:032x}"
 
 
 def text(value: Any, most: int = _LIST_MAX_COUNT) -> str:
-    """A value for people: ids in hexadecimal, long things cut short. The same in each process."""
+    """Format a value for a trace, with ids in hexadecimal and long values shortened.
+
+    The result is identical in every process.
+    """
     if isinstance(value, Enum):
         return str(value.value)
     if isinstance(value, Life):
@@ -210,7 +218,7 @@ def text(value: Any, most: int = _LIST_MAX_COUNT) -> str:
 
 
 def _differs(value: Any, one: Any) -> bool:
-    """Whether a field says more than its default."""
+    """Return whether a dataclass field differs from its default."""
     return bool(getattr(value, one.name) != one.default)
 
 
@@ -221,12 +229,12 @@ def _several(told: Iterable[str], most: int) -> str:
 
 
 class BrokenPromise(Exception):
-    """The engine did what it must not do, or failed to do what it must.
+    """An error raised by a checker when the engine violates a guarantee.
 
     Attributes:
-        what: which promise, and how it was broken.
-        subjects: texts to search the story for: the id of a job, the name of a task.
-        story: the last lines of the world that mention one of them.
+        message: The guarantee and how it was violated.
+        subjects: The strings to search the trace for, such as a job id or a task name.
+        trace: The trace lines that mention one of the subjects.
     """
 
     def __init__(self, what: str, *subjects: JobId | str) -> None:
@@ -236,7 +244,7 @@ class BrokenPromise(Exception):
         self.story: list[str] = []
 
     def tell(self, steps: Sequence[Step]) -> None:
-        """Add the story: of each step that mentions a subject, its first line and those that do; and the last step."""
+        """Store the trace lines that mention a subject, each under its step's first line, and then the last step."""
         for step in steps:
             told = list(zip(step.lines(), step.lines(sys.maxsize), strict=True))
             about = [self._excerpt(short, whole) for short, whole in told if self._mentions(whole)]
@@ -245,7 +253,7 @@ class BrokenPromise(Exception):
                 self.story += about if self._mentions(told[0][1]) else [first, *about]
         if len(self.story) > _STORY_FIRST_COUNT + _STORY_MAX_COUNT:
             left_out = len(self.story) - _STORY_FIRST_COUNT - _STORY_MAX_COUNT
-            self.story[_STORY_FIRST_COUNT:-_STORY_MAX_COUNT] = [f"{'':>11} ... {left_out} lines left out"]
+            self.story[_STORY_FIRST_COUNT:-_STORY_MAX_COUNT] = [f"{'':>11} ... {left_out} lines omitted"]
         if steps:
             last = list(steps[-1].lines())[:_STORY_MAX_COUNT]
             self.story += [told for told in last if told not in self.story]
@@ -254,7 +262,7 @@ class BrokenPromise(Exception):
         return any(subject in told for subject in self.subjects)
 
     def _excerpt(self, short: str, whole: str) -> str:
-        """The short form of a line, or, where that leaves all subjects out, the long one around the first of them."""
+        """Return the short form of a line or, if that omits every subject, the full form around the first subject."""
         if self._mentions(short[:_LINE_MAX_CHARS]):
             return short[:_LINE_MAX_CHARS]
         at = min(found for subject in self.subjects if (found := whole.find(subject)) >= 0)

@@ -1,9 +1,10 @@
-"""What is asked of a cluster: tasks of many kinds, and callers who enqueue, cancel, wait and look at random.
+"""The simulated tasks, and the random calls that enqueue, cancel, await and inspect their jobs.
 
-A `Kind` is a task as a world needs it: its definition and how its runs go, since nothing is really run. A `Workload`
-draws calls; what it drew and what it was answered it remembers, so that later calls concern jobs that exist. Each
-world leaves some kinds of calls out and stresses others (swarm testing): a mix of everything would hide what only
-much of one thing shows.
+No task code runs in a simulation. A `SimTask` pairs a task definition with a description of how its runs behave. A
+`Workload` draws calls and remembers the replies, so that later calls refer to jobs that exist.
+
+Each simulation makes some kinds of calls rare and others frequent (swarm testing). An even mix would hide the bugs that
+appear only when one kind of call dominates.
 """
 
 from __future__ import annotations
@@ -62,14 +63,15 @@ _BAD: dict[End, Status] = {"raise": Status.FAILED, "time_out": Status.TIMED_OUT,
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A task and how its runs go.
+    """A task definition and the behavior of its simulated runs.
 
     Attributes:
-        run_ms: the shortest and the longest run.
-        ends: how a run ends -> how often, relative to one another.
-        retries: bad ends after which it runs again.
-        backoff_ms: the shortest and the longest wait before that.
-        stoppable: whether a run can be ended from outside.
+        spec: The task definition.
+        run_ms: The minimum and maximum duration of a run.
+        ends: The ways in which a run can end, each with its relative weight.
+        retries: The number of failures after which the job is retried.
+        backoff_ms: The minimum and maximum delay before a retry.
+        stoppable: Whether the executor can interrupt a run.
     """
 
     spec: TaskSpec
@@ -80,10 +82,10 @@ class Kind:
     stoppable: bool = True
 
     def course(self, run: Run, rng: Random) -> tuple[int, Finished]:
-        """How one run goes.
+        """Draw the duration and the outcome of one run.
 
         Returns:
-            How long it takes, in ms, and what its executor reports at its end.
+            The duration in milliseconds, and the report that the executor sends when the run ends.
         """
         takes_ms = rng.randint(*self.run_ms)
         (end,) = rng.choices([end for end, _ in self.ends], [share for _, share in self.ends])
@@ -119,7 +121,7 @@ KINDS = (
     Kind(TaskSpec("casual", backups=0), run_ms=(0, 50)),
     Kind(TaskSpec("once", once=True), run_ms=(0, 500)),
 )
-"""Tasks that run when somebody enqueues them."""
+"""Tasks that run when a caller enqueues them."""
 
 PERIODIC = (
     Kind(TaskSpec("tick", frequency_ms=1000), run_ms=(0, 400)),
@@ -138,7 +140,7 @@ PERIODIC = (
     ),
     Kind(TaskSpec("poll", frequency_ms=150, priority=5, result_ttl_ms=1000), run_ms=(0, 20), ends=_TROUBLE, retries=2),
 )
-"""Tasks that run by themselves."""
+"""Tasks that run periodically."""
 
 CALENDAR = (
     Kind(TaskSpec("hourly", cron="2500 UTC"), run_ms=(0, 400)),
@@ -146,10 +148,10 @@ CALENDAR = (
     Kind(TaskSpec("timely", cron="1000 UTC", max_late_ms=1500), run_ms=(0, 100)),
     Kind(TaskSpec("weekly", scope="all", cron="3000 UTC"), run_ms=(0, 1000)),
 )
-"""Tasks that run by the calendar, in worlds that are to have some."""
+"""Tasks with a cron schedule, added by `--cron`."""
 
 FLOWING = (Kind(TaskSpec(FLOWS), run_ms=(0, 50), ends=(("snooze", 1),)),)
-"""The task of flows, in worlds that are to have some. Their steps are jobs of the others."""
+"""The built-in workflow task, added by `--flows`. Workflow steps are jobs of the other tasks."""
 
 _SHARED = Limit("shared", running=2)
 LIMITED = (
@@ -159,31 +161,34 @@ LIMITED = (
     Kind(TaskSpec("paced", limits=(Limit("paced()", starts=10, per_ms=1_000, burst=2),)), run_ms=(0, 50)),
     Kind(TaskSpec("slow", limits=(Limit("slow()", running=2, starts=2, per_ms=3_000),)), run_ms=(0, 500)),
 )
-"""Tasks that have limits, in worlds that are to have some."""
+"""Tasks with concurrency limits or rate limits, added by `--limits`."""
 
 More = Literal["cron", "limits", "flows"]
 MORE: dict[More, tuple[Kind, ...]] = {"cron": CALENDAR, "limits": LIMITED, "flows": FLOWING}
-"""What only some worlds have, by the option of the command that asks for it."""
+"""The extra tasks of each optional feature, keyed by the name of its command-line flag."""
 
 CARRIES_EVERY = 5
-"""With one in so many enqueues something travels."""
+"""One in this many enqueue calls carries a trace context."""
 _PIECES_EVERY = 4
-"""In one seed of so many a shard of two jobs changes its home piece by piece, as else only one of hundreds does."""
+"""One in this many seeds uses tiny chunks, so that even a shard of two jobs moves to a new primary in several chunks.
+"""
 _PIECES_REST = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What is drawn once per world. Spans in virtual ms.
+    """The limits and load settings of one simulation. Durations are in virtual milliseconds.
 
     Attributes:
-        load_ms: how long callers go on asking.
-        pace_ms: mean time between two calls of one caller.
-        workers, window: slots of the executor, and how many more jobs it holds in advance.
-        clients: callers over the network, besides the local one.
-        reload_every_ms: mean time between two of them; 0: never.
-        all_return: definitions that have vanished come back when the load ends.
-        leaves: a node is told to leave when the load ends.
+        load_ms: The length of the load phase.
+        call_interval_ms: The mean time between two calls of one caller.
+        workers: The number of slots of each executor.
+        window: The number of jobs that an executor prefetches beyond its slots.
+        clients: The number of network clients, in addition to the local callers.
+        reload_every_ms: The mean time between two changes of the task definitions. 0 means never.
+        restores_tasks: Whether removed task definitions are restored when the load phase ends.
+        node_leaves: Whether one node is shut down gracefully when the load phase ends.
+        limits: The limits of every engine.
     """
 
     load_ms: int
@@ -216,7 +221,7 @@ class Options:
                 waiters_max_count=rng.choice((3, 1000)),
             )
         if seed % _PIECES_EVERY == _PIECES_REST:
-            # In every other of them each job is a piece, so that much happens before all have been told.
+            # Half of these seeds put each job in its own chunk, so that much can happen during a transfer.
             limits = replace(limits, at_once_count=0, piece_bytes=100 if seed // _PIECES_EVERY % 2 else 5)
         return cls(
             load_ms=rng.randint(20_000, 40_000),
@@ -232,16 +237,18 @@ class Options:
 
 
 _FLOODS_MAX_COUNT = 6
-"""In one world: each costs as much as all the rest of it."""
+"""The maximum number of very large batches per simulation. Each costs as much as the rest of the simulation."""
 
 
 class Workload:
-    """Draws calls for all callers of one world.
+    """A generator of random calls, shared by all callers of one simulation.
 
     Args:
-        kinds: the tasks there are; None: all that run when enqueued, and this share of the periodic ones.
-        alone: there is only one node; where there are more, all of them have the same definition of a task.
-        more: tasks besides these; then callers also pause some.
+        sim_tasks: The tasks to use. None means all of `ENQUEUED_TASKS` and some of `PERIODIC_TASKS`.
+        periodic_share: The fraction of `PERIODIC_TASKS` to use if `sim_tasks` is None.
+        is_single_node: Whether there is only one node. Only then does a reload change periods, because the nodes of a
+            cluster must agree on a task's definition.
+        feature_tasks: Additional tasks. If there are any, callers also pause tasks.
     """
 
     def __init__(
@@ -258,9 +265,10 @@ class Workload:
         self._limits = limits
         self._count = 0
         self._floods_left = _FLOODS_MAX_COUNT
-        self._jobs: deque[JobId] = deque(maxlen=60)  # jobs that somebody has enqueued or seen
+        self._jobs: deque[JobId] = deque(maxlen=60)  # recent jobs that a caller has enqueued or listed
         self._dead: deque[JobId] = deque(maxlen=10)
-        self._sent: dict[IdSource, deque[Enqueue]] = {}  # of each caller: only whom it has told may it tell again
+        # Recent enqueue calls per caller: a caller may repeat a call only to the node that received it.
+        self._sent: dict[IdSource, deque[Enqueue]] = {}
         self._alone = alone
         self.kinds = [*KINDS, *_some_of(PERIODIC, periodic, rng)] if kinds is None else [*kinds]
         self.kinds += more
@@ -300,7 +308,7 @@ class Workload:
         self._shares = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in ways]
 
     def draw(self, ids: IdSource) -> Call:
-        """What a caller asks for next; new jobs take their ids from `ids`."""
+        """Draw a caller's next call. New jobs take their ids from `ids`."""
         (way,) = self._rng.choices(self._ways, self._shares)
         call = way(ids)
         if isinstance(call, Enqueue):
@@ -308,7 +316,7 @@ class Workload:
         return call
 
     def note(self, call: Call, answer: Answer) -> None:
-        """What a caller was answered."""
+        """Remember the job ids in a reply, so that later calls can refer to them."""
         if isinstance(answer, Accepted):
             self._jobs.extend(answer.jobs[:3])
         elif isinstance(answer, Listed):
@@ -316,11 +324,11 @@ class Workload:
                 (self._dead if info.state is State.DEAD else self._jobs).append(info.job)
 
     def last_wish(self, ids: IdSource) -> Call:
-        """An enqueue like any other, for a node that is to refuse it."""
+        """Draw an ordinary enqueue call, to be sent to a node that is shutting down."""
         return self._one(ids)
 
     def reload(self) -> list[TaskSpec]:
-        """The definitions after somebody has worked on them: some changed, some gone, most as ever."""
+        """Draw the task definitions after a code change: most are unchanged, some are changed and some are removed."""
         rng = self._rng
         specs: list[TaskSpec] = []
         for kind in self.kinds:
@@ -340,7 +348,7 @@ class Workload:
         return encode({"n": self._count, "text": "x" * self._rng.choice((0, 3, 40, 300))}, "params")
 
     def _some(self) -> JobId:
-        """A job that somebody knows, most often a young one; now and then one that nobody does."""
+        """Pick a known job, usually a recent one. Occasionally return an id that does not exist."""
         if not self._jobs or self._rng.random() < 0.05:
             return JobId(self._rng.getrandbits(128))
         return self._jobs[-1 - min(int(self._rng.expovariate(0.15)), len(self._jobs) - 1)]
@@ -404,11 +412,11 @@ class Workload:
         call = self._enqueue([ids.take()], delay_ms, self._rng.choice(self._periodic))
         if self._rng.random() < 0.9:
             call.jobs = [(job, NO_PARAMS) for job, _ in call.jobs]
-        call.carried = ()  # each round is the schedule's own
+        call.carried = ()  # occurrences belong to the schedule and carry no trace context
         return call
 
     def _flow(self, ids: IdSource) -> Call:
-        """Steps that need some of those before them; some run whatever has become of these."""
+        """Draw a workflow whose steps depend on earlier steps. Some steps run even if a dependency fails."""
         rng, steps = self._rng, list[NewStep]()
         tasks = [kind.spec.name for kind in self._called if kind.spec.scope == "any"]
         for number in range(1, rng.randint(2, 9)):
@@ -418,17 +426,17 @@ class Workload:
         return Enqueue(FLOWS, [(ids.take(), self._params())], steps=steps)
 
     def _pause(self, ids: IdSource) -> Call:
-        """For a while, or so that it is over: what was accepted has to end in any case."""
+        """Draw a call that pauses a task briefly or resumes it. Pauses are short because all jobs must finish."""
         rng = self._rng
         where = rng.choice((NO_PARAMS, encode({"text": "xxx"}, "params")))
         return PauseJobs(rng.choice(self.kinds).spec.name, where, rng.randint(1, 5_000), rng.random() < 0.3)
 
     def _queue_up(self, ids: IdSource) -> Call:
-        """More jobs of a task than its limits have places for."""
+        """Draw a batch with more jobs than the task's limits have permits for."""
         return self._enqueue([ids.take() for _ in range(self._rng.randint(3, 8))], task=self._rng.choice(self._limited))
 
     def _wrong(self, ids: IdSource) -> Call:
-        """What must be refused."""
+        """Draw a call that the node must refuse."""
         call = self._enqueue([ids.take()])
         too_much = self._limits.payload_max_bytes + 1
         return self._rng.choice(

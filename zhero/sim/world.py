@@ -1,12 +1,12 @@
-"""A seeded world: nodes, their executors, those who call them, and a network, in virtual time.
+"""One simulation: nodes, their executors, their callers and a network, all running in virtual time.
 
-Everything that happens is drawn from one random generator, and nothing else moves it: no clock, no thread, no order of
-a set. So a seed is a world, and running it twice gives the same story. Time is a heap of events and jumps from one
-to the next. True time counts microseconds; a node sees whole milliseconds of a clock of its own.
+Every decision is drawn from seeded random generators. No real clock, thread or set order has any influence, so a seed
+always produces the same trace. Time is a heap of events and jumps from one event to the next. True time is counted in
+microseconds, while each node sees whole milliseconds on its own clock.
 
-A life of a world: nodes start and find each other, callers ask for a while, processes and connections end and come
-back, definitions change, slots come and go. Then the load ends and all is healed: whoever lives has to agree on who
-does, and all that was accepted by those who still live has to end too.
+A simulation has two phases. In the load phase, nodes start and find each other, callers send requests, faults are
+injected, and task definitions and worker counts change. In the liveness phase, the load stops and all faults are
+healed. The live nodes must then agree on the member list and finish every accepted job.
 """
 
 from __future__ import annotations
@@ -43,31 +43,37 @@ from .workload import KINDS, MORE, Kind, More, Options, Workload
 
 CLUSTER = "sim"
 DISKS_SHARE = 1 / 3
-"""So many of the worlds that are drawn have disks."""
+"""The fraction of randomly drawn simulations that have disks."""
 Draw = Literal["some", "all", "none"]
 JOBS_MIN_COUNT = 120
-"""So many jobs a world sees before its load ends."""
+"""The number of jobs that a simulation must create before its load phase ends."""
 LOAD_MAX_US = 90_000_000
 LOAD_SHARED_US = (8_000_000, 20_000_000, 2_000_000)
-"""Where there are several nodes, more happens per second the more there are: so long at least, so long at most, and by
-so much less for each of them.
+"""The length of a cluster's load phase: minimum, maximum, and reduction per node.
+
+A larger cluster does more work per second, so it needs less time.
 """
 WELL_US = 25_000_000
 BACK_US = 12_000_000
-"""So long nothing is wrong before a last blackout, and so much later all are back."""
+"""The fault-free time before the final blackout, and the time that the nodes get to restart after it."""
 HOLD_UP_MAX_US = 300_000_000
 _CLOCK_OFF_MS = 3_600_000
 _LOOK_US = 100_000
 
 
 class World:
-    """Nodes and their callers, from one seed.
+    """A set of simulated nodes and callers, built from one seed.
 
     Args:
-        loaded: callers ask by themselves, and things break; if not, whoever holds the world does it.
-        options, scene, kinds: given, not drawn.
-        disks: the same; or whether a world with a drawn scene has disks: some do, all, or none.
-        more: tasks that it has besides, where nodes are judged from outside.
+        seed: The seed of the random generators.
+        generates_load: Whether callers send requests and faults are injected automatically. If false, the test that
+            owns the simulation does both.
+        options: Limits and load settings. Drawn from the seed if omitted.
+        scenario: The cluster's shape and faults. Drawn from the seed if omitted.
+        sim_tasks: The tasks. Drawn from the seed if omitted.
+        disks: A disk scenario, or which simulations get a random one: "some", "all" or "none". The three strings apply
+            only if the scenario is drawn too.
+        features: Optional features whose tasks are added. Ignored for a single node without a disk.
     """
 
     def __init__(
@@ -104,9 +110,10 @@ class World:
         self.network = Network(self.ways, CLUSTER, self.seen)
         alone = self.is_modelled
         if scene.idle and not alone:
-            kinds = kinds or KINDS  # no rounds either: nothing is to happen
+            kinds = kinds or KINDS  # no periodic tasks, because an idle cluster must stay idle
         others = [] if alone or scene.idle else [kind for one in more for kind in MORE[one]]
-        self._tells_time = bool(others)  # as callers pause some then, too, and pauses end by the wall clock
+        # With any optional feature, callers also pause tasks, and a pause ends by the wall clock.
+        self._tells_time = bool(others)
         self.workload = Workload(rng, options.limits, kinds, periodic=0.85 if alone else 0.4, alone=alone, more=others)
         self.members = Members(scene, self.network, self.seen)
         self.outside: Outside | None = None
@@ -124,7 +131,7 @@ class World:
         self._load_ends_us = 0
 
     def time_of_day_ms(self, place: str) -> int | None:
-        """What the wall clock there says, in ms since the epoch; None: no task goes by it."""
+        """Return the wall clock at an address in ms since the epoch, or None if no task needs wall clocks."""
         return self.begun_ms + self.now_us // 1000 + skew_ms(place) if self._tells_time else None
 
     def _draw_disks(self, disks: Disks | Draw) -> Disks | None:
@@ -135,19 +142,21 @@ class World:
         majority = self.options.limits.majority
         if not has_disks or disks == "none" or scene.nodes == MANY_COUNT or (majority and disks != "all"):
             return None
-        scene.faults.pop("twin", None)  # a directory that is used, or was copied, is refused
+        scene.faults.pop("twin", None)  # a real node refuses a data directory that is in use or was copied
         drawn = Disks.draw(rng, calm=scene.calm)
-        return replace(drawn, returns=1.0) if majority else drawn.optional(self.seed)  # else nobody may ever work again
+        # In majority mode every node must come back, or the cluster may never have a majority again.
+        return replace(drawn, returns=1.0) if majority else drawn.optional(self.seed)
 
     @property
     def is_modelled(self) -> bool:
-        """Whether a model knows beforehand what the one node does."""
+        """Whether the simulation has one node without a disk, whose every step a model can predict."""
         return self.scene.nodes == 1 and self.disks is None
 
     def _draw_places(self) -> list[Place]:
-        """Where nodes are to live, whom they are told of, and by which clocks."""
+        """Draw the addresses at which nodes run, each with its clock, tasks, disk and seed endpoints."""
         rng, scene = self.rng, self.scene
-        names = [f"web-{number}" for number in range(1, scene.nodes + scene.later + 2)]  # the last one for a twin
+        # The last address is reserved for a process with a duplicate node id.
+        names = [f"web-{number}" for number in range(1, scene.nodes + scene.later + 2)]
         places: list[Place] = []
         for name in names:
             off_ms = rng.randint(-_CLOCK_OFF_MS, _CLOCK_OFF_MS) if scene.nodes > 1 else 0
@@ -177,7 +186,10 @@ class World:
         return places
 
     def _draw_abilities(self, *, first: bool) -> tuple[list[TaskSpec], int]:
-        """The tasks of one place, and its slots: most have all tasks, some lack a few, some run nothing at all."""
+        """Draw the tasks and the worker count of one address.
+
+        Most addresses have all tasks, some lack a few, and some have no workers.
+        """
         rng, specs = self.rng, [kind.spec for kind in self.workload.kinds]
         if self.scene.nodes == 1 or first:
             return specs, self.options.workers
@@ -203,25 +215,25 @@ class World:
             for number in range(max(self.options.clients, min(2, self.scene.nodes)))
         ]
 
-    # --- who is here ----------------------------------------------------------------------------------------------
+    # --- nodes --------------------------------------------------------------------------------------------------------
 
     @property
     def node(self) -> Node:
-        """The process at the first place."""
+        """The current process at the first address."""
         node = self.places[0].node
         assert node is not None
         return node
 
     @property
     def local(self) -> LocalCaller:
-        """Code in that process."""
+        """The local caller in the process at the first address."""
         local = self.places[0].local
         assert local is not None
         return local
 
     @property
     def nodes(self) -> list[Node]:
-        """All processes that ever were, in the order of their starts."""
+        """All processes that have ever run, in the order in which they started."""
         return self.members.processes
 
     @property
@@ -230,13 +242,13 @@ class World:
 
     @property
     def jobs_count(self) -> int:
-        """How many jobs there ever were."""
+        """The number of jobs created so far."""
         if self.outside is not None:
             return self.outside.jobs_count()
         return sum(len(node.ledger.books.jobs) for node in self.nodes)
 
     def start_at(self, place: Place) -> Node:
-        """A new process at that place."""
+        """Start a new process at an address and return it."""
         rng, scene = self.rng, self.scene
         if place.node is not None:
             place.past.append(place.node)
@@ -253,7 +265,7 @@ class World:
             workers=place.workers,
             advertised=place.advertised,
             disk=place.disk,
-            # Only a directory says who is there, and so was before.
+            # A node learns of an older local node only through the discovery directory.
             has_elder=scene.discovers and any(other.endpoint in place.seeds for other in self.places if other.living),
         )
         place.node = node
@@ -270,12 +282,12 @@ class World:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def later(self, delay_us: int, act: Callable[[], None]) -> None:
-        """Have something happen."""
+        """Schedule `action` to run after `delay_us` of virtual time."""
         self._events_made += 1
         heappush(self._events, (self.now_us + delay_us, self._events_made, act))
 
     def run_until(self, at_us: int, enough: Callable[[], bool] | None = None) -> None:
-        """Let all happen that is to happen by then, or until it is enough."""
+        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
         look_us = 0
         while self._events and self._events[0][0] <= at_us:
             if enough is not None and self.now_us >= look_us:
@@ -288,19 +300,19 @@ class World:
             self.now_us = max(self.now_us, at_us)
 
     def hurry(self, within_ms: int) -> None:
-        """The load is to end in so many ms at the latest."""
+        """End the load phase within `within_ms` at the latest."""
         self._load_ends_us = min(self._load_ends_us, self.now_us + within_ms * 1000)
 
-    # --- a whole life ---------------------------------------------------------------------------------------------
+    # --- phases -------------------------------------------------------------------------------------------------------
 
     def run(self) -> Counter[str]:
-        """Live through it.
+        """Run the simulation from start to finish.
 
         Returns:
-            What has happened in it, and how often.
+            The coverage counters: how often each situation occurred.
 
         Raises:
-            BrokenPromise: with its story.
+            InvariantViolation: A checker failed. The exception carries the relevant trace lines.
         """
         try:
             self._live()
@@ -312,7 +324,7 @@ class World:
         return self.seen
 
     def start(self) -> None:
-        """The nodes begin to work, at once or one after another."""
+        """Start the initial nodes, together or one after another."""
         scene, rng = self.scene, self.rng
         self.seen[f"{MANY_COUNT} nodes"] += scene.nodes == MANY_COUNT
         for place in self.places[: scene.nodes]:
@@ -329,7 +341,7 @@ class World:
             self.start_at(place)
 
     def _discover(self) -> None:
-        """Everybody is told who is here; now and then also of one who was."""
+        """Simulate discovery: give most nodes the endpoints of all live nodes, and sometimes a stale endpoint."""
         living = [place.endpoint for place in self.places if place.living is not None]
         for place in self.places:
             if place.living is not None and self.rng.random() < 0.8:
@@ -368,7 +380,7 @@ class World:
             self.start_at(place)
 
     def _black_out(self) -> None:
-        """All is healed, and when that has been so for a while, all processes are killed under load."""
+        """Heal all faults, let the cluster run for a while, and then kill all processes under load."""
         self.faults.stop()
         self.outages.stop()
         self.outages.heal()
@@ -395,17 +407,17 @@ class World:
         return not any(node.loop.is_held_up or node.notes.leaving for node in self.living)
 
     def settle(self) -> None:
-        """The load is over, and nothing breaks any more: nodes have to agree, and what was accepted has to end.
+        """Heal all faults, then check that the nodes agree on membership and finish all accepted jobs.
 
         Raises:
-            BrokenPromise: they do not, or it does not.
+            InvariantViolation: The nodes disagree, or a job never finishes.
         """
         Settling(self).run()
 
     # --- load -----------------------------------------------------------------------------------------------------
 
     def _every(self, mean_ms: int, act: Callable[[], None]) -> None:
-        """Now and then, as long as there is load."""
+        """Run `action` at random intervals with a mean of `mean_ms` until the load phase ends. 0 means never."""
         if mean_ms:
             self.later(int(self.rng.expovariate(1) * mean_ms * 1000), lambda: self._again(mean_ms, act))
 
@@ -419,10 +431,10 @@ class World:
         return self.rng.choice(places) if places else None
 
     def _reload(self) -> None:
-        """Somebody has worked on the tasks of one node, or of all."""
+        """Change the task definitions on one node or on all nodes."""
         place = self._some_place()
         specs = self.workload.reload()
-        self.seen["task gone"] += len(specs) < len(self.workload.kinds)
+        self.seen["task removed"] += len(specs) < len(self.workload.kinds)
         if self.rng.random() < 0.3:
             for node in self.living:
                 node.define(specs)
@@ -430,7 +442,7 @@ class World:
             place.living.define(specs)
 
     def _resize(self) -> None:
-        """A job awaits another, and its slot is another's meanwhile; or no slot is left for a while."""
+        """Add a slot to one executor, as when a job awaits another job, or remove all its slots for a while."""
         place = self._some_place()
         if place is None or place.living is None or not place.workers:
             return
@@ -443,7 +455,7 @@ class World:
 
 
 class _Witnesses:
-    """All who judge the steps of a world."""
+    """An observer that forwards the activity of every node to all cluster-wide checkers."""
 
     def __init__(self, world: World) -> None:
         self._world = world

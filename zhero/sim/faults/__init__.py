@@ -1,1 +1,1 @@
-"""What is done to a cluster, and how it is left in peace in the end."""
+"""Fault injection, and the final phase in which all faults are healed and the cluster must recover."""

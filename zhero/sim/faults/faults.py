@@ -1,7 +1,7 @@
-"""What is done to a cluster: crashes, pauses, cuts and the like, now and then, as the scene of a world says.
+"""Injects process and network faults at random times, as the simulation's `Scenario` specifies.
 
-Each kind is a method that does it once, to whomever it draws, and sees to its own end. When the load is over `heal`
-ends everything at once: no way is cut, nobody is held up, and whoever has to be there for the others to meet is.
+Each kind of fault is a method that picks its victims, injects the fault once and schedules its end. After the load
+phase, `FaultInjector.heal` ends all faults at once.
 """
 
 from __future__ import annotations
@@ -22,12 +22,13 @@ from ..workload import Options
 
 _ANEW_MS = 500
 _FIREWALL_MS = (50, 900)
-"""How long a firewall refuses; so long after another one it could be taken for a death."""
+"""The range of the time for which a firewall refuses connections."""
+# Two firewall faults closer together than this could legitimately be mistaken for a death.
 _FIREWALL_REST_US = 5_000_000
 
 
 class Stage(Protocol):
-    """The world, as those see it who break things in it."""
+    """The parts of a simulation that the fault injector needs."""
 
     rng: Random
     scene: Scene
@@ -40,16 +41,16 @@ class Stage(Protocol):
     def later(self, delay_us: int, act: Callable[[], None]) -> None: ...
 
     def start_at(self, place: Place) -> Node:
-        """A new process at that place."""
+        """Start a new process at an address and return it."""
         ...
 
     def hurry(self, within_ms: int) -> None:
-        """The load is to end in so many ms at the latest."""
+        """End the load phase within `within_ms` at the latest."""
         ...
 
 
 class Faults:
-    """Breaks things, as long as it may."""
+    """An injector of crashes, stalls and network faults at random times."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -58,8 +59,8 @@ class Faults:
         self._ways = stage.network.ways
         self._active = False
         self._healed = False
-        self._refused_us = -_FIREWALL_REST_US  # when one last did
-        self._cuts: dict[tuple[str, str], int] = {}  # how many faults cut that way
+        self._refused_us = -_FIREWALL_REST_US  # time of the last firewall fault
+        self._cuts: dict[tuple[str, str], int] = {}  # route -> number of active faults that cut it
         self._kinds: dict[str, Callable[[], None]] = {
             "crash": self._crash,
             "leave": self._leave,
@@ -79,17 +80,17 @@ class Faults:
         }
 
     def start(self) -> None:
-        """From now on things break."""
+        """Start injecting faults."""
         self._active = True
         for kind, mean_ms in self._stage.scene.faults.items():
             self._wait(kind, mean_ms)
 
     def stop(self) -> None:
-        """Nothing new breaks; what is broken lasts as long as it was to."""
+        """Stop injecting new faults. Active faults last until their scheduled end."""
         self._active = False
 
     def heal(self) -> None:
-        """What is broken is mended."""
+        """Heal all routes, resume all stalled nodes, and restart the nodes that the cluster needs in order to form."""
         self._active = False
         self._healed = True
         self._cuts.clear()
@@ -105,18 +106,18 @@ class Faults:
                     self._stage.start_at(place)
 
     def on_end(self, node: Node) -> None:
-        """A process is over. If it goes by itself, as another has its identity, somebody gives its place a new one."""
+        """Restart the first node with a new id if it exited because another process has its identity."""
         first = self._stage.places[0]
         goes_alone = not (node.was_killed or node.notes.leaving or node.disk is not None)
         if self._healed and node is first.node and goes_alone and self._is_first_known():
             self._later_ms(_ANEW_MS, lambda: self._start_anew(first))
 
     def _is_first_known(self) -> bool:
-        """Whether others look for the first one: without it those who know only it meet nobody."""
+        """Return whether a live node uses the first address as a seed, and so may need it to find the cluster."""
         first = self._stage.places[0]
         return any(first.endpoint in place.seeds for place in self._stage.places if place.living)
 
-    # --- when -----------------------------------------------------------------------------------------------------
+    # --- scheduling ---------------------------------------------------------------------------------------------------
 
     def _wait(self, kind: str, mean_ms: int) -> None:
         self._later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._strike(kind, mean_ms))
@@ -130,11 +131,11 @@ class Faults:
         self._stage.later(int(span_ms * 1000), act)
 
     def _span_ms(self) -> int:
-        """How long something lasts: most often too short or just long enough to be taken for a death."""
+        """Draw the duration of a fault, often close to the time after which a node is declared dead."""
         rng = self._rng
         return rng.choice((rng.randint(50, 800), rng.randint(500, 4_000), rng.randint(3_000, 15_000)))
 
-    # --- whom -----------------------------------------------------------------------------------------------------
+    # --- choosing victims ---------------------------------------------------------------------------------------------
 
     def _living(self) -> list[Node]:
         return [node for place in self._stage.places if (node := place.living) is not None]
@@ -168,9 +169,9 @@ class Faults:
         self._come_back(place)
 
     def _come_back(self, place: Place) -> None:
-        """Most often there is a next process; at once, or so late that nobody counts on it.
+        """Usually schedule a restart at the address, after a short or a long delay.
 
-        The last one always has a successor, or nothing would happen any more.
+        The last live process is always restarted, because the simulation would otherwise stop.
         """
         is_last = all(other is place or other.living is None for other in self._stage.places)
         if self._rng.random() < self._stage.scene.returns or is_last:
@@ -181,7 +182,7 @@ class Faults:
     def _start_again(self, place: Place) -> None:
         if self._healed:
             return
-        if place.living is not None:  # it takes its time to leave, or to crash
+        if place.living is not None:  # the old process has not finished leaving or crashing yet
             self._later_ms(500, lambda: self._start_again(place))
             return
         self._seen["restart at the same endpoint"] += 1
@@ -192,7 +193,7 @@ class Faults:
         self._stage.start_at(place)
 
     def _twin(self) -> None:
-        """Somebody copies a data directory: two processes with one id."""
+        """Start a second process with an existing node id, as if a data directory had been copied."""
         place, empty = self._some_place(), [place for place in self._stage.places if place.node is None]
         if place is None or place.living is None or not empty:
             return
@@ -233,10 +234,10 @@ class Faults:
             node.loop.pause(span_ms)
         self._seen["whole host frozen"] += len(frozen) > 1
 
-    # --- ways -----------------------------------------------------------------------------------------------------
+    # --- network ------------------------------------------------------------------------------------------------------
 
     def _sever(self, source: str, target: str, span_ms: int) -> None:
-        """Cut one way for a while; another fault may cut it, too."""
+        """Cut one route for `duration_ms`. Several faults may cut the same route at once."""
         way = (source, target)
         self._cuts[way] = self._cuts.get(way, 0) + 1
         self._ways.cut(source, target)
@@ -264,7 +265,7 @@ class Faults:
         self._sever(*self._two_places(), self._span_ms())
 
     def _split(self) -> None:
-        """Two halves that do not see one another."""
+        """Split the addresses into two groups that cannot reach each other."""
         self._seen["split"] += 1
         names = self._rng.sample([place.name for place in self._stage.places], len(self._stage.places))
         middle = self._rng.randint(1, len(names) - 1)
@@ -274,7 +275,7 @@ class Faults:
                 self._sever_both(one, other, span_ms)
 
     def _bridge(self) -> None:
-        """Two halves, and one between them that sees both."""
+        """Split the addresses into two groups, except for one address that reaches both."""
         names = self._rng.sample([place.name for place in self._stage.places], len(self._stage.places))
         rest = names[1:]
         if len(rest) < 2:
@@ -287,7 +288,7 @@ class Faults:
                 self._sever_both(one, other, span_ms)
 
     def _flap(self) -> None:
-        """A way that is there and is not, again and again."""
+        """Cut and heal the routes between two addresses several times."""
         self._seen["flap"] += 1
         one, other = self._two_places()
         for number in range(self._rng.randint(3, 8)):
@@ -298,7 +299,7 @@ class Faults:
             self._sever_both(one, other, 1_000)
 
     def _swizzle(self) -> None:
-        """One place after another is cut off, and they come back in another order."""
+        """Isolate several addresses one after another, and reconnect them in a different order."""
         self._seen["swizzle"] += 1
         names = [place.name for place in self._stage.places]
         for number, name in enumerate(self._rng.sample(names, min(len(names), 4))):
@@ -312,7 +313,7 @@ class Faults:
                     self._sever_both(name, place.name, span_ms)
 
     def _refuse(self) -> None:
-        """The connections of one place break, and who dials there is refused."""
+        """Break the connections of one address, and briefly refuse new connections to and from it."""
         if self._stage.now_us - self._refused_us < _FIREWALL_REST_US:
             return
         self._refused_us = self._stage.now_us
@@ -322,7 +323,7 @@ class Faults:
         name = self._rng.choice(names)
         for other in names:
             if other != name:
-                self._stage.network.lose(name, other)  # first: both ends see it
+                self._stage.network.lose(name, other)  # before the cut, so that both ends notice
                 self._sever(name, other, span_ms)
                 self._sever(other, name, span_ms)
                 self._ways.refused |= {(name, other), (other, name)}
@@ -333,7 +334,7 @@ class Faults:
         self._stage.network.lose(*self._two_places())
 
     def _hint(self) -> None:
-        """A connection seems to be lost, and is not."""
+        """Report a broken connection to a node although the connection is intact."""
         nodes = self._living()
         if len(nodes) > 1:
             node, other = self._rng.sample(nodes, 2)

@@ -1,10 +1,10 @@
-"""What happens to disks, and to all processes at once, now and then, as the disks of a world say.
+"""Injects disk faults and cluster-wide outages, as the simulation's `DiskScenario` specifies.
 
-A blackout kills every process at one moment; a power cut also takes from the disks what was not synced. They come back
-in any order, at once or after a while; now and then one stays away until all is healed, or for good. A disk is slow,
-full for a while, or fails for good: then its node stops by itself. And a journal is damaged between two processes.
+A *blackout* kills every process at the same time. A *power cut* also discards unsynced writes. The processes restart in
+random order, and occasionally one stays down until all faults are healed, or forever.
 
-Everything is drawn from a generator of its own.
+A disk can be slow, be full for a while, or fail permanently, in which case its node shuts itself down. A journal can
+also be damaged between two processes. All of these are drawn from a separate random generator.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from ..scene import Disks
 from ..surroundings.disk import Disk
 
 STOPS_MAX_US = 60_000_000
-"""A node whose disk has failed is over by then, also if its loop is blocked."""
+"""The maximum time that a node with a failed disk takes to exit, even if its loop is blocked."""
 
 
 class Stage(Protocol):
-    """The world, as those see it who take its power away."""
+    """The parts of a simulation that the outage injector needs."""
 
     disk_rng: Random
     disks: Disks | None
@@ -40,16 +40,16 @@ class Stage(Protocol):
     def later(self, delay_us: int, act: Callable[[], None]) -> None: ...
 
     def start_at(self, place: Place) -> Node:
-        """A new process at that place."""
+        """Start a new process at an address and return it."""
         ...
 
     def run_until(self, at_us: int, enough: Callable[[], bool] | None = None) -> None:
-        """Let all happen that is to happen by then, or until it is enough."""
+        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
         ...
 
 
 class Outages:
-    """Takes power and disks away, as long as it may."""
+    """An injector of blackouts, power cuts and disk faults at random times."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -68,7 +68,7 @@ class Outages:
         }
 
     def start(self) -> None:
-        """From now on it happens."""
+        """Start injecting outages."""
         self._active = True
         if self._stage.disks is not None:
             self._seen["world with disks"] += 1
@@ -76,11 +76,11 @@ class Outages:
                 self._wait(kind, mean_ms)
 
     def stop(self) -> None:
-        """Nothing new happens."""
+        """Stop injecting new outages."""
         self._active = False
 
     def heal(self) -> None:
-        """All disks are good, and most of those whose processes are over get a next one."""
+        """Repair all disks, and restart most of the exited processes that have one."""
         stage = self._stage
         self._active, self._healed = False, True
         for place in stage.places:
@@ -98,18 +98,18 @@ class Outages:
                 self._seen["restart from a journal"] += 1
                 stage.start_at(place)
             else:
-                self._seen["one that never comes back"] += 1
+                self._seen["node never restarted"] += 1
                 stage.remains.lose(place.name, place.node.ended_us)
 
     def last_blackout(self) -> None:
-        """Once more every process is killed, when all is well; all come back, in any order."""
+        """Kill every process of a healthy cluster, and restart all of them in random order."""
         self._seen["blackout"] += 1
         struck = self._strike_all(self._living())
         most_ms = self._rng.choice((50, 1_000, 8_000))
         for place in struck:
             self._later_ms(self._rng.randint(1, most_ms), lambda place=place: self._begin(place))  # type: ignore[misc]
 
-    # --- when -----------------------------------------------------------------------------------------------------
+    # --- scheduling ---------------------------------------------------------------------------------------------------
 
     def _wait(self, kind: str, mean_ms: int) -> None:
         self._later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._strike(kind, mean_ms))
@@ -132,7 +132,7 @@ class Outages:
     # --- power ----------------------------------------------------------------------------------------------------
 
     def _blackout(self) -> None:
-        """Every process is killed; what was written is there."""
+        """Kill every process. Written data survives."""
         self._seen["blackout"] += 1
         self._kill(self._living())
 
@@ -148,7 +148,7 @@ class Outages:
             self._kill([(place, node) for place, node in living if place.host == host], power=True)
 
     def _kill(self, struck: list[tuple[Place, Node]], *, power: bool = False) -> None:
-        """They end at one moment, and come back in any order."""
+        """Kill the processes at the same time, and restart them in random order."""
         rng = self._rng
         if not struck:
             return
@@ -159,7 +159,7 @@ class Outages:
         away = rng.choice(struck)[0] if len(struck) > 1 and rng.random() < 0.3 else None
         for place, _ in struck:
             if place is away:
-                self._seen["one that stays away"] += 1
+                self._seen["node stayed down"] += 1
                 continue
             self._later_ms(rng.randint(1, most_ms), lambda place=place: self._start_again(place))  # type: ignore[misc]
 
@@ -172,13 +172,13 @@ class Outages:
         return [place for place, _ in struck]
 
     def _lose_end(self, place: Place) -> None:
-        """What was not synced is lost, or only the last of it."""
+        """Discard a random tail of the unsynced writes on an address's disk."""
         disk = place.disk
         assert disk is not None
         since_us = disk.lose(self._rng.randint(0, disk.unsynced_count))
         disk.sync()
         if since_us is not None and disk.level == "process":
-            self._seen["unsynced end lost"] += 1
+            self._seen["unsynced writes lost"] += 1
             self._stage.remains.lose(place.name, self._stage.now_us, since_us)
 
     def _start_again(self, place: Place) -> None:
@@ -210,14 +210,18 @@ class Outages:
             self._later_ms(self._rng.randint(500, 9_000), lambda: setattr(disk, "is_full", False))
 
     def _fail(self) -> None:
-        """The next sync fails: nobody knows what is there of what was not synced. Its node stops by itself."""
+        """Make a disk's next sync fail. Its unsynced data may be lost, and its node shuts itself down."""
         place = self._some_with_disk()
         if place is not None and place.disk is not None and not place.disk.fails:
             place.disk.fails = True
             self._look_if_unused(place, place.disk)
 
     def _look_if_unused(self, place: Place, disk: Disk) -> None:
-        """A process may end before the failure hits it; then the next one writes there, and that is not to be lost."""
+        """Wait until no process uses a failed disk, then repair the disk and restart the node.
+
+        A process may exit before it notices the failure. Its replacement then writes to the disk, and those writes must
+        not be discarded while it runs.
+        """
         if self._healed:
             return
         if place.living is not None:
@@ -228,7 +232,7 @@ class Outages:
         self._later_ms(self._rng.randint(10, 5_000), lambda: self._start_again(place))
 
     def _damage(self) -> None:
-        """A process is killed, and some of its journal can't be read any more."""
+        """Kill a process and make a part of its journal unreadable."""
         place = self._some_with_disk()
         if place is None or place.disk is None or place.living is None:
             return

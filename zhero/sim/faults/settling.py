@@ -1,8 +1,8 @@
-"""The end of a world: nothing breaks any more, so nodes have to agree, and what was accepted has to end.
+"""The liveness phase at the end of a simulation, in which the cluster must recover.
 
-First everything that is broken is mended. Then views become one, a question to all is answered by all, and there is one
-owner. Then what is left to do is done, by the model where one node was alone, from outside where there were several;
-and each schedule goes on by itself.
+First all faults are healed. The nodes must then agree on the member list and on one owner, and every member must reply
+to a cluster-wide query. Next, all accepted jobs must finish, as verified by the model for a single node and by the
+cluster checkers otherwise. Finally, every schedule must keep running.
 """
 
 from __future__ import annotations
@@ -27,28 +27,29 @@ from .outages import Outages
 
 QUIET_MAX_US = 120_000_000
 JOB_MAX_US = 20_000_000
-"""How long after the load all has to be over, and how much longer for each job that is left."""
+"""The time that a single node gets to finish its jobs, and the extra time per remaining job."""
 QUIET_SHARED_MAX_US = 90_000_000
 LOW_MAX_US = 20_000_000
-"""So much longer for each of low priority that is left, where there are several nodes: they get one claim in 16, and
-with few slots and a slow network a claim takes more than a second.
+"""The extra time that a cluster gets per remaining low-priority job.
+
+Low priorities get one assignment in 16. With few slots and a slow network, an assignment takes more than a second.
 """
 LEAVES_MAX_US = 30_000_000
-"""A node that was told to leave is gone after so long."""
+"""The maximum time that a node may take to exit after it is asked to shut down."""
 HANDED_MS = 10_000
-"""A node that is given less time may not be able to hand over what it has."""
+"""The shutdown timeout below which a node may be unable to hand off its jobs."""
 WINDOWS_MAX_US = 20_000_000
-"""How long a member that has slots may say that it has none, where nothing waits: rounds of tasks come meanwhile."""
+"""How long a member with slots may advertise no capacity while no job is waiting. Periodic tasks may run meanwhile."""
 WATCHED_MAX_COUNT = 5
-"""Schedules are watched where there are so many nodes at most, since it costs: time has to pass."""
+"""The largest cluster whose schedules are checked at the end. The check needs much virtual time, so it is costly."""
 IDLE_US = 10_000_000
-"""How long a world with nothing to do is watched."""
+"""How long the traffic of an idle cluster is measured."""
 IDLE_MAX_PER_S = 1.0
-"""Frames besides beats that a node says per second when nothing happens, and the seeds and dead ones it tries."""
+"""The frames per second that an idle node may send, excluding heartbeats and retries to seeds and dead members."""
 
 
 class Stage(Protocol):
-    """The world, as its end sees it."""
+    """The parts of a simulation that the liveness phase needs."""
 
     rng: Random
     seen: Counter[str]
@@ -69,25 +70,25 @@ class Stage(Protocol):
     def living(self) -> list[Node]: ...
 
     def start_at(self, place: Place) -> Node:
-        """A new process at that place."""
+        """Start a new process at an address and return it."""
         ...
 
     def run_until(self, at_us: int, enough: Callable[[], bool] | None = None) -> None:
-        """Let all happen that is to happen by then, or until it is enough."""
+        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
         ...
 
 
 class Settling:
-    """How one world ends."""
+    """The final phase of a simulation, which heals all faults and checks that the cluster recovers."""
 
     def __init__(self, world: Stage) -> None:
         self._world = world
 
     def run(self) -> None:
-        """Let it end.
+        """Heal all faults and run the liveness checks.
 
         Raises:
-            BrokenPromise: nodes do not agree, or something does not end.
+            InvariantViolation: The nodes disagree, or a job, call or shutdown never finishes.
         """
         world = self._world
         world.outages.heal()
@@ -110,7 +111,10 @@ class Settling:
             self._end_together(world.outside)
 
     def _has_majority(self, outside: Outside, *, within_us: int) -> bool:
-        """Whether anybody may start anything, where only a majority may: not if too many died and are others now."""
+        """Return whether the cluster may start jobs.
+
+        In majority mode it may not if too many nodes died and were replaced by nodes with new ids.
+        """
         world, limits = self._world, self._world.options.limits
         here = {node.life.node for node in world.living}
         dead = {node.life.node for node in outside.troubles.processes if node.was_killed} - here
@@ -131,22 +135,22 @@ class Settling:
         if place.disk is not None and len(world.living) == 1:
             self._come_back(place)
         elif place.disk is not None and within_ms < HANDED_MS:
-            world.remains.lose(place.name, world.now_us)  # where there are no copies its journal has jobs, for ever
+            world.remains.lose(place.name, world.now_us)  # jobs without replicas stay in its journal forever
 
     def _come_back(self, place: Place) -> None:
-        """A node that was alone has left what it had not begun to its journal."""
+        """Restart the only node after its shutdown, so that it runs the jobs left in its journal."""
         world, node = self._world, place.node
         assert node is not None
         world.run_until(world.now_us + LEAVES_MAX_US, lambda: node.is_over)
         if not node.is_over:
-            raise BrokenPromise(f"{node.place} was told to leave, and never does")
-        world.seen["left alone, and came back"] += 1
+            raise BrokenPromise(f"{node.place} was asked to shut down but never exited")
+        world.seen["only node left and restarted"] += 1
         back = world.start_at(place)
-        # Before it has slots all that it has looks like nothing that can go on.
+        # Wait for the node to have slots. Until then, the checks would treat its jobs as unable to run.
         world.run_until(world.now_us + LEAVES_MAX_US, lambda: bool(back.notes.capacity) or not place.workers)
         self._agree()
 
-    # --- what is left to do ---------------------------------------------------------------------------------------
+    # --- remaining jobs -----------------------------------------------------------------------------------------------
 
     def _end_alone(self) -> None:
         world = self._world
@@ -156,10 +160,12 @@ class Settling:
         for node, at_ms in ends_ms.items():
             ledger = node.ledger
             if ledger.answers.leaving and not node.leaving.left and not node.is_over:
-                raise BrokenPromise("it was told to leave, and never does")
+                raise BrokenPromise("the node was asked to shut down but never finished")
             for job in [] if ledger.answers.leaving or node.is_over else ledger.unfinished(at_ms):
-                raise BrokenPromise("P1: the load is over, and the job never ends", job.job, job.task)
-            world.seen["job of a task gone"] += any(job.task not in ledger.specs for job in ledger.books.live.values())
+                raise BrokenPromise("P1: the job never finished after the load phase", job.job, job.task)
+            world.seen["job of a removed task"] += any(
+                job.task not in ledger.specs for job in ledger.books.live.values()
+            )
 
     def _end_together(self, outside: Outside) -> None:
         world = self._world
@@ -171,14 +177,14 @@ class Settling:
             acts = any(node.notes.leaving or node.engine.has_more for node in world.living)
             return not acts and losses.open(world.living) is None and told.unanswered(world.living) is None
 
-        # Where rounds of periodic tasks take most of the few slots a backlog ends late, but it gets smaller.
+        # Keep waiting while the backlog shrinks. It may shrink slowly if periodic tasks take most of the slots.
         before = losses.left() + 1
         while not is_done() and losses.left() < before:
             before = losses.left()
             world.run_until(world.now_us + most_us, is_done)
         for node in world.living:
             if node.notes.leaving:
-                raise BrokenPromise(f"{node.place} was told to leave, and never does")
+                raise BrokenPromise(f"{node.place} was asked to shut down but never exited")
         losses.check(world.living)
         unanswered = told.unanswered(world.living)
         if unanswered is not None:
@@ -192,31 +198,33 @@ class Settling:
             outside.rounds.check_all_go_on(world.living, since_us)
 
     def _open_windows(self) -> None:
-        """Where nothing waits, each may lend to every other that has slots without asking first."""
+        """Check that every member with slots advertises capacity to every other member while no job is waiting."""
         world = self._world
 
         def are_open() -> bool:
             return not world.members.unused_room(world.living)
 
         world.run_until(world.now_us + WINDOWS_MAX_US, are_open)
-        unused = world.members.unused_room(world.living, idle=True)  # rounds may take all slots there are, all the time
+        # Consider only members with a free slot, because periodic tasks may keep all slots busy.
+        unused = world.members.unused_room(world.living, idle=True)
         if unused:
-            raise BrokenPromise(f"P6: nothing waits, and {unused}")
+            raise BrokenPromise(f"P6: no job is waiting, but {unused}")
 
     # --- agreement ------------------------------------------------------------------------------------------------
 
     def heal_bound_us(self) -> int:
-        """So long after all is healed everybody may still be wrong about somebody."""
+        """Return how long the nodes may still disagree about membership after all faults are healed."""
         profile = self._world.profile
         silence_ms = 8 * (profile.silence_ms + 2 * profile.ping_ms)
         suspicion_ms = 2 * profile.suspicion_ms * profile.suspicion_max
         return 1000 * (SOLO_AFTER_MS + silence_ms + suspicion_ms + 2 * profile.retry_ms + 10_000)
 
     def _agree(self) -> bool:
-        """All is healed: views become one, and a question to all is answered by all.
+        """Check that the nodes agree on membership, and that every member replies to a cluster-wide query.
 
         Returns:
-            False if a majority is gone for good where one is needed: nobody is given up then, so who is over stays.
+            False if majority mode is on and the majority is permanently lost. No node is declared dead in that state,
+            so the member lists cannot converge.
         """
         world = self._world
         began_us, why = world.now_us, ""
@@ -230,20 +238,20 @@ class Settling:
         if not agreed():
             if world.outside is not None and not self._has_majority(world.outside, within_us=0):
                 return False
-            raise BrokenPromise(f"{(world.now_us - began_us) / 1e6:.1f} s after all was healed {why}")
+            raise BrokenPromise(f"{(world.now_us - began_us) / 1e6:.1f} s after all faults were healed: {why}")
         world.seen["agreed after faults"] += bool(world.scene.faults)
         answers_us = world.now_us + 1000 * (8 * world.profile.resend_ms + 2 * world.profile.answer_ms)
         while why := self._ask_all():
             if world.now_us >= answers_us:
                 raise BrokenPromise(why)
-            world.seen["question repeated after faults"] += 1
+            world.seen["query repeated after faults"] += 1
         return True
 
     def _ask_all(self) -> str:
-        """Each asks all; a link that has just been healed may need some time.
+        """Request the cluster status from every node. This may fail briefly after a route is healed.
 
         Returns:
-            Who is not answered by whom; empty: all are by all.
+            A description of the first incomplete reply, or an empty string if all replies are complete.
         """
         world = self._world
         asked = [(place.local, place.local.ask(AskStatus())) for place in world.places if place.living and place.local]
@@ -254,37 +262,38 @@ class Settling:
         for local, ref in asked:
             answer = local.answers.get(ref)
             if not isinstance(answer, ClusterStatus):
-                return f"a question to all is answered by {text(answer)}"
+                return f"unexpected reply to a status query: {text(answer)}"
             if answer.silent or len(answer.members) != len(asked):
-                return f"{len(asked)} live, {len(answer.members)} are listed, and {answer.silent} do not answer"
+                return f"{len(asked)} nodes live, {len(answer.members)} listed, no reply from {answer.silent}"
         return ""
 
     def _be_idle(self) -> None:
-        """Nobody does anything: nodes have little to say."""
+        """Check that idle nodes send very few frames."""
         world = self._world
         world.seen["idle"] += 1
         if any(place.disk is not None for place in world.places):
-            world.run_until(world.now_us + 2_000 * SOLO_AFTER_MS)  # till then copies wait for homes that were here
+            # Until then, replicas may still be waiting for their former primaries to return.
+            world.run_until(world.now_us + 2_000 * SOLO_AFTER_MS)
         before = {node: node.said_count for node in world.living}
         world.run_until(world.now_us + IDLE_US)
         for node, count in before.items():
             tried_per_s = 2 * (8 + len(world.places)) / (world.profile.retry_ms / 1000)
             said_per_s = (node.said_count - count) / (IDLE_US / 1_000_000)
             if said_per_s > IDLE_MAX_PER_S + tried_per_s:
-                raise BrokenPromise(f"{node.place} says {said_per_s:.1f} frames a second, and nothing happens")
+                raise BrokenPromise(f"{node.place} sends {said_per_s:.1f} frames per second while the cluster is idle")
 
 
 def _is_done(node: Node, at_ms: int) -> bool:
-    """Whether nothing is left of what it had accepted by then."""
+    """Return whether the node has exited or finished every job that it accepted up to `at_ms`."""
     ledger = node.ledger
     return node.is_over or node.leaving.left or (not ledger.answers.leaving and not ledger.unfinished(at_ms))
 
 
 def _may_start(node: Node) -> bool:
-    """Whether it sees a majority."""
+    """Return whether the node sees a majority and may therefore start jobs."""
     return any(one.member.life == node.life and not one.fenced for one in node.engine.members(node.clock.ms()))
 
 
 def _has_backlog(node: Node) -> bool:
-    """Whether more waits there than it can begin: rounds wait with it, and how long is not known."""
+    """Return whether the node has more ready jobs than capacity, which can delay periodic tasks indefinitely."""
     return sum(len(log.shard.ready) for log in node.engine.shards) > node.notes.capacity

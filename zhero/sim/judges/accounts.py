@@ -1,10 +1,8 @@
-"""What became of every job, as it is seen from outside of all nodes: who asked, what was answered, what ran and ended.
+"""Records the externally visible history of every job: calls, replies, runs and completions.
 
-Nothing here depends on where a job travels between nodes, or on how they do it. A job's account is opened by whoever
-asks for it, or by its first run where nobody has to ask: a round of a periodic task, a part of an "all" job. What is
-wrong with an account is for the checkers to say.
-
-State: job -> `Account`; process and caller -> what it asked and was not answered yet.
+The history does not depend on how a job moves between nodes. It begins with the enqueue call or, for an occurrence of a
+periodic task or a child job of a broadcast, with the first run. This module only records; the checkers decide whether a
+history is valid.
 """
 
 from __future__ import annotations
@@ -24,13 +22,13 @@ from ...core.schema.requests import (
     Cancel,
     Did,
     Discard,
+    Ended,
     Enqueue,
     GiveUp,
     Refusal,
     Refused,
     Retry,
 )
-from ...core.schema.requests import Ended as EndTold
 from ...core.schema.values import (
     NO_JOB,
     Finished,
@@ -48,17 +46,17 @@ from ..processes.node import Node
 from ..story import Step
 
 Open = tuple[Node, Asker]
-"""Who has asked something, and of which process."""
+"""The node that received a call, and the caller that made it."""
 
 
 @dataclass(slots=True)
 class Ran:
-    """One run that an executor has really begun.
+    """One run that an executor actually started.
 
     Attributes:
-        homes: processes that had the job in a shard when it began.
-        ended_us: 0: it has not.
-        report: what the executor said of its end.
+        primaries: The processes that had the job in one of their shards when the run started.
+        ended_us: The time at which the run ended, or 0 if it has not ended.
+        report: The executor's report of the end of the run.
     """
 
     run: Run
@@ -75,7 +73,7 @@ class Ran:
 
 @dataclass(slots=True)
 class Asked:
-    """Somebody asked one process to take the job."""
+    """One enqueue call for a job, as received by one node."""
 
     call: Enqueue
     params: bytes
@@ -84,8 +82,8 @@ class Asked:
 
 
 @dataclass(slots=True)
-class Ended:
-    """A process said that the job has ended."""
+class ObservedFinish:
+    """One event in which a node announced that a job had finished."""
 
     fact: JobEnded
     node: Node
@@ -94,20 +92,28 @@ class Ended:
 
 @dataclass(slots=True)
 class Account:
-    """All that is known of one job. Instants in true microseconds; 0: never.
+    """Everything observed about one job. Timestamps are in true microseconds, and 0 means never.
 
     Attributes:
-        number: of the round that it, or what it is a part of, is; else 0.
-        acceptor: who first said that it is accepted.
-        pending: it may be held, but nobody said so: the answer has not come, or was `NOT_ACCEPTED`.
-        cancel_asked_us: when somebody first wanted it cancelled; cancelled_us: when somebody last heard that it is.
-        revived_us: when a person last asked, with success, that it be tried again; revival_asked_us: when somebody last
-            asked for that, or a home did so while whoever asked was not answered yet; revivals_open: who that is.
-        revivals_us: when a home has revived it. After many restarts from journals two may have had the dead letter.
-        moved_count: how often it has got another home.
-        told_us: when somebody was last told how it ended; recorded_us: when a journal of its home last had that.
-        flow: of which it is a step; needs: the steps that have to succeed before it.
-        steps: of a flow.
+        parent: The broadcast of which this job is a child job.
+        number: The occurrence number of the job or of its parent, or 0 if the task is not periodic.
+        acceptor: The first node that replied that the job was accepted.
+        pending_count: The number of enqueue calls that may have stored the job, because they were not definitely
+            refused. A `NOT_ACCEPTED` reply is not definite.
+        cancel_requested_us: The time of the first cancel call.
+        cancelled_us: The last time that a caller received confirmation of a cancellation.
+        revived_us: The time of the last successful call to retry (revive) the job as a dead letter.
+        revival_requested_us: The last time that a caller requested a revival, or that a primary performed one while
+            such a call was pending.
+        pending_revivals: The revival calls that have no reply yet.
+        revivals_us: The times at which a primary revived the job. After many restarts from journals, two primaries may
+            both have had the dead letter.
+        moved_count: The number of times that the job moved to another primary.
+        replied_us: The last time that a caller received the job's result.
+        recorded_us: The last time that the primary's journal stored the job's completion.
+        flow: The workflow of which this job is a step.
+        needs: The steps that must succeed before this step.
+        steps: The steps of this job, if it is a workflow.
     """
 
     job: JobId
@@ -120,7 +126,7 @@ class Account:
     accepted_us: int = 0
     pending: int = 0
     ran: list[Ran] = field(default_factory=list[Ran])
-    ended: list[Ended] = field(default_factory=list[Ended])
+    ended: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
     cancel_asked_us: int = 0
     cancelled_us: int = 0
     revived_us: int = 0
@@ -136,43 +142,43 @@ class Account:
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether a run of it has."""
+        """Whether any run of the job has succeeded."""
         return any(ran.report is not None and ran.report.verdict is Verdict.DONE for ran in self.ran)
 
     @property
     def is_over(self) -> bool:
-        """Whether somebody said that it has ended, and nobody has revived it since."""
+        """Whether a node has announced that the job finished, and the job has not been revived since."""
         return bool(self.ended) and self.ended[-1].at_us >= self.revived_us
 
     def is_revived_for(self, instants_us: Iterable[int]) -> bool:
-        """Whether homes have revived it as often as that happened since the first of them did."""
+        """Return whether there is one revival for each of the timestamps that follow the first revival."""
         if not self.revivals_us:
             return False
         return sum(at_us >= self.revivals_us[0] for at_us in instants_us) <= len(self.revivals_us)
 
     @property
     def held_us(self) -> int:
-        """Since when somebody may hold it that was accepted; 0: nobody said that it is."""
+        """The earliest time at which a node may have stored the accepted job, or 0 if it was never accepted."""
         return min(self.accepted_us, *(asked.at_us for asked in self.asked)) if self.asked else self.accepted_us
 
     @property
     def is_low(self) -> bool:
-        """Whether it was asked for with a priority below that of most."""
+        """Whether the job was enqueued with a negative priority."""
         return any((asked.call.priority or 0) < 0 for asked in self.asked)
 
     @property
     def places(self) -> list[Node]:
-        """Processes that were asked to take it."""
+        """The processes that received an enqueue call for the job."""
         return list(dict.fromkeys(asked.node for asked in self.asked))
 
 
 class Accounts:
-    """The accounts of all jobs of one world.
+    """The histories of all jobs in one simulation.
 
     Args:
-        specs: the tasks there are.
-        backups: how many copies a job has whose task does not say.
-        seen: what has happened in this world.
+        specs: The task definitions.
+        backups: The default number of backups per job.
+        coverage: The simulation's coverage counters.
     """
 
     def __init__(self, specs: Iterable[TaskSpec], backups: int, seen: Counter[str]) -> None:
@@ -180,19 +186,19 @@ class Accounts:
         self._specs = {spec.name: spec for spec in specs}
         self._backups = backups
         self.jobs: dict[JobId, Account] = {}
-        self.open: dict[Open, tuple[Call, int]] = {}  # calls without an answer, and since when
-        self.wholes: dict[str, list[Account]] = {}  # task -> its "all" jobs that somebody asked for
+        self.open: dict[Open, tuple[Call, int]] = {}  # calls without a reply, each with its start time
+        self.wholes: dict[str, list[Account]] = {}  # task -> its enqueued broadcasts
         self.ends_in_step: list[Account] = []
-        self.cancelled: set[JobId] = set()  # ids that somebody wanted cancelled, of jobs or not
-        self.revived: set[JobId] = set()  # the same, wanted run again
-        self._members: dict[NodeId, None] = {}  # all who have ever run anything
-        self._rounds: dict[str, dict[JobId, int]] = {}  # task -> its rounds
+        self.cancelled: set[JobId] = set()  # ids named in cancel calls, whether or not such a job exists
+        self.revived: set[JobId] = set()  # ids named in revival calls, whether or not such a job exists
+        self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
+        self._rounds: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
 
     def after(self, node: Node, step: Step) -> list[tuple[Asker, Call, int, Answer]]:
-        """Take notes of a step.
+        """Record the calls, entries, events and replies of a step.
 
         Returns:
-            The calls that are answered in it, each with who made it and when.
+            The caller, call, call time and reply of each call that was answered in the step.
         """
         self.ends_in_step.clear()
         for asker, call in step.calls:
@@ -209,7 +215,8 @@ class Accounts:
             if isinstance(call, (Cancel, Retry)) and call.job in self.jobs:
                 account = self.jobs[call.job]
                 if isinstance(call, Retry):
-                    for one in (account, *[self.jobs[it] for it in account.steps]):  # of a flow all that has failed
+                    # Retrying a workflow also revives its failed steps.
+                    for one in (account, *[self.jobs[it] for it in account.steps]):
                         one.revival_asked_us = step.at_us
                         one.revivals_open.add((node, asker))
                 else:
@@ -242,15 +249,16 @@ class Accounts:
                         self.jobs[job].revivals_open.discard((node, asker))
                 self._on_answer(node, call, since_us, answer, step.at_us)
             if isinstance(asker, int):
-                del self.open[node, asker]  # a client may say it again, and is answered again
+                # Only local calls are removed: a client may resend a request and get another reply.
+                del self.open[node, asker]
         return answered
 
     def _on_asked(self, node: Node, call: Enqueue, at_us: int) -> None:
         spec = self._specs.get(call.task)
         if spec is None:
-            return  # no caller wants that: bytes that were changed on the way are still a call
+            return  # an unknown task, perhaps from corrupted bytes that still decode as a call
         if spec.is_periodic:
-            return  # not put but scheduled: the job is a round
+            return  # the call starts a schedule, whose jobs are occurrences
         scope = spec.scope
         for job, params in call.jobs:
             account = self.jobs.get(job)
@@ -280,32 +288,33 @@ class Accounts:
                     account.acceptor, account.accepted_us = account.acceptor or node, account.accepted_us or at_us
                 elif answer.why is not Refusal.NOT_ACCEPTED:
                     account.pending -= 1
-        elif isinstance(answer, EndTold) and answer.job in self.jobs:
+        elif isinstance(answer, Ended) and answer.job in self.jobs:
             self.jobs[answer.job].told_us = at_us
         elif isinstance(call, (Cancel, Retry)) and answer == Did(True) and call.job in self.jobs:
             account = self.jobs[call.job]
             if isinstance(call, Cancel):
                 account.cancelled_us = at_us
             else:
-                account.revived_us = since_us  # it may have run by the time of the answer
+                account.revived_us = since_us  # the job may already have run when the reply arrives
         elif isinstance(call, Discard) and answer == Did(True) and call.job in self.jobs:
-            self.jobs[call.job].revived_us = 0  # it was a dead letter, so what had revived it is forgotten
+            self.jobs[call.job].revived_us = 0  # the job was a dead letter again, so its last revival is over
 
     def _on_ended(self, node: Node, fact: JobEnded, at_us: int) -> None:
         account = self.jobs.get(fact.job)
         if account is not None:
-            account.ended.append(Ended(fact, node, at_us))
+            account.ended.append(ObservedFinish(fact, node, at_us))
             self.ends_in_step.append(account)
 
     # --- runs -----------------------------------------------------------------------------------------------------
 
     def of(self, run: Run, node: Node) -> Account | None:
-        """The account of what begins to run; None: nobody ever wanted that."""
+        """Return the history of a starting run's job, or None if no call or schedule explains the job."""
         account = self.jobs.get(run.job)
         if account is not None:
             return account
         header, number = run.header, run.number
-        if not number and self._seen["journal damaged"]:  # that it is a round can have been in the part that is gone
+        # the occurrence number may have been lost with the damaged data
+        if not number and self._seen["journal damaged"]:
             number = self._rounds.get(header.task, {}).get(run.job, 0)
         parent = NO_JOB
         if not number or run.job != round_id(header.task, number):
@@ -319,12 +328,15 @@ class Accounts:
         return account
 
     def _whole_of(self, run: Run, node: Node) -> JobId | None:
-        """The job that it is a part of; another member's part may be run where somebody has revived it."""
+        """Return the id of the broadcast that a run is a child job of, or None.
+
+        A revived child job may run on a different member than the one it was created for.
+        """
         task, number = run.header.task, run.number
         wholes = [account.job for account in reversed(self.wholes.get(task, []))]
         if number:
             wholes.insert(0, round_id(task, number))
-        elif self._seen["journal damaged"]:  # which round it was can have been in the part that is gone
+        elif self._seen["journal damaged"]:  # the occurrence number may have been lost with the damaged data
             wholes += self._rounds.get(task, {})
         self._members[node.life.node] = None
         members = [node.life.node]
@@ -338,11 +350,9 @@ class Accounts:
         return None
 
     def began(self, account: Account, run: Run, node: Node, homes: list[Node], at_us: int) -> None:
-        """Enter a run."""
         account.ran.append(Ran(run, node, at_us, homes))
 
     def ended(self, run: Run, node: Node, report: Finished, at_us: int) -> None:
-        """Enter its end."""
         account = self.jobs.get(run.job)
         for ran in reversed(account.ran if account is not None else []):
             if ran.run is run and ran.node is node:
@@ -350,12 +360,12 @@ class Accounts:
                 return
 
     def backups(self, account: Account) -> int:
-        """How many copies its job has asked for."""
+        """Return the number of backups that a job requires."""
         asked = self._specs[account.task].backups
         return self._backups if asked is None else asked
 
     def on_written(self, node: Node, persists: Iterable[Persist], at_us: int) -> None:
-        """The journal of a node has these."""
+        """Record the job completions that a node's journal has stored for its own shards."""
         assert node.disk is not None
         for persist in persists:
             for step in persist.steps:
@@ -367,15 +377,15 @@ class Accounts:
                             self.jobs[job].recorded_us = at_us
 
     def asked_for(self) -> Iterator[Account]:
-        """Jobs that somebody asked for: no rounds, no parts."""
+        """Return the jobs that a caller enqueued, which excludes occurrences and child jobs."""
         return (account for account in self.jobs.values() if account.asked)
 
 
 def _steps_of(call: Enqueue) -> list[JobId]:
-    """The jobs of its steps, where it is a flow."""
+    """Return the job ids of a workflow's steps, or an empty list if the call is not for a workflow."""
     return [step_id(call.jobs[0][0], new.step.number) for new in call.steps]
 
 
 def goes_on(report: Finished | None) -> bool:
-    """Whether a run that ended so is to be followed by another."""
+    """Return whether a report requests another run, by a retry or a snooze."""
     return report is not None and report.verdict in (Verdict.RETRY, Verdict.SNOOZE)

@@ -1,8 +1,8 @@
-"""Who runs a job of scope "all" (P5): each member of that moment that has the task and a worker, once.
+"""Checks that a broadcast (a job with scope "all") runs once on every member that has the task and a worker (P5).
 
-Which moment that is only its home knows, so what is asked is this: whoever was a member, had the task and a worker from
-before the job was first asked for until it ended, and with whom nothing went wrong, has run its part, or the answer
-says what became of it there. Nobody runs a part that is another's.
+Only the primary knows exactly when it fanned the broadcast out, so this checker uses a conservative rule. It considers
+the members that had the task and a worker, and suffered no fault, from before the enqueue call until the broadcast
+finished. Each of them must have run its child job and must appear in the result.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from .accounts import Account, Accounts
 from .troubles import Troubles
 
 _SETTLED_US = 3_000_000
-"""A member, and what it has, is known to all after so long."""
+"""The time after which every node knows of a new member and its tasks."""
 
 
 class Everywhere:
-    """Checks P5 of all nodes."""
+    """A checker that verifies that broadcasts reach every eligible member (P5)."""
 
     def __init__(self, accounts: Accounts, troubles: Troubles, seen: Counter[str]) -> None:
         self._accounts = accounts
@@ -29,10 +29,10 @@ class Everywhere:
         self._seen = seen
 
     def on_end(self, node: Node, account: Account, at_us: int) -> None:
-        """An "all" job has ended: judge who ran it.
+        """Check that every eligible member ran its child job of a finished broadcast.
 
         Raises:
-            BrokenPromise: a member was left out.
+            InvariantViolation: A member was left out.
         """
         began_us = account.held_us
         if account.cancel_asked_us or not began_us or self._troubles.any(began_us - _SETTLED_US):
@@ -41,15 +41,15 @@ class Everywhere:
         for member in members:
             part = self._accounts.jobs.get(part_id(account.job, member.life.node))
             if part is None or not part.ran:
-                raise BrokenPromise(f"P5: {member.place} did not run its part", account.job)
-        self._seen["spread"] += 1
-        self._seen["spread over several"] += len(members) > 1
+                raise BrokenPromise(f"P5: {member.place} did not run its child job of the broadcast", account.job)
+        self._seen["broadcast"] += 1
+        self._seen["broadcast to several members"] += len(members) > 1
 
     def on_answer(self, answer: Answer, at_us: int) -> None:
-        """Somebody is told how an "all" job ended.
+        """Check the per-member results in a reply about a finished broadcast.
 
         Raises:
-            BrokenPromise: a member is missing in the answer.
+            InvariantViolation: A member is missing from the reply, or is wrongly reported as skipped.
         """
         if not isinstance(answer, Ended) or answer.parts is None:
             return
@@ -59,16 +59,16 @@ class Everywhere:
         told = {part.member.life.node: part.outcome.status for part in answer.parts}
         for member in self._sure(account.ended[-1].node, account, account.held_us - _SETTLED_US):
             if member.life.node not in told:
-                raise BrokenPromise(f"P5: {member.place} is missing in the answer", answer.job)
+                raise BrokenPromise(f"P5: {member.place} is missing from the broadcast's results", answer.job)
             if told[member.life.node] is Status.SKIPPED and not account.number and self._ran(account, member):
-                raise BrokenPromise(f"P5: {member.place} is said to be skipped, and ran it", answer.job)
+                raise BrokenPromise(f"P5: {member.place} is reported as skipped, but it ran the job", answer.job)
 
     def _ran(self, account: Account, member: Node) -> bool:
         part = self._accounts.jobs.get(part_id(account.job, member.life.node))
         return part is not None and bool(part.ran)
 
     def _sure(self, home: Node, account: Account, since_us: int) -> list[Node]:
-        """Who has been a member for its homes, and able to run it, all the time."""
+        """Return the members that were known to the broadcast's primaries and able to run it ever since `since_us`."""
         homes = [home] if account.acceptor is None else [home, account.acceptor]
         return [
             member
@@ -85,6 +85,6 @@ class Everywhere:
         ]
 
     def _older_part(self, job: JobId, member: Node) -> bool:
-        """Whether a part of an earlier job with this id ran there: that one may still be live."""
+        """Return whether the member ran a child of an earlier broadcast with this id, which may still be live."""
         part = self._accounts.jobs.get(part_id(job, member.life.node))
         return part is not None and len(part.ran) > 1 and part.revived_us > 0

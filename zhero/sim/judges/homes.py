@@ -1,14 +1,13 @@
-"""What no node can see alone: homes that wait for one another in a circle, and jobs that have two homes.
+"""Detects two states that no single node can see: a deadlock among primaries, and a job with two primaries.
 
-Each step to such a state is right at its node, and its consequences come minutes later, if at all. So all nodes are
-looked at together, four times a second:
+Each step toward such a state looks correct on its own node, and the consequences may appear minutes later or never.
+This checker therefore inspects all nodes together, four times per second, and looks for:
 
-- *A circle*: a home that is back goes on only when another has, that one when a third has, and so on to the first.
-- *Two homes*: a job is live in two shards whose homes both decide, and know one another.
+- A *wait cycle*: restarted primaries each wait for the next one before they resume.
+- A *duplicate primary*: a job is live in two active shards whose primaries know each other.
 
-Either may be there for a moment, as words travel. It is a fault after `LASTS_US` in which each can hear each other.
-
-State: since when each is there. Bound: what is found in one look.
+Either state may exist briefly while messages are in flight. It is a violation if it lasts for `TOLERATED_US` while no
+route is cut.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ LOOK_US = 250_000
 
 
 class Placement:
-    """Checks who is home, over all nodes."""
+    """A checker that detects deadlocked primaries and jobs with two primaries."""
 
     def __init__(self, ways: Ways) -> None:
         self._ways = ways
@@ -33,10 +32,10 @@ class Placement:
         self._since_us: dict[tuple[str, ...], int] = {}
 
     def check(self, processes: Iterable[Node], now_us: int) -> None:
-        """Look, if it is time.
+        """Inspect all nodes, unless the last inspection was less than `CHECK_INTERVAL_US` ago.
 
         Raises:
-            BrokenPromise: with who waits for whom, or who has the same job.
+            InvariantViolation: A wait cycle or a duplicate primary has lasted too long.
         """
         if now_us < self._look_us:
             return
@@ -48,7 +47,7 @@ class Placement:
         found: dict[tuple[str, ...], JobId | None] = {}
         circle = _circle(living)
         if circle:
-            found["P6: homes wait for one another:", *circle] = None
+            found["P6: primaries wait for each other:", *circle] = None
         found |= _doubles(living)
         self._since_us = {what: self._since_us.get(what, now_us) for what in found}
         for what, since_us in self._since_us.items():
@@ -58,7 +57,7 @@ class Placement:
 
 
 def _circle(living: list[Node]) -> list[str]:
-    """Places of homes each of which waits for the next."""
+    """Return the addresses of primaries that wait for each other in a cycle, or an empty list."""
     places = {node.life.node: node.place for node in living}
     waits: dict[NodeId, list[NodeId]] = {}
     for node in living:
@@ -75,7 +74,7 @@ def _circle(living: list[Node]) -> list[str]:
 
 
 def _doubles(living: list[Node]) -> dict[tuple[str, ...], JobId | None]:
-    """Pairs of homes that decide about the same job, with one such job."""
+    """Return each pair of nodes that are both primary for one job, with an example of such a job."""
     homes: dict[JobId, Node] = {}
     found: dict[tuple[str, ...], JobId | None] = {}
     for node in living:
@@ -83,7 +82,7 @@ def _doubles(living: list[Node]) -> dict[tuple[str, ...], JobId | None]:
             for job in () if log.frozen else log.shard.live():
                 other = homes.setdefault(job, node)
                 if other is not node and _know_one_another(node, other):
-                    found["P2: a job has two homes:", *sorted((node.place, other.place))] = job
+                    found["P2: a job has two primaries:", *sorted((node.place, other.place))] = job
     return found
 
 

@@ -1,13 +1,11 @@
-"""Limits of tasks (P3): never more at once than one allows, one after another where that was asked for, at its pace.
+"""Checks concurrency limits, strict ordering and rate limits (P3).
 
-What counts is what executors really run. A node that was given up, or is cut off, goes on with what it runs until it
-notices, and each side of a split has its own places: such troubles excuse what they explain. A death alone does not:
-what the dead one ran is over, and whoever counts next knows what the others run.
+Concurrency is measured by what executors actually run. A node that was declared dead or cut off keeps running its jobs
+until it notices, and each side of a partition has its own permits, so those faults are exemptions. A death alone is not
+an exemption: the dead node's runs are over, and the next owner knows what the other nodes run.
 
-Starts are judged where they are given away, by the owner of the delayed queue: from there a job has a way to go, and
-may wait at its executor.
-
-State: what runs of each limit, or waits for its next try; when starts were given away. Bound: the jobs of the world.
+Rate limits are checked when the owner of the delayed shard assigns a job. The actual start is too imprecise, because
+the job must first travel to its worker and may wait there.
 """
 
 from __future__ import annotations
@@ -27,17 +25,18 @@ from .promises import shortly_us
 from .troubles import Troubles
 
 _SLACK = 1.1
-"""Clocks of homes go wrong, and starts have a way to go."""
+"""The tolerance factor for rate limits, which allows for clock drift and network delay."""
 
 
 @dataclass(slots=True)
 class _Place:
-    """One limit, or one for one value of a param.
+    """The usage of one limit, or of one argument value of a per-argument limit.
 
     Attributes:
-        runs: since when.
-        tries: that are over, and another follows.
-        lent: when starts were given away; `begun`: jobs that have used theirs.
+        runs: The start time of each active run.
+        awaiting_retry: The time at which the last attempt ended, for each job that waits for a retry.
+        assigned: The time and the job of each recent assignment.
+        started: The jobs that have started since their last assignment.
     """
 
     limit: Limit
@@ -52,8 +51,8 @@ def _holds_permit(job: JobId, node: Node) -> bool:
     return not (node.is_over or (node.notes.left and node.executor.cannot_interrupt(job)))
 
 
-class Limits:
-    """Checks what runs of tasks that have limits."""
+class LimitChecker:
+    """A checker that verifies the concurrency limits and rate limits of tasks."""
 
     def __init__(
         self, specs: Iterable[TaskSpec], accounts: Accounts, troubles: Troubles, scene: Scene, seen: Counter[str]
@@ -73,10 +72,10 @@ class Limits:
         return found
 
     def on_begin(self, run: Run, node: Node, at_us: int) -> None:
-        """Judge a run that begins.
+        """Check that a starting run has a permit and does not overtake an earlier job.
 
         Raises:
-            BrokenPromise: a limit has no place for it.
+            InvariantViolation: The run exceeds a concurrency limit or breaks strict ordering.
         """
         for place in self._of(run.header.task, run.params):
             place.runs = {it: since for it, since in place.runs.items() if _holds_permit(*it)}
@@ -85,33 +84,33 @@ class Limits:
             place.runs[run.job, node] = at_us
             limit = place.limit
             if limit.running and len(place.runs) > limit.running:
-                self._judge(place, f"{len(place.runs)} jobs of {limit.name} run at once", run.job)
+                self._judge(place, f"{len(place.runs)} jobs run concurrently under limit {limit.name}", run.job)
             waiting = [job for job in place.tries if not self._accounts.jobs[job].is_over] if limit.in_order else []
             if waiting:
-                self._judge(place, f"a job of {limit.name} passes one that waits for its next try", run.job)
-            self._seen["limit: all places taken"] += len(place.runs) == limit.running
+                self._judge(place, f"a job under limit {limit.name} overtook a job that waits for a retry", run.job)
+            self._seen["limit: all permits taken"] += len(place.runs) == limit.running
 
     def _judge(self, place: _Place, what: str, job: JobId) -> None:
         since_us = min([*place.runs.values(), *place.tries.values()]) - self._shortly_us
         troubles = self._troubles
         living = [node for node in troubles.processes if not node.is_over]
-        may_be_lost = troubles.may_be_lost(1, since_us)  # then nobody knows whom to ask what runs
+        may_be_lost = troubles.may_be_lost(1, since_us)  # if so, the next owner cannot know which nodes to query
         if not (troubles.excuse(living, since_us) or may_be_lost or troubles.two_owners_us >= since_us):
             raise BrokenPromise(f"P3: {what}", job)
-        self._seen["excused: more at once than the limit"] += 1
+        self._seen["exempt: concurrency limit exceeded"] += 1
 
     def on_end(self, run: Run, node: Node, report: Finished, at_us: int) -> None:
-        """A run is over."""
+        """Release the permits of a finished run."""
         for place in self._of(run.header.task, run.params):
             place.runs.pop((run.job, node), None)
             if place.limit.in_order and goes_on(report):
                 place.tries[run.job] = at_us
 
     def after(self, node: Node, step: Step) -> None:
-        """Judge what the owner of the delayed queue gives away.
+        """Check the assignments that the owner of the delayed shard made in this step.
 
         Raises:
-            BrokenPromise: more starts than a limit allows.
+            InvariantViolation: The assignments exceed a rate limit.
         """
         for name, entry in step.entries:
             if name != "delayed":
@@ -133,16 +132,21 @@ class Limits:
                 limit = place.limit
                 if not limit.starts:
                     continue
-                if job not in place.begun:  # who had given it away died before anybody had heard so
+                if job not in place.begun:  # the previous owner died before its assignment reached another node
                     place.lent = deque(it for it in place.lent if it[1] != job)
                 place.begun.discard(job)
                 place.lent.append((at_us, job))
                 while place.lent[0][0] < at_us - limit.per_ms * 1000 / _SLACK:
                     place.lent.popleft()
-                self._seen["limit: start paced"] += 1
+                self._seen["limit: rate-limited start"] += 1
                 if len(place.lent) > limit.starts + limit.burst - 1 and self._are_starts_known(place.lent[0][0]):
-                    raise BrokenPromise(f"P3: {len(place.lent)} starts of {limit.name} in {limit.per_ms} ms", job)
+                    raise BrokenPromise(
+                        f"P3: {len(place.lent)} starts under limit {limit.name} within {limit.per_ms} ms", job
+                    )
 
     def _are_starts_known(self, since_us: int) -> bool:
-        """Whether the owner can know of all since then. Seed 92530013: a power cut took the end of the only journal."""
+        """Return whether the owner can know of every start since `since_us`.
+
+        In seed 92530013 it could not, because a power cut destroyed the tail of the only journal.
+        """
         return self._troubles.two_owners_us < since_us and not self._troubles.remains.lost_since(since_us)

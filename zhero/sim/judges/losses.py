@@ -1,8 +1,8 @@
-"""Whether all that was accepted has ended, once nothing is wrong any more (P1, P6).
+"""Checks that every accepted job finishes once all faults are healed (P1, P6).
 
-A job has ended when a process said so. One that has not is either still somewhere, and then it has to end, or it is
-lost: and that is excused only if at some moment since it was asked for its home and all its copies can have died
-before new ones were made (`Troubles.may_be_lost`). A job whose task no living member can run waits, and has no end.
+An unfinished job is either still stored on a node, where it must finish, or it is lost. A loss is exempt only if the
+primary and all backups may have died before new replicas were made (see `FaultHistory.may_be_lost`). A job whose task
+no live member can run is allowed to wait forever.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .troubles import MENDS_US, Troubles
 
 
 class Losses:
-    """Checks P1 and P6 of all nodes."""
+    """A checker that verifies that no accepted job is lost or stuck (P1, P6)."""
 
     def __init__(self, accounts: Accounts, troubles: Troubles, seen: Counter[str]) -> None:
         self._accounts = accounts
@@ -27,7 +27,7 @@ class Losses:
         self._seen = seen
 
     def open(self, living: list[Node]) -> Account | JobId | None:
-        """Something that still has to end; None: all is over that can be."""
+        """Return a job that can and must still finish, or None if there is none."""
         for account in self._unfinished():
             holder = self._holder(living, account.job)
             if holder is None:
@@ -41,30 +41,30 @@ class Losses:
         return next(self._left_over(living), None)
 
     def left(self) -> int:
-        """How many jobs that were accepted have not ended."""
+        """Return the number of accepted jobs that have not finished."""
         return sum(1 for _ in self._unfinished())
 
     def check(self, living: list[Node]) -> None:
-        """Everything is over, or has an excuse.
+        """Check that every accepted job has finished or has an exemption.
 
         Raises:
-            BrokenPromise: something never ends, or is lost.
+            InvariantViolation: A job is lost or never finishes.
         """
         for account in self._unfinished():
             holder = self._holder(living, account.job)
             if holder is None:
                 self._on_lost(account)
             elif self._is_dead_again(holder, account):
-                self._seen["excused: a revival is forgotten"] += 1
+                self._seen["exempt: revival lost"] += 1
             elif self._can_go_on(living, holder, account.job):
-                raise BrokenPromise(f"P1: the job never ends at {holder.place}", account.job)
+                raise BrokenPromise(f"P1: the job never finished on {holder.place}", account.job)
             else:
-                self._seen["job of a task gone"] += 1
+                self._seen["job of a removed task"] += 1
         for job in self._left_over(living):
-            raise BrokenPromise("P6: a job is left over, and nobody ends it", job)
+            raise BrokenPromise("P6: a runnable job is left over and never finishes", job)
 
     def may_be_lost(self, account: Account) -> bool:
-        """Whether all that held the job can be gone."""
+        """Return whether every node or disk that stored the job may be gone."""
         backups = self._accounts.backups(account)
         remains = self._troubles.remains
         if not remains.everywhere:
@@ -74,25 +74,25 @@ class Losses:
 
     def _on_lost(self, account: Account) -> None:
         if account.recorded_us:
-            return  # it has ended, and the process did not live to say so
-        if self._may_forget_revival(account):  # it was a dead letter once more, and made room for another
-            self._seen["excused: a revival is forgotten"] += 1
+            return  # the job finished, but its primary died before announcing that
+        if self._may_forget_revival(account):  # it became a dead letter again and was evicted by a newer one
+            self._seen["exempt: revival lost"] += 1
             return
         if not self.may_be_lost(account):
             assert account.acceptor is not None
-            raise BrokenPromise(f"P1: an accepted job is lost, {account.acceptor.place} had it", account.job)
-        self._seen["job lost with all its holders"] += 1
+            raise BrokenPromise(f"P1: a job accepted by {account.acceptor.place} is lost", account.job)
+        self._seen["job lost with all its replicas"] += 1
 
     def _unfinished(self) -> Iterator[Account]:
         for account in self._accounts.asked_for():
             flow = self._accounts.jobs.get(account.flow, account)
             if flow is not account and (flow.is_over or flow.cancelled_us):
-                continue  # what has become of a step is its flow's to say
+                continue  # the workflow's outcome covers its steps
             if account.accepted_us and not account.is_over and not account.cancelled_us:
                 yield account
 
     def _left_over(self, living: list[Node]) -> Iterator[JobId]:
-        """Live jobs that are no rounds, and that somebody could run."""
+        """Yield the live jobs that a node could run, except occurrences of periodic tasks."""
         for node in living:
             for log in node.engine.shards:
                 for job in list(log.shard.live()):
@@ -101,17 +101,17 @@ class Losses:
                         yield job
 
     def _holder(self, living: list[Node], job: JobId) -> Node | None:
-        """Who is home of it, live or as a dead letter."""
+        """Return the node that is primary for a live job or dead letter, or None."""
         return next((node for node in living if node.engine.shards.holding(job) is not None), None)
 
     def _is_taken_over(self, living: list[Node], job: JobId) -> bool:
-        """Whether somebody has a copy of it whose home is over, and is to be its home."""
+        """Return whether the job is in a replica whose primary has exited, so that a takeover will follow."""
         homes = {node.life for node in living}
         copies = [(shard_id.home, replica) for node in living for shard_id, replica in node.engine.replicas]
         return any(home not in homes and job in replica.shard for home, replica in copies)
 
     def hangs(self, living: list[Node], job: JobId) -> bool:
-        """Whether it is live at its home, which has not heard of its end, and nobody is left who could run it."""
+        """Return whether the job is still live on its primary although no remaining node can run it."""
         holder = self._holder(living, job)
         log = None if holder is None else holder.engine.shards.holding(job)
         if holder is None or log is None or log.shard.state(job) is State.DEAD:
@@ -119,7 +119,10 @@ class Losses:
         return not self._can_go_on(living, holder, job)
 
     def _is_dead_again(self, holder: Node, account: Account) -> bool:
-        """Whether it is a dead letter that a home revived which was no home any more, or did not live to tell."""
+        """Return whether the job is still a dead letter because its revival was legitimately lost.
+
+        That happens if a former primary revived it, or if the primary died before it replicated the revival.
+        """
         log = holder.engine.shards.holding(account.job)
         dead = log is not None and log.shard.state(account.job) is State.DEAD
         return dead and self._may_forget_revival(account)
@@ -129,8 +132,9 @@ class Losses:
         return account.revived_us > 0 and lately_us >= account.revived_us - MENDS_US
 
     def _can_go_on(self, living: list[Node], holder: Node, job: JobId) -> bool:
-        """Whether somebody who may run it is able to. A part is for one member, also when it has been revived;
-        a whole job hangs on its parts.
+        """Return whether a live node is able to advance the job.
+
+        A child job is tied to one member, even after a revival. A broadcast depends on its child jobs.
         """
         log = holder.engine.shards.holding(job)
         info = None if log is None else log.shard.info(job)
@@ -139,7 +143,7 @@ class Losses:
         if info.state is State.SPREAD:
             parts = log.shard.parts[job].open
             return not parts or any(self._can_go_on(living, holder, part) for part in parts)
-        if info.state is State.DOUBTFUL:  # only its old home can tell whether it has begun, or a person
+        if info.state is State.DOUBTFUL:  # only the former primary or an operator can resolve the doubt
             return info.node is not None and any(node.life.node == info.node.node for node in living)
         able = [node for node in living if info.task in node.notes.specs and node.notes.capacity]
         if info.node is None:
@@ -149,7 +153,7 @@ class Losses:
 
 
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
-    """Whether it sleeps in a flow that has failed, or one in which another job can run, or could."""
+    """Return whether the job is a dormant step of a workflow that has failed or that has another active job."""
     record = shard.look_at(job)
     if record is None or record.header.step is None or not (record.waits or record.is_kept):
         return False

@@ -1,16 +1,18 @@
-"""What nodes may believe of one another: a witness of all their steps, who knows how it really is.
+"""Checks the membership protocol by comparing what each node believes with what actually happened.
 
-After every step:
+These invariants are checked after every step:
 
-- whoever hears that it is suspected says that it lives;
-- whoever beats, and is heard, is not given up by those who hear it; nobody is taken for refused or replaced who lives;
-- nobody is suspected or given up for silence without a reason: its process, or the way between the two, was in trouble;
-- what a node says of a life never goes back: its count does not fall, and dead or left is final;
-- what is numbered is said once, and a question to another member has one answer;
-- nobody goes from an owner of the delayed queue back to another of an earlier term while the first is a member, unless
-  that says to have taken the queue over.
+- A node that learns that it is suspected announces that it is alive.
+- A node does not declare a peer dead while it receives the peer's heartbeats, and never declares a live process refused
+  or replaced.
+- A node suspects a silent peer, or declares it dead, only if a fault affected the peer or the route to it.
+- A node's gossip about an incarnation never regresses: the counter does not decrease, and "dead" and "left" are final.
+- A sequence number always carries the same message, and a request to another member gets one reply.
+- A node does not return to an owner of an earlier term while the later owner is a member, unless the former announces a
+  takeover.
 
-`disagreement` and `Members.unused_room` are what has to vanish once nothing is wrong any more.
+`find_disagreement` and `MembershipChecker.find_unused_capacity` detect states that must disappear once all faults are
+healed.
 """
 
 from __future__ import annotations
@@ -49,9 +51,9 @@ from ..story import BrokenPromise, Step, text
 from ..surroundings.network import Network
 
 _HEALTH_MAX = 8
-"""A node that distrusts its own senses waits so many times longer."""
+"""The maximum factor by which a node extends its timeouts when it suspects that it is unhealthy itself."""
 _RARE_LOSSES_COUNT = 2
-"""So many lost connections between two places explain a silence."""
+"""The number of broken connections between two addresses that explains missing heartbeats."""
 _LOOKS_EVERY = 200
 _Process = tuple[NodeId, int]
 _GONE = (Standing.DEAD, Standing.LEFT)
@@ -59,15 +61,16 @@ _GONE = (Standing.DEAD, Standing.LEFT)
 
 @dataclass(slots=True)
 class _View:
-    """What one process has heard and said. Instants in microseconds of its own clock.
+    """The membership messages that one process has received and sent. Timestamps are on the process's own clock.
 
     Attributes:
-        known: lives that it keeps a connection for.
-        life, count: of its own, and how often it has said that this one is well.
-        heard_us: life -> when its last beat arrived.
-        said: to whom and of whom -> the last that was said.
-        lives: to whom and of which node -> the latest life that was said to be here.
-        owner: of the delayed queue, and the term.
+        known: The incarnations to which the process has a connection.
+        heartbeat_at_us: The arrival time of the last heartbeat from each incarnation.
+        sent_gossip: The last update sent, keyed by recipient and subject.
+        incarnations: The latest incarnation reported as live, keyed by recipient and node id.
+        owner: The owner of the delayed shard and its term, as this process believes.
+        incarnation: The process's own incarnation.
+        count: The highest refutation counter that the process has sent for its own incarnation.
     """
 
     known: dict[Life, None] = field(default_factory=dict[Life, None])
@@ -82,13 +85,13 @@ class _View:
 
 @dataclass(slots=True)
 class _Stream:
-    """The numbered messages from one life to another: all of them, in order."""
+    """All sequenced messages from one incarnation to another, in order."""
 
     messages: list[Message] = field(default_factory=list[Message])
 
 
 class Members:
-    """The witness of one world. State: what every process heard and said; what went from life to life."""
+    """A checker that verifies each node's beliefs about its peers, and the message streams between them."""
 
     def __init__(self, scene: Scene, network: Network, seen: Counter[str]) -> None:
         self.processes: list[Node] = []
@@ -97,13 +100,13 @@ class Members:
         self._profile = PROFILES[scene.profile]
         self._network = network
         self._seen = seen
-        self._doubled: dict[NodeId, None] = {}  # ids that two processes have had at once
+        self._doubled: dict[NodeId, None] = {}  # node ids that two processes have had at the same time
         self._views: dict[Node, _View] = {}
         self._streams: dict[tuple[Life, Life], _Stream] = {}
-        self._asks: dict[tuple[_Process, _Process], dict[int, None]] = {}  # questions without an answer, so far
+        self._asks: dict[tuple[_Process, _Process], dict[int, None]] = {}  # references of requests without a reply
 
     def register(self, node: Node) -> None:
-        """A process begins."""
+        """Start tracking a new process."""
         self.processes.append(node)
         if any(not other.is_over for other in self._by_id.get(node.life.node, ())):
             self._doubled[node.life.node] = None
@@ -111,19 +114,19 @@ class Members:
         self._views[node] = _View()
 
     def after(self, node: Node, step: Step) -> None:
-        """Judge a step.
+        """Check the membership events and messages of one step.
 
         Raises:
-            BrokenPromise: a belief that it must not have, or a message that is not what was said.
+            InvariantViolation: The node holds an unjustified belief, or sends an inconsistent message.
         """
         view = self._views[node]
         if view.life != node.life:
             view.life, view.count = node.life, 0
-        if step.what == "hear":
+        if step.what == "heartbeat":
             view.heard_us[step.given.sender] = step.own_us
             beat: Heartbeat = step.given.messages[0]
-            self._seen["beat of a stranger"] += step.given.sender not in view.known
-            self._seen["beat of a late loop"] += beat.age_ms > self._profile.lag_ms
+            self._seen["heartbeat from an unknown node"] += step.given.sender not in view.known
+            self._seen["heartbeat from a blocked loop"] += beat.age_ms > self._profile.lag_ms
         elif step.what == "receive":
             self._on_heard(node, view, step)
         for effect in step.effects:
@@ -132,7 +135,7 @@ class Members:
             elif isinstance(effect, Send):
                 self._on_frame(view, effect.frame, effect.to)
             elif isinstance(effect, Knock):
-                self._seen["knock"] += 1
+                self._seen["join request"] += 1
             elif isinstance(effect, Connect):
                 view.known[effect.member.life] = None
             elif isinstance(effect, Disconnect):
@@ -142,7 +145,7 @@ class Members:
             self._check_bounds(node, step)
 
     def _on_heard(self, node: Node, view: _View, step: Step) -> None:
-        """Whoever hears from a member that it is suspected says to all, at once, that it lives."""
+        """Check that a node immediately refutes a suspicion about itself that it receives from a member."""
         frame: Frame = step.given
         if frame.to is not None and frame.to.node != node.life.node:
             self._seen["stale frame"] += 1
@@ -161,9 +164,9 @@ class Members:
         said = [told for said in sent for message in said if isinstance(message, Rumours) for told in message.told]
         own = [told.count for told in said if told.member.life == node.life and told.standing is Standing.ALIVE]
         if max(own, default=-1) <= suspected[0].count:
-            raise BrokenPromise(f"{node.place} is suspected, and says nothing", text(node.life))
+            raise BrokenPromise(f"{node.place} did not refute a suspicion about itself", text(node.life))
 
-    # --- what it believes -----------------------------------------------------------------------------------------
+    # --- beliefs ------------------------------------------------------------------------------------------------------
 
     def _on_fact(self, node: Node, view: _View, step: Step, fact: object) -> None:
         seen = self._seen
@@ -172,13 +175,15 @@ class Members:
             self._on_death(node, view, step, fact)
         elif isinstance(fact, PeerSuspected):
             seen["suspected"] += 1
-            if step.what != "receive":  # else another does, and has been judged
+            if step.what != "receive":  # a suspicion received by gossip was checked on the node that raised it
                 self._on_suspicion(node, step, fact)
         elif isinstance(fact, PeerLagging):
-            seen["lagging" if fact.lagging else "lagging no more"] += 1
+            seen["lagging" if fact.lagging else "no longer lagging"] += 1
         elif isinstance(fact, PeerMisbehaved):
             if any(process.life == fact.peer for process in self.processes):
-                raise BrokenPromise(f"{node.place} says of a member: {fact.what}", text(fact.peer))
+                raise BrokenPromise(
+                    f"{node.place} reports misbehavior by a genuine member: {fact.what}", text(fact.peer)
+                )
         elif isinstance(fact, OwnerChanged):
             self._on_owner(node, view, step, fact)
         else:
@@ -191,20 +196,22 @@ class Members:
         if subject is None:
             return
         if fact.how is Death.REFUSED or (fact.how is Death.REPLACED and life.node not in self._doubled):
-            raise BrokenPromise(f"{node.place} calls {subject.place} {fact.how.value}, and it lives", text(life))
+            raise BrokenPromise(
+                f"{node.place} declared {subject.place} dead ({fact.how.value}), but it is alive", text(life)
+            )
         if fact.how is Death.REPLACED:
-            return  # of two with one id one has to go, and they may be told apart wrongly
+            return  # one of two processes with the same id must go, and peers may pick either
         heard_us = view.heard_us.get(life)
         silent_us = None if heard_us is None else step.own_us - heard_us
         silence_us = 1000 * self._profile.silence_ms * node.engine.beat_ms // self._profile.beat_ms
         if silent_us is not None and silent_us <= silence_us:
             raise BrokenPromise(
-                f"{node.place} gives up {subject.place}, whose beat came {silent_us // 1000} ms ago", text(life)
+                f"{node.place} declared {subject.place} dead despite a heartbeat {silent_us // 1000} ms ago", text(life)
             )
         if fact.how is Death.SILENT:
             span_ms = self._doubt_span_ms() + self._death_span_ms(len(self.processes))
             if not self._is_explained(node, subject, step.at_us - span_ms * 1000):
-                raise BrokenPromise(f"{node.place} gives up {subject.place}, and nothing was wrong", text(life))
+                raise BrokenPromise(f"{node.place} declared {subject.place} dead without any fault", text(life))
 
     def _on_suspicion(self, node: Node, step: Step, fact: PeerSuspected) -> None:
         subject = self._living(fact.member.life)
@@ -212,21 +219,22 @@ class Members:
         if subject is None or bad_weather:
             return
         if not self._is_explained(node, subject, step.at_us - self._doubt_span_ms() * 1000):
-            raise BrokenPromise(f"{node.place} suspects {subject.place}, and nothing was wrong", text(subject.life))
+            raise BrokenPromise(f"{node.place} suspects {subject.place} without any fault", text(subject.life))
 
     def _on_owner(self, node: Node, view: _View, step: Step, fact: OwnerChanged) -> None:
         before, view.owner = view.owner, (fact.owner.life, fact.epoch)
-        if before is None or before[1] <= fact.epoch or fact.mine:  # what it has itself it says, until it yields
+        # A node that is the owner itself reports its own term until it steps down.
+        if before is None or before[1] <= fact.epoch or fact.mine:
             return
         messages: list[Message] = step.given.numbered if step.what == "receive" else []
         taken_over = {(it.shard_id.home, it.shard_id.term) for it in messages if isinstance(it, ShardMoved)}
         believed = {it.member.life for it in node.engine.members(step.now_ms) if it.standing not in _GONE}
         if before[0] in believed and before not in taken_over:
-            why = f"{node.place} goes from the owner of term {before[1]} back to that of term {fact.epoch}"
+            why = f"{node.place} switched from the owner of term {before[1]} back to the owner of term {fact.epoch}"
             raise BrokenPromise(f"P6: {why}", text(fact.owner.life))
 
     def _doubt_span_ms(self) -> int:
-        """How long the trouble can be over that makes a node suspect another."""
+        """Return how long after its end a fault can still cause a suspicion."""
         silence_ms = self._profile.silence_ms * beat_times(len(self.processes))
         return _HEALTH_MAX * (silence_ms + 2 * self._profile.ping_ms)
 
@@ -235,14 +243,14 @@ class Members:
         return round(most * max(1.0, math.log10(nodes_count)))
 
     def _living(self, life: Life) -> Node | None:
-        """The process that lives under this life; None: that one is over."""
+        """Return the running process with this incarnation, or None if there is none."""
         for process in self._by_id.get(life.node, ()):
             if process.life == life and not process.is_over:
                 return process
         return None
 
     def _is_explained(self, node: Node, subject: Node, since_us: int) -> bool:
-        """Whether anything was wrong since then with that process or the way between the two."""
+        """Return whether a fault since `since_us` explains why `node` received nothing from `subject`."""
         if subject.is_over or subject.loop.stands_still:
             return True
         if subject.loop.troubled_us >= since_us or node.began_us >= since_us:
@@ -257,13 +265,13 @@ class Members:
         lives = sum(1 + process.life.life for process in self.processes)
         known = len(node.engine.members(step.now_ms))
         if known > lives:
-            raise BrokenPromise(f"{node.place} knows {known} members, and there never were more than {lives} lives")
+            raise BrokenPromise(f"{node.place} knows {known} members, but only {lives} incarnations have existed")
 
     def unused_room(self, living: Iterable[Node], *, idle: bool = False) -> str:
-        """Who has slots, and still tells another that it has none for its jobs; empty: nobody.
+        """Describe a member that has slots but advertises no capacity to a peer, or return an empty string.
 
         Args:
-            idle: only who has a free one now.
+            idle: Consider only members that have a free slot now.
         """
         nodes = list(living)
         for node, home in itertools.permutations(nodes, 2):
@@ -271,22 +279,23 @@ class Members:
             said = reversed(stream.messages) if stream is not None else ()
             window = next((it.window for it in said if isinstance(it, (GiveBack, WindowUpdate, Reported))), None)
             if window == 0 and node.notes.capacity and not (idle and node.executor.is_full):
-                return f"{node.place} has room, and none for {home.place}"
+                return f"{node.place} has slots but advertises no capacity to {home.place}"
         return ""
 
-    # --- what it says ---------------------------------------------------------------------------------------------
+    # --- outgoing messages --------------------------------------------------------------------------------------------
 
     def _on_frame(self, view: _View, frame: Frame, to: Life) -> None:
         for message in frame.messages:
             if isinstance(message, (Rumours, Sync)):
                 for told in message.told:
-                    if told.member.life.node != to.node:  # whom it is about it may be told what others say
+                    # the subject of a rumor may be sent what other nodes claim about it
+                    if told.member.life.node != to.node:
                         self._check_said(view, told, to)
             elif isinstance(message, PongFor):
-                self._seen["asked for another"] += 1
+                self._seen["indirect ping"] += 1
             elif isinstance(message, ProbedFor):
-                self._seen["second opinion"] += 1
-            self._seen["views compared"] += isinstance(message, Sync) and message.wanted
+                self._seen["indirect probe"] += 1
+            self._seen["member lists compared"] += isinstance(message, Sync) and message.wanted
         if frame.numbered:
             self._on_numbered(frame, to)
 
@@ -297,24 +306,30 @@ class Members:
         before, latest = view.said.get((to, life)), view.lives.get((to, life.node))
         view.said[to, life] = told
         if before is not None and told.count < before.count:
-            raise BrokenPromise(f"a count falls: {text(before)}, then {text(told)}", text(life))
+            raise BrokenPromise(f"a gossip counter decreased: {text(before)}, then {text(told)}", text(life))
         if told.standing in _GONE:
             return
         if before is not None and before.standing in _GONE:
-            raise BrokenPromise(f"a life that is over is back: {text(before)}, then {text(told)}", text(life))
+            raise BrokenPromise(
+                f"a departed incarnation is reported as live: {text(before)}, then {text(told)}", text(life)
+            )
         if latest is not None and life < latest and life.node not in self._doubled:
-            raise BrokenPromise(f"an earlier life is back: {text(told)} after {text(latest)}", text(life))
+            raise BrokenPromise(
+                f"an earlier incarnation is reported as live: {text(told)} after {text(latest)}", text(life)
+            )
         view.lives[to, life.node] = life
 
     def _on_numbered(self, frame: Frame, to: Life) -> None:
         stream = self._streams.setdefault((frame.sender, to), _Stream())
         start = frame.first - 1
         if not 0 <= start <= len(stream.messages):
-            raise BrokenPromise(f"number {frame.first} is said after {len(stream.messages)}", text(frame.sender))
+            raise BrokenPromise(
+                f"sequence number {frame.first} was sent after {len(stream.messages)}", text(frame.sender)
+            )
         known = stream.messages[start : start + len(frame.numbered)]
         if known != frame.numbered[: len(known)]:
-            raise BrokenPromise(f"a number is said twice, with other messages from {frame.first} on", text(to))
-        self._seen["numbered said again"] += len(known) > 0
+            raise BrokenPromise(f"sequence numbers from {frame.first} were reused for other messages", text(to))
+        self._seen["sequenced message resent"] += len(known) > 0
         for message in frame.numbered[len(known) :]:
             stream.messages.append(message)
             if isinstance(message, Ask):
@@ -323,31 +338,31 @@ class Members:
                 self._on_answered(frame.sender, to, message)
 
     def _on_answered(self, sender: Life, to: Life, message: Answered) -> None:
-        """It belongs to a question, and is the only answer to it; either may have another life by then."""
+        """Check that a reply matches a pending request. Either node may have rejoined since the request."""
         asked = self._asks.get((_process(to), _process(sender)), {})
         if message.ref not in asked:
-            raise BrokenPromise(f"question {message.ref} was not asked, or has been answered", text(sender))
+            raise BrokenPromise(f"reply to request {message.ref}, which is unknown or already answered", text(sender))
         del asked[message.ref]
 
 
 def _process(life: Life) -> _Process:
-    """Whose life that is: a successor with the same id numbers its questions anew."""
+    """Return a key for the process behind an incarnation. A restarted process reuses request numbers."""
     return life.node, life.boot
 
 
 _COUNTED: tuple[tuple[type[object], str], ...] = (
     (PeerRefuted, "refuted"),
-    (PeerLeft, "farewell heard"),
+    (PeerLeft, "leave message received"),
     (Joined, "joined"),
-    (Paused, "doubtful after a pause"),
+    (Paused, "unconfirmed after a pause"),
     (Confirmed, "confirmed"),
-    (Reborn, "reborn"),
+    (Reborn, "rejoined"),
     (IdentityTaken, "identity taken"),
 )
 
 
 def disagreement(nodes: Iterable[Node]) -> str:
-    """What living nodes do not agree on; empty: they agree."""
+    """Describe the first point on which the live nodes disagree, or return an empty string."""
     living = list(nodes)
     if not living:
         return ""  # all have left
@@ -361,7 +376,7 @@ def disagreement(nodes: Iterable[Node]) -> str:
         if not node.engine.joined:
             return f"{node.place} has not joined"
         if node.notes.doubtful:
-            return f"{node.place} still doubts whether it is counted"
+            return f"{node.place} has not confirmed that it is still a member"
         believed = {status.member.life: status for status in node.engine.members(node.clock.ms())}
         for life, place in truth.items():
             if life not in believed:
@@ -370,13 +385,15 @@ def disagreement(nodes: Iterable[Node]) -> str:
             if status.owner is not (life == owners[0].life):
                 return f"{node.place} is wrong about {status.member.name}: owner={status.owner}"
             if life not in truth:
-                return f"{node.place} believes in {status.member.name} {text(life)}, which is over"
+                return f"{node.place} still lists {status.member.name} {text(life)}, which has exited"
             if status.standing is not Standing.ALIVE:
                 return f"{node.place} believes that {truth[life]} {text(life)} is {status.standing.value}"
             if status.lagging:
-                return f"{node.place} believes that {truth[life]} {text(life)} is late"
+                return f"{node.place} believes that {truth[life]} {text(life)} is lagging"
             if tasks.setdefault(life, status.tasks) != status.tasks:
-                return f"{node.place} does not know what {truth[life]} {text(life)} can run, or another does not"
+                return f"{node.place} disagrees with another node about the tasks of {truth[life]} {text(life)}"
             if status.joined < 1 or numbers.setdefault(life, status.joined) != status.joined:
-                return f"{truth[life]} {text(life)} joined as {status.joined} for {node.place}, else {numbers[life]}"
+                return (
+                    f"{truth[life]} {text(life)} has join number {status.joined} on {node.place}, not {numbers[life]}"
+                )
     return ""

@@ -1,8 +1,8 @@
-"""Judges a cluster from outside: keeps the accounts of all jobs and shows each event to those who check a promise.
+"""The entry point of the cluster checkers: records job histories and passes each event to the relevant checkers.
 
-What one engine has to do step by step, jobs that stay with it, is a model's to say (`ledger.py`); where jobs travel,
-copies are made and homes change, the way is the engine's affair. What counts is what callers get to know and executors
-get to run.
+A model can predict every step of a single node (see `zhero.sim.model`). In a cluster, jobs move, replicas are made and
+primaries change, so many different executions are correct. These checkers therefore look mainly at the replies that
+callers receive and the runs that executors start.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ..workload import Kind
 from .accounts import Accounts
 from .everywhere import Everywhere
 from .homes import Placement
-from .limits import Limits as TaskLimits
+from .limits import LimitChecker
 from .losses import Losses
 from .patience import Patience
 from .promises import Promises
@@ -38,7 +38,7 @@ from .troubles import Troubles
 
 
 class Outside:
-    """The judge of a world of several nodes."""
+    """The combined checkers for a simulation that has several nodes or a disk."""
 
     def __init__(
         self,
@@ -58,23 +58,23 @@ class Outside:
         self.everywhere = Everywhere(accounts, troubles, seen)
         self.losses = Losses(accounts, troubles, seen)
         self.told = Told(accounts, troubles, self.losses, scene, seen)
-        self.limits = TaskLimits(specs, accounts, troubles, scene, seen)
+        self.limits = LimitChecker(specs, accounts, troubles, scene, seen)
         self.sides = Sides(limits, scene, network, seen)
         self.homes = Placement(network.ways)
         self._seen = seen
         self._now_us = network.ways.now_us
         self._owner: Node | None = None
-        self._full: dict[Node, None] = {}  # whose disk has no room, as they have said
+        self._full: dict[Node, None] = {}  # nodes that have reported a full disk
 
     def register(self, node: Node) -> None:
-        """A process begins."""
+        """Start tracking a new process."""
         self.troubles.register(node)
 
     def after(self, node: Node, step: Step) -> None:
-        """Judge a step.
+        """Record one step of a node and run all checkers on it.
 
         Raises:
-            BrokenPromise: whichever it was.
+            InvariantViolation: A checker failed.
         """
         self.troubles.after(node, step)
         self.homes.check(self.troubles.processes, step.at_us)
@@ -85,11 +85,12 @@ class Outside:
         self.patience.after(node, step)
         self.patience.check_orphans(node, step)
         self.rounds.after(step)
-        if node in self._full and step.what != "disk_has_room":  # then what was held back is taken at once
+        # in that step, the node accepts the jobs that it held back
+        if node in self._full and step.what != "disk_has_room":
             self._check_full(node, step)
         for asker, call in step.calls:
             self.told.on_call(node, asker, call)
-            self._seen["question to all"] += isinstance(call, ASKED_OF_ALL)
+            self._seen["cluster-wide query"] += isinstance(call, ASKED_OF_ALL)
             self._seen["enqueue before joining"] += isinstance(call, Enqueue) and not step.joined
         answered = self.accounts.after(node, step)
         self.limits.after(node, step)
@@ -109,10 +110,10 @@ class Outside:
                     self.promises.on_retried(node, effect.fact)
 
     def ran(self, node: Node, run: Run, report: Finished | None) -> None:
-        """An executor begins a run, or ends it with that report.
+        """Record and check the start of a run if `report` is None, or else its end.
 
         Raises:
-            BrokenPromise: whichever it was.
+            InvariantViolation: A checker failed.
         """
         at_us = self._now_us()
         if report is not None:
@@ -131,47 +132,47 @@ class Outside:
         self.limits.on_begin(run, node, at_us)
 
     def written(self, node: Node, persists: list[Persist]) -> None:
-        """Its journal has these."""
+        """Record a completed write to a node's journal."""
         self.accounts.on_written(node, persists, self._now_us())
 
     def blackout(self, living: list[Node]) -> bool:
-        """All processes end now. Returns: whether nothing else is wrong."""
+        """Record that all processes are about to be killed, and return whether no other fault is active."""
         is_clean = self.troubles.begin_blackout(self._now_us())
         if is_clean:
             self.rounds.on_blackout(living, self._now_us())
-            self._seen["end recorded before a blackout"] += sum(
+            self._seen["completion stored before a blackout"] += sum(
                 it.recorded_us > 0 for it in self.accounts.jobs.values()
             )
         return is_clean
 
     def ended(self, node: Node) -> None:
-        """A process is over."""
+        """Record the exit of a process."""
         self.troubles.on_end(node, self._now_us())
 
     def _count_moves(self, node: Node, step: Step) -> None:
-        """What one node was home of goes to another: when it leaves, or when it has come back and is not the home.
+        """Count shard handoffs and chunked takeovers for the coverage report.
 
-        Or another has begun to take it over, piece by piece.
+        A handoff happens when a node leaves, or when it returns and finds that it is no longer the primary.
         """
         for effect in step.effects:
             if isinstance(effect, Send) and any(isinstance(one, Offer) for one in effect.frame.numbered):
-                self._seen["hand-over on leave" if node.notes.leaving else "reconcile"] += 1
+                self._seen["handoff on shutdown" if node.notes.leaving else "reconcile"] += 1
             if isinstance(effect, Send) and any(
                 isinstance(one, ShardMoved) and one.more for one in effect.frame.numbered
             ):
-                self._seen["takeover in pieces"] += 1
+                self._seen["takeover in chunks"] += 1
 
     def _check_full(self, node: Node, step: Step) -> None:
-        """Where the disk is full nothing new is taken, and what runs goes on."""
+        """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
         for _, entry in step.entries:
             if isinstance(entry, Put):
-                raise BrokenPromise(f"P7: {node.place} takes a new job, and its disk is full", entry.jobs[0][0])
-            self._seen["end on a full disk"] += isinstance(entry, Done)
+                raise BrokenPromise(f"P7: {node.place} accepted a job while its disk is full", entry.jobs[0][0])
+            self._seen["job finished on a full disk"] += isinstance(entry, Done)
 
     def _count(self, node: Node, fact: object) -> None:
         if isinstance(fact, TookOver):
             self._seen["takeover"] += 1
-            self._seen["adoption"] += fact.jobs > 0
+            self._seen["takeover with jobs"] += fact.jobs > 0
         elif isinstance(fact, DiskFull):
             if fact.is_over:
                 self._full.pop(node, None)
@@ -185,5 +186,5 @@ class Outside:
             self._owner = node
 
     def jobs_count(self) -> int:
-        """How many jobs there ever were."""
+        """Return the number of jobs created so far."""
         return len(self.accounts.jobs)

@@ -1,7 +1,9 @@
-"""What a home waits with: it accepts and begins nothing without a copy (P1), and begins nothing while in doubt (P2).
+"""Checks the preconditions that a primary must wait for before it accepts or starts a job.
 
-Where it does, nothing need go wrong: only if it dies at that moment a job is lost, and only if others have given it up
-a job runs twice. So the act itself is judged, not what may come of it.
+A primary must not accept or start a job that has no replica (P1), and must not start a job while its own membership is
+unconfirmed (P2). Breaking these rules rarely causes visible harm: a job is lost only if the primary dies at that
+moment, and runs twice only if peers have declared the primary dead. This checker therefore flags the action itself, and
+does not wait for its consequences.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from .troubles import Troubles
 
 
 class Patience:
-    """Checks what homes accept, begin and give up."""
+    """A checker that verifies that primaries do not accept, start or abandon jobs prematurely."""
 
     def __init__(self, accounts: Accounts, troubles: Troubles, scene: Scene) -> None:
         self._accounts = accounts
@@ -29,27 +31,27 @@ class Patience:
         self._shortly_us = shortly_us(scene)
 
     def after(self, node: Node, step: Step) -> None:
-        """Judge what a node begins of its own.
+        """Check that a node starts no job from its own shards while its membership is unconfirmed.
 
         Raises:
-            BrokenPromise: it does not know whether the others still count it.
+            InvariantViolation: The node started such a job.
         """
         if not node.notes.doubtful:
             return
         numbered = step.given.numbered if isinstance(step.given, Frame) else ()
         if any(isinstance(message, Grant) for message in numbered):
-            return  # another home has lent it, which counts this node
+            return  # another primary assigned the job, so that primary still considers this node a member
         for effect in step.effects:
             for run in effect.runs if isinstance(effect, Start) else ():
                 home = node.engine.shards.holding(run.job)
                 if home is not None and not home.frozen:
-                    raise BrokenPromise(f"P2: {node.place} is in doubt, and begins a job of its own", run.job)
+                    raise BrokenPromise(f"P2: {node.place} started a job while its membership was unconfirmed", run.job)
 
     def check_orphans(self, node: Node, step: Step) -> None:
-        """Judge what a home takes away from executors.
+        """Check that a primary does not abandon a run on a worker that has merely rejoined.
 
         Raises:
-            BrokenPromise: it runs at a member that goes on under its next life, and that this home has not given up.
+            InvariantViolation: The worker continues as a new incarnation, and this primary never declared it dead.
         """
         killed = [job for _, entry in step.entries if isinstance(entry, Orphaned) for job in entry.killed]
         if not killed or any(isinstance(entry, Imported) for _, entry in step.entries):
@@ -60,31 +62,31 @@ class Patience:
         joined = {fact.member.life for fact in facts if isinstance(fact, PeerJoined)}
         for account in filter(None, map(self._accounts.jobs.get, killed)):
             if account.ran and all(ran.node.life in joined for ran in account.ran):
-                raise BrokenPromise(f"P2: {node.place} gives up a run of a member that it still counts", account.job)
+                raise BrokenPromise(f"P2: {node.place} abandoned a run on a worker that is still a member", account.job)
 
     def on_begin(self, account: Account, run: Run, homes: list[Node], at_us: int) -> None:
-        """Judge a run before it is entered in its account.
+        """Check that a job is replicated before its first run. Call this before the run is recorded.
 
         Raises:
-            BrokenPromise: it is the first, only one node has the job, and others have long been able to.
+            InvariantViolation: Only the primary has the job, although backups have long been available.
         """
         if len(homes) == 1 and self._lacks_copy(account, homes[0], at_us):
-            raise BrokenPromise(f"P1: a job of {homes[0].place} begins, and nobody else has it", run.job)
+            raise BrokenPromise(f"P1: a job of {homes[0].place} started before it was replicated", run.job)
 
     def on_accepted(self, node: Node, answer: Accepted, at_us: int) -> None:
-        """Judge what a caller is told; the last job of a batch stands for all.
+        """Check that a job is replicated before it is accepted. Of a batch, only the last job is checked.
 
         Raises:
-            BrokenPromise: only that node has the job, and others have long been able to.
+            InvariantViolation: Only the primary has the job, although backups have long been available.
         """
         account = self._accounts.jobs.get(answer.jobs[-1]) if answer.jobs else None
         if account is None or len(account.asked) != 1 or node.engine.shards.holding(account.job) is None:
             return
         if self._lacks_copy(account, node, at_us):
-            raise BrokenPromise(f"P1: {node.place} accepts a job, and nobody else has it", account.job)
+            raise BrokenPromise(f"P1: {node.place} accepted a job before it was replicated", account.job)
 
     def _lacks_copy(self, account: Account, home: Node, at_us: int) -> bool:
-        """Whether a job that has never run is at its home alone, and nothing excuses that."""
+        """Return whether a job that has never run exists only on its primary, with no exemption."""
         if account.ran or account.parent or not self._accounts.backups(account):
             return False
         living = [one for one in self._troubles.processes if not one.is_over]
@@ -95,8 +97,9 @@ class Patience:
         if len(living) < 2 or not settled or self._troubles.any(long_ago_us):
             return False
         if self._troubles.two_owners_us >= long_ago_us:
-            return False  # they have not met, or only just
+            return False  # the two owners have not met yet, or met only recently
         if any(one.notes.hurried and one.notes.left_us >= long_ago_us for one in self._troubles.processes):
-            return False  # it may have had the other copy, and home has not heard that it is gone
+            return False  # the departed node may have been the backup, and the primary may not know yet
         known = {status.member.life for status in home.engine.members(home.clock.ms())}
-        return any(one.life in known for one in living if one is not home)  # else it is a cluster of its own for now
+        # a primary that knows no peer has no backup to use
+        return any(one.life in known for one in living if one is not home)

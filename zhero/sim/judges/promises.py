@@ -1,18 +1,16 @@
-"""What may run, when and how often, wherever in a cluster it does (P2, P3): every run is judged when it really begins.
+"""Checks every run at the moment that it starts: whether it may run, when, and how often (P2, P3).
 
-- Nothing runs that nobody asked for, or that was refused, or that somebody has heard is cancelled.
-- It runs with the params and as the task that were asked for, and not before its time. A span is counted by the clock
-  of whoever keeps the job, so it may be shorter than asked for by as much as clocks go wrong, and by more than that
-  where the job gets another home.
-- A job is begun once, and again only after a run that wants another, or after a person wants it tried again. Whatever
-  begins it once more needs an excuse: the process that ran it, or one that was its home, was killed, stood still, was
-  cut off or was given up since then, or shortly before. Without one, (epoch, attempt) also grows with each run.
-- One of a task that may run at most once has no excuse but a disk that has lost what it had, a home that came back from
-  its journal where it could not ask the others, or a person who wanted it run while nobody knew whether it had begun.
-- An id of the caller's own, or of a job that may run at most once, may be a job once more when its time is over, or so
-  many others have ended since that it had to make room.
-- It ends once, or has the same excuse.
-- What decides that it is tried again is the end of that run, not of an older one.
+- A job never runs if it was not enqueued, was refused, or was confirmed as cancelled.
+- A job runs with the task and arguments that were enqueued, and not before its due time. The primary measures a delay
+  on its own clock, so the delay may be short by the clock drift, and by more if the job moves to another primary.
+- A job starts once, and again only after a retry, a snooze or a revival. Any other start needs an exemption: its worker
+  or one of its primaries was recently killed, stalled, cut off or declared dead. Without an exemption, the fencing
+  token (epoch, attempt) also increases with each run.
+- An at-most-once job has only three exemptions: a disk lost data, a primary restarted from its journal without reaching
+  its peers, or an operator retried the job while it was in doubt.
+- A caller-chosen id, or the id of an at-most-once job, may be reused once it has expired or been evicted.
+- A job finishes once, with the same exemptions as for starts.
+- A retry is caused by the report of the current attempt, never by an older report.
 """
 
 from __future__ import annotations
@@ -29,19 +27,19 @@ from .accounts import Account, Accounts, Asked, goes_on
 from .troubles import Troubles
 
 SHORTLY_US = 8_000_000
-"""So long a takeover may go on."""
+"""The maximum duration of a takeover."""
 _MILLION = 1_000_000
 _ROUNDED_US = 2_000
 
 
 def shortly_us(scene: Scene) -> int:
-    """What went wrong so long before a run may still show in it: a takeover goes on for a while."""
+    """Return how long a fault can continue to affect runs: the time to detect it plus the time for a takeover."""
     profile = PROFILES[scene.profile]
     return SHORTLY_US + 1000 * (profile.silence_ms + profile.ping_ms)
 
 
 class Promises:
-    """Checks P2 and P3 of all nodes."""
+    """A checker that verifies that jobs run unaltered, on time and no more often than allowed (P2, P3)."""
 
     def __init__(
         self, accounts: Accounts, troubles: Troubles, scene: Scene, limits: Limits, seen: Counter[str]
@@ -54,120 +52,125 @@ class Promises:
         self._shortly_us = shortly_us(scene)
 
     def on_begin(self, account: Account | None, run: Run, node: Node, homes: list[Node], at_us: int) -> None:
-        """Judge a run before it is entered in its account.
+        """Check a starting run. Call this before the run is recorded in the job's history.
 
         Raises:
-            BrokenPromise: it must not begin, or not so.
+            InvariantViolation: The run must not start, or differs from what was enqueued.
         """
         if account is None:
-            raise BrokenPromise("P3: something runs that nobody has asked for", run.job)
+            raise BrokenPromise("P3: a job started that was never enqueued", run.job)
         self._check_content(account, run, node)
         if any(not self._accounts.jobs[step].has_succeeded for step in account.needs):
-            raise BrokenPromise("P3: a step begins, and another that it needs has not succeeded", run.job)
+            raise BrokenPromise("P3: a workflow step started before its dependencies succeeded", run.job)
         if account.asked and not account.pending and not account.accepted_us:
-            raise BrokenPromise("P3: a job runs that was refused", run.job)
+            raise BrokenPromise("P3: a refused job started", run.job)
         why = self._why_not(account, run, node, at_us)
         if why.startswith("P2") and self._is_id_forgotten(account, account.ran[-1].ended_us, at_us):
-            self._seen["job again: its id was forgotten"] += 1
+            self._seen["job repeated after its id expired"] += 1
         elif why:
             if why.startswith("P2") and run.header.once and not self._may_repeat_once(account, [node, *homes]):
-                raise BrokenPromise(f"{why} at {node.place}, and it may begin at most once", run.job)
+                raise BrokenPromise(f"{why} on {node.place}, but it may run at most once", run.job)
             excuse = self.excuse(account, [node, *homes])
             if not excuse:
-                raise BrokenPromise(f"{why} at {node.place}, and nothing has gone wrong", run.job)
+                raise BrokenPromise(f"{why} on {node.place}, without any fault", run.job)
             if why.startswith("P2") and self._is_well_kept(account):
-                raise BrokenPromise(f"{why} at {node.place}, and who runs or ran it lives", run.job)
+                raise BrokenPromise(f"{why} on {node.place}, although its previous worker is healthy", run.job)
             if why.startswith("P2") and self._is_recorded(account):
-                raise BrokenPromise(f"{why} at {node.place}, and that it has ended was recorded", run.job)
-            self._seen[f"excused: {why.partition(',')[0]}"] += 1
+                raise BrokenPromise(f"{why} on {node.place}, although a journal had recorded its completion", run.job)
+            self._seen[f"exempt: {why.partition(',')[0]}"] += 1
         if not account.ran and account.acceptor is not None and account.acceptor is not node:
             self._seen["job ran elsewhere"] += 1
 
     def _may_repeat_once(self, account: Account, homes: list[Node]) -> bool:
-        """Whether anything excuses a second run of what may run at most once."""
+        """Return whether a second run of an at-most-once job has an exemption."""
         last = account.ran[-1]
         since_us = account.accepted_us or account.ran[0].at_us
         if account.revival_asked_us > 0 or self._troubles.remains.lost_since(since_us):
             return True
         if any(one.lost_its_disk and one.ended_us >= since_us for one in self._troubles.processes):
-            return True  # its journal lacks its end, and with it who has gone on with the job
+            return True  # the failed journal lacks its tail, which recorded the node that continued the job
         concerned = (*homes, last.node, *last.homes)
         back = [one for one in concerned if one.disk is not None and one.began_us > account.held_us]
         others = [one for one in self._troubles.processes if not one.is_over]
         return any(self._troubles.met_us(one, other) > last.at_us for one in back for other in others if other != one)
 
     def _is_well_kept(self, account: Account) -> bool:
-        """Whether its last run is that of a member that lives and has never been doubted: others died, no more."""
+        """Return whether the job's last worker is alive, and the only faults since were isolated deaths of others."""
         last = account.ran[-1]
         since_us = min(account.accepted_us or last.at_us, last.at_us) - self._shortly_us
         return not last.node.notes.left and self._troubles.only_mended_deaths(last.node, since_us)
 
     def _is_recorded(self, account: Account) -> bool:
-        """Whether its end was in journals before all were killed, and nothing else has gone wrong."""
+        """Return whether a journal stored the job's completion, and the only faults since were clean blackouts."""
         last, troubles = account.ran[-1], self._troubles
         if not last.ended_us or goes_on(last.report):
             return False
         for at_us, is_told in ((account.told_us, True), (account.recorded_us, False)):
             if at_us < last.ended_us or not troubles.only_blackouts(at_us - self._shortly_us):
                 continue
-            # Copies have it too where it was told; else whoever takes over need not know of it.
+            # If a caller received the result, the backups have it too. Otherwise a node that took over may not.
             if troubles.remains.took_over_us < at_us or (is_told and self._accounts.backups(account)):
                 return True
         return False
 
     def on_end(self, account: Account) -> None:
-        """Somebody has said that the job has ended.
+        """Check that a job that was just announced as finished had not finished before.
 
         Raises:
-            BrokenPromise: once more, and without an excuse.
+            InvariantViolation: The job finished twice without an exemption.
         """
         if len(account.ended) < 2:
             return
         last, before = account.ended[-1], account.ended[-2]
         if (last.fact.attempt, last.fact.status) == (before.fact.attempt, before.fact.status):
-            return  # two who took themselves for its home have heard of the same end
+            return  # two nodes that both acted as primary received the same report
         again = account.revival_asked_us >= before.at_us or self._asked_anew(account, before.at_us)
         again = again or account.is_revived_for(end.at_us for end in account.ended)
         is_round = account.number > 0 or any(ran.run.number for ran in account.ran[-1:])
         again = again or (is_round and self._is_forgotten(account, before.at_us))
         again = again or self._is_id_forgotten(account, before.at_us, last.at_us)
-        # What excuses that it began again excuses that it ends: word of the end before may have come after that.
+        # A fault that exempts the second start also exempts the second completion. Look back to the earlier run,
+        # because its report may have arrived after the second start.
         since_us = min([before.at_us, *(run.at_us for run in account.ran[-2:])])
         if not again and not self.excuse(account, [last.node, before.node], since_us):
-            raise BrokenPromise(f"P2: a job ends twice, here at {last.node.place}", account.job)
+            raise BrokenPromise(f"P2: a job finished twice, the second time on {last.node.place}", account.job)
 
     def on_retried(self, node: Node, fact: JobRetried) -> None:
-        """Its home has said that a run ended so, and wants another.
+        """Check that the failure in a retry event matches the report of that attempt.
 
         Raises:
-            BrokenPromise: no run of that number ended so.
+            InvariantViolation: No run with that attempt number ended with that failure.
         """
         if any((fact.job, fact.attempt) in it.executor.never_started for it in self._troubles.processes):
             return  # the report is about a run that was interrupted before it started, so it has no entry here
         account = self._accounts.jobs.get(fact.job)
         runs = [ran for ran in account.ran if ran.run.attempt == fact.attempt] if account is not None else []
         if runs and runs[0].run.number and self._troubles.two_owners_us >= runs[0].at_us:
-            return  # both had begun the same round, and one run is that of both: they number it each for itself
+            return  # two owners started the same occurrence, and each numbers its attempts independently
         if runs and all(ran.report is None or ran.report.outcome.failure != fact.failure for ran in runs):
-            what = f"P2: {node.place} takes the end of another run for that of attempt {fact.attempt}"
+            what = f"P2: {node.place} applied the report of another run to attempt {fact.attempt}"
             raise BrokenPromise(what, fact.job)
 
     def excuse(self, account: Account, others: list[Node], least_us: int = 1 << 60) -> str:
-        """What has gone wrong with any who had to do with the job, since its last run, then, or shortly before."""
+        """Describe a fault that affected a node involved with the job, or return an empty string.
+
+        The search starts shortly before the job's last run, or shortly before `min_us` if that is earlier.
+        """
         concerned = dict.fromkeys([*others, *account.places])
         since_us = account.accepted_us
         if account.ran:
             last = account.ran[-1]
             since_us = last.at_us
             concerned.update(dict.fromkeys([last.node, *last.homes]))
-            if not (last.homes or account.parent):  # whoever was its home may have died before it began
+            if not (last.homes or account.parent):  # the primary may have died before the run started
                 concerned.update(dict.fromkeys(one for one in self._troubles.processes if one.is_over))
             notes = last.node.notes
-            heard_us = notes.left_us - (self._shortly_us if notes.hurried else 0)  # what is lost is not said again
+            # A node that missed its shutdown deadline does not resend lost reports.
+            heard_us = notes.left_us - (self._shortly_us if notes.hurried else 0)
             is_late = last.ended_us >= heard_us or account.job in last.node.executor.unheard
             cut_short = not last.ended_us or (notes.left and is_late)
             if cut_short and (last.node.is_over or notes.left):
-                return f"{last.node.place} is over, and with it the run"
+                return f"{last.node.place} exited during the run"
         if account.parent in self._accounts.jobs:
             concerned.update(dict.fromkeys(self._accounts.jobs[account.parent].places))
         since_us = min(since_us, least_us) - self._shortly_us
@@ -175,42 +178,42 @@ class Promises:
             return "there were two owners"
         return self._troubles.excuse(concerned, since_us)
 
-    # --- what runs ------------------------------------------------------------------------------------------------
+    # --- content of a run ---------------------------------------------------------------------------------------------
 
     def _check_content(self, account: Account, run: Run, node: Node) -> None:
         header = run.header
         if run.header.task != account.task:
-            raise BrokenPromise(f"P3: {account.task} was asked for, {header.task} runs", run.job)
+            raise BrokenPromise(f"P3: task {account.task} was enqueued, but {header.task} started", run.job)
         if header.task not in node.notes.specs and not node.notes.changed_us:
-            raise BrokenPromise(f"P3: {header.task} runs at {node.place}, which does not have it", run.job)
+            raise BrokenPromise(f"P3: {header.task} started on {node.place}, which does not have that task", run.job)
         asked = self._asked(account)
         if asked and all(run.params != one.params for one in asked):
-            raise BrokenPromise(f"P3: {text(asked[0].params)} was asked for, {text(run.params)} runs", run.job)
+            raise BrokenPromise(f"P3: arguments {text(asked[0].params)} were changed to {text(run.params)}", run.job)
         if asked and all(header.carried != one.call.carried for one in asked):
-            raise BrokenPromise(f"P3: {asked[0].call.carried} was to travel with it, {header.carried} does", run.job)
+            raise BrokenPromise(f"P3: headers {asked[0].call.carried} were changed to {header.carried}", run.job)
         if asked and all(one.call.priority not in (None, header.priority) for one in asked):
-            raise BrokenPromise(f"P3: priority {asked[0].call.priority} was asked for, not {header.priority}", run.job)
+            raise BrokenPromise(f"P3: priority {asked[0].call.priority} was changed to {header.priority}", run.job)
         charged = run.attempt > 1 and not account.ran and account.accepted_us > 0
         if charged and not self._troubles.any(account.accepted_us - self._shortly_us) and not self._troubles.ended:
-            raise BrokenPromise(f"P2: the first run is attempt {run.attempt}, and nothing has gone wrong", run.job)
+            raise BrokenPromise(f"P2: the first run is attempt {run.attempt}, without any fault", run.job)
         if run.attempt < 1 or run.tries < 1 or run.tries > run.attempt:
-            raise BrokenPromise(f"P3: attempt {run.attempt}, of those {run.tries} count", run.job)
+            raise BrokenPromise(f"P3: inconsistent counters: attempt={run.attempt} tries={run.tries}", run.job)
 
     def _asked(self, account: Account) -> list[Asked]:
-        """What was asked for it, or for the job that it is a part of."""
+        """Return the enqueue calls of a job or, for a child job, those of its broadcast."""
         parent = self._accounts.jobs.get(account.parent)
         return account.asked or (parent.asked if parent is not None else [])
 
-    # --- whether it may -------------------------------------------------------------------------------------------
+    # --- permission to start ------------------------------------------------------------------------------------------
 
     def _why_not(self, account: Account, run: Run, node: Node, at_us: int) -> str:
-        """Why it must not begin now, unless something has gone wrong; empty: it may."""
+        """Return the rule that this start breaks unless it has an exemption, or an empty string."""
         early_us = self._early_us(account, at_us)
         if early_us > 0:
-            raise BrokenPromise(f"P3: it begins {early_us // 1000} ms before its time at {node.place}", run.job)
+            raise BrokenPromise(f"P3: a job started {early_us // 1000} ms early on {node.place}", run.job)
         if not account.ran:
             cancelled = account.cancelled_us and not self._asked_anew(account, account.cancelled_us)
-            return "P7: a job begins, and somebody has heard that it is cancelled," if cancelled else ""
+            return "P7: a job started after its cancellation was confirmed," if cancelled else ""
         last = account.ran[-1]
         if account.revival_asked_us >= last.at_us or self._asked_anew(account, last.ended_us or at_us):
             return ""
@@ -219,19 +222,22 @@ class Promises:
         if run.number and self._is_forgotten(account, last.at_us):
             return ""
         if not last.ended_us:
-            return "P2: a job begins while it runs,"
+            return "P2: a job started while it was running,"
         if not goes_on(last.report):
-            return "P2: a job begins again after its end,"
+            return "P2: a job started again after it finished,"
         if account.cancelled_us > last.at_us:
-            return "P7: a job begins again, and somebody has heard that it is cancelled,"
+            return "P7: a job started again after its cancellation was confirmed,"
         if (run.epoch, run.attempt) <= last.fence:
-            return f"P2: the fence stays at {last.fence} or falls to {(run.epoch, run.attempt)},"
+            return f"P2: the fencing token did not increase from {last.fence} to {(run.epoch, run.attempt)},"
         if at_us - last.ended_us < self._least_us(max(1, last.report.delay_ms if last.report else 0)):
-            return "P3: a job is tried again before its time,"
+            return "P3: a job was retried too early,"
         return ""
 
     def _is_forgotten(self, account: Account, at_us: int) -> bool:
-        """Whether its schedule may be since then, and no disk has it: a new one numbers its rounds by the clock."""
+        """Return whether the job's schedule may have been lost since `at_us`.
+
+        A new schedule derives its occurrence numbers from the clock, so it may repeat one.
+        """
         if self._troubles.remains.everywhere:
             return False
         if any(not one.is_over and 0 <= one.joined_us <= at_us for one in self._troubles.processes):
@@ -240,7 +246,10 @@ class Promises:
         return True
 
     def _is_id_forgotten(self, account: Account, ended_us: int, at_us: int) -> bool:
-        """Whether its id, remembered for long as it is, may be forgotten by now: a home that was away brings it."""
+        """Return whether the cluster may have forgotten a deduplicated id, by expiry or eviction.
+
+        A returning primary can then bring the job back.
+        """
         once = any(ran.run.header.once for ran in account.ran)
         if not ended_us or not (once or any(one.call.keyed for one in account.asked)):
             return False
@@ -248,19 +257,19 @@ class Promises:
         return since >= self._limits.ids_max_count or at_us - ended_us >= self._least_us(self._limits.id_ttl_ms)
 
     def _early_us(self, account: Account, at_us: int) -> int:
-        """How long before its time that is."""
+        """Return how early a start at `at_us` is, allowing for clock drift. A result of 0 or less means on time."""
         asked = self._asked(account)
         early_us = min((one.at_us + self._least_us(one.call.delay_ms) - at_us for one in asked), default=0)
-        # Each new home turns its instants into those of another clock, by what it knew of the two some time ago.
+        # Each new primary converts timestamps to its own clock, using an offset that may be out of date.
         whole = self._accounts.jobs.get(account.parent, account)
         return early_us - whole.moved_count * 2 * self._drift_ppm * at_us // _MILLION
 
     def _least_us(self, span_ms: int) -> int:
-        """How long a span lasts at least, by true time, whoever counts it."""
+        """Return the shortest true time that any node's clock can measure as `duration_ms`."""
         return max(0, span_ms * 1000 * _MILLION // (_MILLION + self._drift_ppm) - _ROUNDED_US)
 
     def _asked_anew(self, account: Account, since_us: int) -> bool:
-        """Whether the id may stand for a second job: it was asked for again, and the first may have been forgotten."""
+        """Return whether the id may denote a second job, enqueued after the first one may have been forgotten."""
         asked = self._asked(account)
         if len(asked) < 2:
             return False

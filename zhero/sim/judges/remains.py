@@ -1,14 +1,14 @@
-"""What must still be known after everything has stopped: which disks have lost what, and what they make up for.
+"""Records which disks lost which data, to decide what must survive a restart of the whole cluster.
 
-Where each node has a journal, deaths excuse little: what a disk has comes back with it. Only what is gone from disks
-can be lost. A disk loses *all* if it is damaged, or if nobody ever starts from it again; it loses its *end* if power
-fails where nothing is synced, or a sync fails. An end takes with it what was accepted since it began, and what moved
-there.
+If every node has a journal, a death exempts very little, because the data returns with the disk. Only data that is gone
+from the disks may be lost.
 
-A *blackout* is the end of all processes at one moment. It is *clean* if nothing else was wrong then: no disk lost
-anything, and all had their copies. After a clean one everything has to go on as if nothing had been.
+A disk suffers a *total loss* if it is damaged or if no process ever starts from it again. It loses its *tail* if the
+power fails before a sync, or if a sync fails. The tail holds the jobs that were accepted, or moved to the node, during
+the lost period.
 
-State: losses; when there were blackouts, and who ended in one.
+A *blackout* kills all processes at the same time. It is *clean* if no other fault was active: no disk lost data, and
+all jobs were fully replicated. After a clean blackout the cluster must continue as if nothing had happened.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .accounts import Account
 
 @dataclass(slots=True)
 class Loss:
-    """A disk lost what was written since then. Instants in true microseconds; since 0: all of it."""
+    """A loss of the data written to a disk since `since_us`, in true time. A `since_us` of 0 means a total loss."""
 
     place: str
     at_us: int
@@ -30,14 +30,15 @@ class Loss:
 
 @dataclass(slots=True)
 class Remains:
-    """Of one world.
+    """The disk losses and blackouts of one simulation.
 
     Attributes:
-        everywhere: each node has a journal.
-        clean: processes that ended in a clean blackout.
-        blackouts_us: when these were.
-        took_over_us: when somebody last took over what another was home of.
-        late: place -> from when to when its journal was late, each time.
+        all_have_journals: Whether every node has a journal.
+        losses: Every loss of data from a disk.
+        clean_blackout_victims: The processes that were killed in a clean blackout.
+        blackouts_us: The times of all blackouts.
+        last_takeover_us: The time of the last takeover of a shard.
+        late_periods: For each address, the start and end of each period in which its journal was behind.
     """
 
     everywhere: bool = False
@@ -48,14 +49,15 @@ class Remains:
     late: dict[str, list[tuple[int, int]]] = field(default_factory=dict[str, list[tuple[int, int]]])
 
     def lose(self, place: str, at_us: int, since_us: int = 0) -> None:
-        """A disk lost something. What a late journal wrote then was accepted earlier (seed 91290051)."""
+        """Record that a disk lost the data written since `since_us`."""
+        # A journal that was behind wrote jobs that had been accepted earlier (seed 91290051).
         for from_us, to_us in self.late.get(place, ()):
             if from_us < since_us <= to_us:
                 since_us = from_us
         self.losses.append(Loss(place, at_us, since_us))
 
     def gone(self, account: Account) -> set[str]:
-        """Places whose disks may have lost the job."""
+        """Return the addresses whose disks may have lost the job."""
         since_us = account.accepted_us
         later = [loss for loss in self.losses if loss.at_us >= since_us]
         hard = any(not loss.since_us for loss in later)
@@ -63,5 +65,5 @@ class Remains:
         return {loss.place for loss in later if not loss.since_us or moved or since_us >= loss.since_us}
 
     def lost_since(self, at_us: int) -> bool:
-        """Whether any disk has lost anything since then."""
+        """Return whether any disk has lost data since `at_us`."""
         return any(loss.at_us >= at_us for loss in self.losses)

@@ -1,10 +1,10 @@
-"""What callers are told (P7): an outcome that a run really had, and never that an accepted job is not known.
+"""Checks that the replies that callers receive are true (P7).
 
-An outcome of success is one that an executor reported; so is a failure, and of an "all" job each part of it. That a job
-is cancelled is only told where somebody wanted it. An accepted job that has not ended is not unknown, wherever it is
-asked for, unless something has gone wrong shortly before, or the answer itself says who has not been heard, or the two
-have not met yet. An answer for the whole cluster names each member that was over when it was asked for, and still
-counted as one.
+- A reported success or failure matches the report of a real run. This also holds for each child job of a broadcast.
+- A job is reported as cancelled only if a caller requested that.
+- No node reports an accepted, unfinished job as unknown, unless a fault occurred recently, the reply names members that
+  did not answer, or the node has not met the job's primary.
+- A reply to a cluster-wide query names every listed member that had already exited when the query was made.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from .troubles import Troubles
 _ABOUT_ONE = (AwaitResult, Cancel, FindJob, Retry, Discard)
 _SHORTLY_US = 12_000_000
 _POISON_COUNT = 3
-"""A job whose runs have ended with so many processes is given up."""
+"""The number of process deaths during a job's runs after which the cluster stops retrying the job."""
 
 
 class Told:
-    """Checks P7 of all nodes."""
+    """A checker that verifies that replies to callers are true and complete (P7)."""
 
     def __init__(
         self, accounts: Accounts, troubles: Troubles, losses: Losses, scene: Scene, seen: Counter[str]
@@ -58,24 +58,24 @@ class Told:
         self._troubles = troubles
         self._scene = scene
         self._seen = seen
-        self._mute: dict[Open, set[str]] = {}  # who has asked all -> members that were over by then
+        self._mute: dict[Open, set[str]] = {}  # pending cluster-wide query -> members that had already exited
 
     def on_call(self, node: Node, asker: Asker, call: Call | GiveUp) -> None:
-        """Somebody asks: note who can't answer any more."""
+        """Record which listed members have already exited when a cluster-wide query arrives."""
         if not isinstance(call, ASKED_OF_ALL):
             return
         known = {status.member.life for status in node.engine.members(node.clock.ms())}
         mute = {one.place for one in self._troubles.processes if one.is_over and one.life in known}
-        self._mute[node, asker] = mute & self._mute.get((node, asker), mute)  # a client may say it again
+        self._mute[node, asker] = mute & self._mute.get((node, asker), mute)  # a client may resend the query
 
     def on_answer(self, node: Node, asker: Asker, call: Call, since_us: int, answer: Answer) -> None:
-        """Judge an answer.
+        """Check one reply.
 
         Raises:
-            BrokenPromise: it is not true.
+            InvariantViolation: The reply is false or incomplete.
         """
         if isinstance(call, ASKED_OF_ALL):
-            self._seen["answer of all"] += 1
+            self._seen["cluster-wide query answered"] += 1
             self._check_silent(node, asker, answer)
         if isinstance(call, Enqueue) and isinstance(answer, Refused):
             self._on_refused(call, answer)
@@ -87,14 +87,14 @@ class Told:
     def _check_silent(self, node: Node, asker: Asker, answer: Answer) -> None:
         if isinstance(answer, (Listed, Counted, Stats, ClusterStatus)):
             named: Container[str] = answer.silent
-            self._seen["answer that names who is silent"] += bool(answer.silent)
+            self._seen["reply names unresponsive members"] += bool(answer.silent)
         elif isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_JOB:
             named = answer.detail
         else:
             return
         unnamed = sorted(name for name in self._mute.get((node, asker), ()) if name not in named)
         if unnamed:
-            raise BrokenPromise(f"P7: {node.place} does not say that {unnamed[0]} did not answer")
+            raise BrokenPromise(f"P7: {node.place} failed to report that {unnamed[0]} did not answer")
 
     def _on_refused(self, call: Enqueue, answer: Refused) -> None:
         if answer.why is not Refusal.NOT_ACCEPTED:
@@ -102,7 +102,7 @@ class Told:
             return
         self._seen["not accepted"] += 1
         if self._scene.calm and not self._scene.faults:
-            raise BrokenPromise("P7: a job is not accepted in time, and nothing has gone wrong", call.jobs[0][0])
+            raise BrokenPromise("P7: a job was not accepted in time, without any fault", call.jobs[0][0])
 
     def _check_unknown(self, node: Node, job: JobId, detail: str, since_us: int) -> None:
         account = self._accounts.jobs.get(job)
@@ -115,12 +115,12 @@ class Told:
         if self._troubles.two_owners_us >= since_us - _SHORTLY_US or not self._troubles.knows_home(node, job, since_us):
             return
         if not self._troubles.any(since_us - _SHORTLY_US) and not self._losses.may_be_lost(account):
-            raise BrokenPromise(f"P7: {node.place} says that an accepted job is unknown, and it has not ended", job)
+            raise BrokenPromise(f"P7: {node.place} reported an accepted, unfinished job as unknown", job)
 
     def unanswered(self, living: list[Node]) -> tuple[str, JobId] | None:
-        """Who has asked, and what about, and is not answered, though all is done; None: nobody.
+        """Return a message and a job id for a local call that should have a reply by now, or None.
 
-        Who waits for what does not end may wait.
+        A caller may keep waiting for a job that has not finished.
         """
         for (node, asker), (call, since_us) in self._accounts.open.items():
             if node not in living or not isinstance(asker, int) or asker in node.given_up:
@@ -129,29 +129,29 @@ class Told:
                 account = self._accounts.jobs.get(call.job)
                 if account is None or account.number or not account.is_over or self._losses.hangs(living, call.job):
                     continue
-                return f"P7: nobody told {asker} at {node.place} that the job has ended", call.job
+                return f"P7: call {asker} on {node.place} got no reply although the job has finished", call.job
             if not isinstance(call, Leave):
                 about = call.jobs[0][0] if isinstance(call, Enqueue) and call.jobs else NO_JOB
-                return f"P7: {text(call)} of {asker} at {node.place} is never answered, asked at {since_us} us", about
+                return f"P7: {text(call)} (call {asker} on {node.place}) has had no reply since {since_us} us", about
         return None
 
-    # --- ends -----------------------------------------------------------------------------------------------------
+    # --- results ------------------------------------------------------------------------------------------------------
 
     def _check_end(self, answer: Ended) -> None:
         account = self._accounts.jobs.get(answer.job)
         if account is None:
-            return  # a round that never was: it has been skipped
+            return  # a skipped occurrence, which never ran
         if answer.parts is None:
             self._check_outcome(account, answer.outcome)
             return
         if not answer.parts and not self._seen["journal damaged"]:
-            raise BrokenPromise('P5: an "all" job has ended, and nobody is told who ran it', answer.job)
+            raise BrokenPromise("P5: the result of a broadcast lists no members", answer.job)
         for part in answer.parts:
             of_part = self._accounts.jobs.get(part_id(answer.job, part.member.life.node))
             if of_part is not None:
                 self._check_outcome(of_part, part.outcome)
             elif part.outcome.status in (Status.SUCCEEDED, Status.FAILED, Status.TIMED_OUT, Status.CRASHED):
-                raise BrokenPromise(f"P7: {text(part)} is told, and it never ran there", answer.job)
+                raise BrokenPromise(f"P7: {text(part)} was reported, but that child job never ran", answer.job)
 
     def _check_outcome(self, account: Account, outcome: Outcome) -> None:
         status = outcome.status
@@ -159,7 +159,7 @@ class Told:
             steps = [self._accounts.jobs[step] for step in account.steps]
             right = status is Status.FAILED or all(step.has_succeeded for step in steps)
         elif status is Status.CANCELLED and account.flow:
-            flow = self._accounts.jobs[account.flow]  # given up by a person, or failed
+            flow = self._accounts.jobs[account.flow]  # a step is cancelled if its workflow is cancelled or fails
             right = bool(account.cancel_asked_us or flow.cancel_asked_us or flow.is_over)
         elif status is Status.CANCELLED:
             whole = self._accounts.jobs.get(account.parent, account)
@@ -171,13 +171,13 @@ class Told:
             right = any(ran.report is not None and ran.report.outcome == outcome for ran in account.ran)
             right = right or (status is not Status.SUCCEEDED and self._is_poison(account))
         if not right:
-            raise BrokenPromise(f"P7: {text(outcome)} is told, and no run ended so", account.job)
+            raise BrokenPromise(f"P7: {text(outcome)} was reported, but no run had that outcome", account.job)
 
     def _is_poison(self, account: Account) -> bool:
-        """Whether it is given up since processes end when they run it.
+        """Return whether the cluster may have stopped retrying the job because processes died while running it.
 
-        After a restart nobody knows whether what was lent had begun, so each process that has ended may count: also one
-        that ended between the entry that lent the job and its start.
+        After a restart, a node cannot know whether an assigned job had started. Every exited process may therefore
+        count, even one that died between the assignment and the start.
         """
         since_us = account.asked[0].at_us if account.asked else account.ran[0].at_us if account.ran else 0
         over = [one for one in self._troubles.processes if one.is_over and one.ended_us >= since_us]

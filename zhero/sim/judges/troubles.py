@@ -1,15 +1,12 @@
-"""What has gone wrong with whom, and when: what excuses a second run, a late answer or a lost job, and what does not.
+"""Records the faults of a simulation, and decides which of them exempt a repeated run, a wrong reply or a lost job.
 
-Only real faults excuse anything: a process that was killed, stood still or was given up by others, a way that was cut.
-Joining, leaving, a slow handler, a lost connection and a loop that is late are none; but where the loops of all are
-late, who comes back meanwhile works alone.
+Only real faults are exemptions: a process that was killed, stalled or declared dead, and a route that was cut. Joins,
+graceful shutdowns, slow task code, broken connections and briefly blocked loops are not. One special case is exempt: a
+node that restarts while the loops of all other nodes are blocked works alone.
 
-A loss needs more than that. As long as one thing is wrong at a time, and for no longer than it takes to mend itself,
-nothing may be lost: what dies was held by another, and is soon held by one more. So with each death it is noted how
-many other deaths were not mended yet, and whether anything else was wrong then; a job whose holders can't all have been
-among those has no excuse.
-
-State: deaths; who was last given up when; who was last behind with its copies; when there were two owners.
+Losing a job requires more than one fault. A death is *repaired* once the dead node's jobs have all their replicas
+again. If each fault is repaired before the next one, no job may be lost. For each death, this module therefore records
+how many deaths were unrepaired and whether any other fault was active.
 """
 
 from __future__ import annotations
@@ -27,23 +24,23 @@ from ..surroundings.network import Network
 from .remains import Remains
 
 MENDS_US = 8_000_000
-"""So long after a death is known, or anything else is over, new copies may still be incomplete."""
-_FINDS_US = 3_000_000  # who starts hears of others after so long at most
+"""How long new replicas may remain incomplete after a death is detected or another fault ends."""
+_FINDS_US = 3_000_000  # the maximum time that a starting node needs to find its peers
 _LONG_AGO_US = -(1 << 60)
 _NEVER_US = 1 << 60
 
 
 @dataclass(slots=True)
 class Death:
-    """The end of a process, killed or not.
+    """The exit of a process, whether killed or graceful.
 
     Attributes:
-        known_us: when another last heard of it.
-        open: how many deaths, this one included, were not mended then.
-        others: how many it had known for so long that they held all that they were to hold. A node that was told of
-            nobody works alone until others find it, and so does one whose loop was late at the start.
-        else_wrong: something else was wrong.
-        alone: there was nobody else, not even one that ended at the same moment.
+        known_us: The last time that a peer detected the exit.
+        unrepaired_count: The number of unrepaired deaths at that time, including this one.
+        established_peers_count: The number of peers that had known the process long enough to hold their replicas. A
+            node without seeds, or whose loop was blocked at startup, works alone until peers find it.
+        had_other_fault: Whether another fault was active.
+        was_alone: Whether this was the only process, counting those killed at the same time.
     """
 
     node: Node
@@ -56,7 +53,7 @@ class Death:
 
 
 class Troubles:
-    """The troubles of one world."""
+    """The faults that have occurred in one simulation."""
 
     def __init__(self, network: Network, remains: Remains) -> None:
         self.remains = remains
@@ -66,16 +63,16 @@ class Troubles:
         self._ways = network.ways
         self._deaths: dict[Life, Death] = {}
         self._given_up_us: dict[NodeId, int] = {}
-        self._met_us: dict[tuple[Node, NodeId, int], int] = {}  # who has met which process, the last time
-        self._degraded: dict[Node, int] = {}  # jobs with too few copies
-        self._whole_us: dict[Node, int] = {}  # when it last had too few
+        self._met_us: dict[tuple[Node, NodeId, int], int] = {}  # (node, peer id, peer boot) -> time of the last join
+        self._degraded: dict[Node, int] = {}  # node -> number of under-replicated jobs
+        self._whole_us: dict[Node, int] = {}  # node -> the last time that this number changed
 
     def register(self, node: Node) -> None:
-        """A process begins."""
+        """Start tracking a new process."""
         self.processes.append(node)
 
     def after(self, node: Node, step: Step) -> None:
-        """Note what this step shows."""
+        """Record the membership, failover and journal events of a step."""
         for effect in step.effects:
             if not isinstance(effect, Tell):
                 continue
@@ -84,7 +81,7 @@ class Troubles:
                 life = fact.member.life
                 if isinstance(fact, PeerDied):
                     self._given_up_us[life.node] = step.at_us
-                    self._met_us.pop((node, life.node, life.boot), None)  # until it hears of that and comes back
+                    self._met_us.pop((node, life.node, life.boot), None)  # until the peer learns of this and rejoins
                 if life in self._deaths:
                     self._deaths[life].known_us = step.at_us
             elif isinstance(fact, OwnerChanged):
@@ -103,7 +100,7 @@ class Troubles:
                 spans.append((spans.pop()[0] if fact.is_over else step.at_us, step.at_us))
 
     def on_end(self, node: Node, at_us: int) -> None:
-        """A process is over."""
+        """Record the exit of a process, and the other faults that were active at that time."""
         if node.notes.late_us:
             self.remains.lose(node.place, at_us, node.notes.late_us)
         if self._owners_count > 1:
@@ -117,7 +114,8 @@ class Troubles:
         twins = any(other.life.node == node.life.node for other in others)
         death = self._deaths[node.life] = Death(node, at_us, at_us)
         death.open = sum(self._is_open(one, at_us) for one in self._deaths.values())
-        # One that had its time has handed over what it was home of, and another has each copy that it kept.
+        # A graceful shutdown that finished in time needs no repair: the node handed off its shards, and its replicas
+        # exist elsewhere.
         death.open -= not (node.was_killed or node.notes.abandoned or node.notes.hurried)
         death.others = sum(
             other.engine.joined and at_us - max(other.began_us, self.met_us(node, other)) > MENDS_US for other in others
@@ -132,7 +130,7 @@ class Troubles:
         )
 
     def begin_blackout(self, at_us: int) -> bool:
-        """All processes end now. Returns: whether nothing else is wrong."""
+        """Record that all processes are about to be killed, and return whether no other fault is active."""
         since_us = at_us - MENDS_US
         living = [node for node in self.processes if not node.is_over]
         clean = (
@@ -152,7 +150,7 @@ class Troubles:
         return clean
 
     def only_blackouts(self, since_us: int) -> bool:
-        """Whether nothing has gone wrong since then but clean blackouts."""
+        """Return whether clean blackouts are the only faults since `since_us`."""
         remains = self.remains
         if not remains.everywhere or remains.lost_since(since_us) or self.two_owners_us >= since_us:
             return False
@@ -161,7 +159,7 @@ class Troubles:
         )
 
     def _is_open(self, death: Death, at_us: int) -> bool:
-        """Whether its jobs may still have too few copies."""
+        """Return whether the dead node's jobs may still be under-replicated."""
         if at_us - max(death.at_us, death.known_us) < MENDS_US:
             return True
         return any(
@@ -176,17 +174,18 @@ class Troubles:
 
     @property
     def two_owners_us(self) -> int:
-        """When there last was more than one: now, as long as they have not met."""
+        """The last time at which more than one owner existed. This is the current time while they still do."""
         return self._ways.now_us() if self.owners_count() > 1 else self._two_owners_us
 
     def owners_count(self) -> int:
-        """How many take themselves for the owner."""
+        """Return the number of live nodes that consider themselves the owner."""
         return sum(not node.is_over and node.engine.shards.delayed is not None for node in self.processes)
 
     def knows_home(self, node: Node, job: JobId, since_us: int) -> bool:
-        """Whether a node has known those who are home of a job since then: it does not ask whom it meets later.
+        """Return whether the node has known all primaries of a job since `since_us`.
 
-        A member may have left the job to its journal before anybody who is here now had met it: then nobody knows it.
+        A node does not query peers that it meets after the call. No node knows the primary if it shut down, leaving the
+        job in its journal, before any of the live nodes had met it.
         """
         known = {status.member.life for status in node.engine.members(node.clock.ms())}
         homes = [one for one in self.processes if one.engine.shards.holding(job) is not None]
@@ -197,13 +196,13 @@ class Troubles:
         return all(home is node or (home.life in known and self.met_us(node, home) <= since_us) for home in homes)
 
     def met_us(self, node: Node, other: Node) -> int:
-        """When that node last met the other one; in the far future if never."""
+        """Return the last time that `node` saw `other` join, or the far future if it never did."""
         return self._met_us.get((node, other.life.node, other.life.boot), _NEVER_US)
 
-    # --- excuses --------------------------------------------------------------------------------------------------
+    # --- exemptions ---------------------------------------------------------------------------------------------------
 
     def excuse(self, nodes: Iterable[Node], since_us: int) -> str:
-        """What went wrong with one of them since then; empty: nothing did."""
+        """Describe a fault that affected one of the nodes since `since_us`, or return an empty string."""
         for node in nodes:
             why = self._excuse(node, since_us)
             if why:
@@ -216,43 +215,43 @@ class Troubles:
         if node.lost_its_disk and (not node.is_over or node.ended_us >= since_us):
             return "has lost its disk"
         if self._was_held_up(node, since_us):
-            return "stood still"
+            return "was stalled"
         if self._given_up_us.get(node.life.node, _LONG_AGO_US) >= since_us and not self._was_over(node):
-            return "was given up"
+            return "was declared dead"
         if node.began_us >= since_us and self._found_nobody(node):
-            return "came back, and nobody answered it"
+            return "restarted and got no reply from any peer"
         for source, target in [*self._ways.cuts, *self._ways.healed_us]:
             if node.place in (source, target) and self._ways.last_cut_us(source, target) >= since_us:
                 return "was cut off"
         return ""
 
     def _found_nobody(self, node: Node) -> bool:
-        """Whether it has begun to work alone, as the loops of all others did not turn while it waited for them."""
+        """Return whether the node started to work alone because all other loops were stalled while it waited."""
         others = [one for one in self.processes if one.began_us < node.began_us < (one.ended_us or _NEVER_US)]
         from_us, until_us = node.began_us + _FINDS_US, node.began_us + 1000 * SOLO_AFTER_MS
         return bool(others) and not any(one.loop.answers(from_us, until_us) for one in others)
 
     def _was_over(self, node: Node) -> bool:
-        """Whether it had ended by itself when it was given up."""
+        """Return whether the process had already exited when it was declared dead."""
         return node.is_over and node.ended_us <= self._given_up_us[node.life.node]
 
     def any(self, since_us: int) -> str:
-        """The same, of anybody."""
+        """Describe a fault that affected any process since `since_us`, or return an empty string."""
         return self.excuse(self.processes, since_us)
 
     def explains_two_owners(self, since_us: int) -> bool:
-        """Whether anything was ever wrong, or some have only met since then, if they have: else there is one owner."""
+        """Return whether two owners are legitimate: a fault has occurred, or two nodes had not met by `since_us`."""
         living = [one for one in self.processes if not one.is_over]
         strangers = any(self.met_us(one, other) >= since_us for one in living for other in living if one is not other)
         return strangers or bool(self.any(_LONG_AGO_US + 1))
 
     @property
     def ended(self) -> bool:
-        """Whether any process is over, killed or not, or has said farewell."""
+        """Whether any process has exited or has completed a graceful shutdown."""
         return bool(self._deaths) or any(one.notes.left for one in self.processes)
 
     def only_mended_deaths(self, node: Node, since_us: int) -> bool:
-        """Whether nothing has gone wrong since then but deaths of others, each mended before the next."""
+        """Return whether the only faults since `since_us` are deaths of other nodes, each repaired before the next."""
         living = [one for one in self.processes if not one.is_over]
         return (
             node in living
@@ -266,13 +265,13 @@ class Troubles:
         )
 
     def last_us(self) -> int:
-        """When a process was last over, or given up."""
+        """Return the last time that a process exited or was declared dead."""
         return max(
             [*self._given_up_us.values(), *(death.at_us for death in self._deaths.values())], default=_LONG_AGO_US
         )
 
     def may_be_lost(self, backups: int, since_us: int) -> bool:
-        """Whether a job that was accepted then, with so many copies besides its home, may be lost by now."""
+        """Return whether a job accepted at `since_us` with this many backups may legitimately be lost."""
         return any(
             death.at_us >= since_us and (death.open > backups or not death.others or death.else_wrong or death.alone)
             for death in self._deaths.values()

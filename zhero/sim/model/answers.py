@@ -1,11 +1,7 @@
-"""Whether every call gets the answer that it has to get (P7), and what it changes in the books.
+"""Checks that every call to a single node gets the correct reply (P7), and applies each call to the model.
 
-Most calls are answered at once. Who waits for the end of a job, or has asked all members, is answered later, once, and
-the latter by a certain time; nobody is told what he has not asked for.
-
-State: caller -> until when all members must have answered it. Of the last step: `put_in`, the jobs put into a shard
-that no call accounts for; and what was asked and told of rounds that are still to come, for the checker of schedules:
-`skips`, `round_waits`, `round_answers`.
+Most calls are answered in the same step. A caller that waits for a job, or queries all members, gets exactly one reply
+later, and a query must be answered by a deadline. No caller may receive a reply that it did not request.
 """
 
 from __future__ import annotations
@@ -51,11 +47,18 @@ _FLOOD_COUNT = 60
 
 
 class Answers:
-    """Checks P7 of one node, for its ledger.
+    """The part of the single-node model that predicts the reply to each call (P7).
 
     Args:
-        specs: the tasks that are here; the ledger keeps them up to date.
-        answer_ms: within this time whoever asks all members is answered.
+        specs: The node's task definitions, which `JobModel` keeps up to date.
+        answer_ms: The time within which a cluster-wide query must be answered.
+
+    Attributes:
+        unexplained_puts: The jobs added in this step that no call explains yet, each with its shard names.
+        skips: The cancel calls of this step for ids that are not jobs, each with its reply. `ScheduleModel` checks
+            these and the next two lists.
+        occurrence_waits: The ids, presumably of future occurrences, that callers started to await in this step.
+        occurrence_answers: The replies in this step about future occurrences.
     """
 
     def __init__(
@@ -68,7 +71,7 @@ class Answers:
         answer_ms: int,
     ) -> None:
         self.leaving = False
-        self.put_in: dict[JobId, list[str]] = {}  # put in this step, and not yet found in a call -> shards
+        self.put_in: dict[JobId, list[str]] = {}
         self.skips: list[tuple[JobId, bool]] = []
         self.round_waits: list[JobId] = []
         self.round_answers: list[tuple[JobId, Answer]] = []
@@ -78,8 +81,8 @@ class Answers:
         self._limits = limits
         self._seen = seen
         self._answer_ms = answer_ms
-        self._gathers: dict[Asker, int] = {}  # who has asked all members -> until when there must be an answer
-        self._gathered: dict[Asker, None] = {}  # who was answered so in this step
+        self._gathers: dict[Asker, int] = {}  # caller of a cluster-wide query -> deadline for the reply
+        self._gathered: dict[Asker, None] = {}  # callers whose query was answered in this step
         self._calls: dict[type[Any], Callable[[Asker, Any, Answer | None, Step], None]] = {
             Enqueue: self._on_enqueue,
             Cancel: self._on_cancel,
@@ -89,7 +92,7 @@ class Answers:
         }
 
     def begin(self, step: Step) -> None:
-        """A new step: nothing has been asked yet."""
+        """Reset the per-step state, and collect the jobs that the step added."""
         self.skips, self.round_waits, self.round_answers = [], [], []
         self.put_in.clear()
         self._gathered.clear()
@@ -99,7 +102,7 @@ class Answers:
                     self.put_in.setdefault(job, []).append(home)
 
     def on_call(self, asker: Asker, call: Call | GiveUp, answers: dict[Asker, list[Answer]], step: Step) -> None:
-        """Somebody calls; `answers`: what is told in this step, from which it takes its own."""
+        """Check one call, and remove its immediate reply from `answers`, the replies of this step."""
         if isinstance(call, GiveUp):
             self._books.waiters.pop(asker, None)
             return
@@ -117,35 +120,35 @@ class Answers:
             and isinstance(call, ASKED_OF_ALL)
             and (later or isinstance(call, ListJobs) or len(self._engine.members(step.now_ms)) > 1)
         ):  # a long list takes several steps
-            self._gathers[asker] = step.now_ms + self._answer_ms  # whoever asks again meanwhile is answered once
-            self._seen["question to all"] += 1
+            self._gathers[asker] = step.now_ms + self._answer_ms  # a query that is resent meanwhile gets only one reply
+            self._seen["cluster-wide query"] += 1
         elif at_once is None:
-            raise BrokenPromise(f"P7: no answer to {text(call)} of {text(asker)}")
+            raise BrokenPromise(f"P7: no reply to {text(call)} from {text(asker)}")
 
     def check_gathers(self, step: Step) -> None:
-        """Who asks all members is answered in time, whoever of them is silent."""
+        """Check that every cluster-wide query is answered by its deadline, even if members do not respond."""
         if not self._gathers:
             return
         for asker in step.told_parts() & self._gathers.keys():
-            self._gathers[asker] = step.now_ms + self._answer_ms  # a long list takes its time
+            self._gathers[asker] = step.now_ms + self._answer_ms  # each part of a long list extends the deadline
         late = [asker for asker, until_ms in self._gathers.items() if until_ms <= step.now_ms]
         answers = step.answers() if late else {}
         for asker in late:
             if asker not in answers:
-                raise BrokenPromise(f"P7: {text(asker)} asked all members, and is never answered")
+                raise BrokenPromise(f"P7: the cluster-wide query of {text(asker)} got no reply in time")
 
     def _on_gathered(self, asker: Asker, answer: Answer) -> None:
         self._gathered[asker] = None
         del self._gathers[asker]
         if isinstance(answer, (Listed, Counted, Stats, ClusterStatus)) and answer.silent:
-            self._seen["answer that names who is silent"] += 1
+            self._seen["reply names unresponsive members"] += 1
 
     def asks_all(self, asker: Asker) -> bool:
-        """Whether it has asked all members, and is not answered yet, or was in this step."""
+        """Return whether the caller has a cluster-wide query that is pending or was answered in this step."""
         return asker in self._gathers or asker in self._gathered
 
     def _waits(self, asker: Asker, call: Call) -> bool:
-        """Whether the answer comes when a job ends, and not with the call."""
+        """Return whether the call is answered when a job finishes rather than immediately."""
         waiters = self._books.waiters
         full = len(waiters) - (asker in waiters) >= self._limits.waiters_max_count
         if full or not isinstance(call, (AwaitResult, Cancel)):
@@ -164,10 +167,10 @@ class Answers:
             self._check_refusal(call, spec, answer, step.now_ms)
             return
         if spec is not None and spec.frequency_ms and _is_for_a_round(call):
-            return  # a round: what is answered then is checked with the schedules
-        params = dict(reversed(call.jobs))  # of twins, the first counts
+            return  # `ScheduleModel` checks the reply for a periodic task
+        params = dict(reversed(call.jobs))  # if an id occurs twice, its first arguments win
         if not isinstance(answer, Accepted) or params.keys() != set(answer.jobs):
-            raise BrokenPromise(f"P7: {text(call)} was answered by {text(answer)}", *params)
+            raise BrokenPromise(f"P7: {text(call)} got the wrong reply {text(answer)}", *params)
         new = [job for job in params if job in self.put_in]
         if new and (spec is None or (self.leaving and not isinstance(asker, int)) or not self._is_right(call)):
             raise BrokenPromise(f"P7: {text(call)} must not be accepted", *new)
@@ -176,15 +179,15 @@ class Answers:
                 assert spec is not None
                 self._make(job, call, spec, params[job], step)
             elif not books.may_be_known(job):
-                raise BrokenPromise("P7: accepted, but not there", job)
+                raise BrokenPromise("P7: a job was accepted but not stored", job)
             else:
                 self._seen["same id twice"] += 1
         if new and (len(books.live) > limits.jobs_max or books.bytes > limits.jobs_max_bytes):
-            raise BrokenPromise(f"more is queued than the limits allow: {len(books.live)} jobs, {books.bytes} bytes")
+            raise BrokenPromise(f"the queue exceeds its limits: {len(books.live)} jobs, {books.bytes} bytes")
 
     def _make(self, job: JobId, call: Enqueue, spec: TaskSpec, params: bytes, step: Step) -> None:
         if self._books.must_be_known(job, step.now_ms):
-            raise BrokenPromise("P2: an id that is known made a second job", job)
+            raise BrokenPromise("P2: a known id created a second job", job)
         homes = self.put_in[job]
         made = Job(
             job,
@@ -208,14 +211,14 @@ class Answers:
 
     def _check_refusal(self, call: Enqueue, spec: TaskSpec | None, answer: Refused, now_ms: int) -> None:
         books, limits, why = self._books, self._limits, answer.why
-        params = dict(reversed(call.jobs))  # of twins, the first counts
+        params = dict(reversed(call.jobs))  # if an id occurs twice, its first arguments win
         new = [job for job in params if not books.must_be_known(job, now_ms)]
         periodic = spec is not None and spec.frequency_ms > 0
         if params and not new and why not in _WRONG_CALLS and not periodic:
-            raise BrokenPromise(f"P7: refused as {why.value}, yet it is here", *params)
+            raise BrokenPromise(f"P7: an existing job was refused as {why.value}", *params)
         taken = [job for job in params if job in self.put_in]
         if taken:
-            raise BrokenPromise(f"P7: refused as {why.value}, yet taken", *taken)
+            raise BrokenPromise(f"P7: a job was refused as {why.value} but stored", *taken)
         size = sum(len(params[job]) for job in new) + len(new) * size_of(call.carried)
         wrong = not self._is_right(call) or (periodic and not _is_for_a_round(call))
         right = {
@@ -226,7 +229,7 @@ class Answers:
             Refusal.ALREADY_QUEUED: periodic,
         }.get(why, why in _WRONG_CALLS and wrong)
         if not right:
-            raise BrokenPromise(f"P7: {text(call)} was refused as {why.value}", *params)
+            raise BrokenPromise(f"P7: {text(call)} was wrongly refused as {why.value}", *params)
         self._seen[f"refused: {why.value}"] += 1
 
     def _is_right(self, call: Enqueue) -> bool:
@@ -241,7 +244,7 @@ class Answers:
         job = self._books.jobs.get(call.job)
         if job is None or not self._books.is_here(call.job):
             if not isinstance(answer, Did):
-                raise BrokenPromise(f"P7: cancel was answered by {text(answer)}", call.job)
+                raise BrokenPromise(f"P7: cancel got the wrong reply {text(answer)}", call.job)
             self.skips.append((call.job, answer.done))
         elif job.state in (State.LENT, State.SPREAD):
             if answer is None:
@@ -250,26 +253,26 @@ class Answers:
                 self._check_too_many(asker, answer)
             self._ask_to_end(job, step)
         elif answer != Did(job.state is State.READY):
-            raise BrokenPromise(f"P7: cancel of {text(job)} was answered by {text(answer)}", call.job)
+            raise BrokenPromise(f"P7: cancel of {text(job)} got the wrong reply {text(answer)}", call.job)
         elif job.state is State.READY:
             self._seen["cancel: waiting"] += 1
             self._seen["cancel: delayed"] += job.not_before_us > step.own_us
             self._books.end(job, CANCELLED, step.now_ms)
 
     def _ask_to_end(self, job: Job, step: Step) -> None:
-        """It has been lent, or its parts have: what can't be taken back is asked to stop."""
+        """Cancel an assigned job or a broadcast: ready child jobs end now, and runs must be asked to stop."""
         job.cancel_asked = True
         if job.state is State.SPREAD:
-            self._seen["cancel: spread"] += 1
+            self._seen["cancel: broadcast"] += 1
             for part in [self._books.jobs[part] for part in job.open]:
                 if part.state is State.READY:
                     self._books.end(part, CANCELLED, step.now_ms)
                 else:
                     self._ask_to_end(part, step)
             return
-        self._seen["cancel: lent"] += 1
+        self._seen["cancel: assigned"] += 1
         if not any(isinstance(effect, Stop) and effect.job == job.job for effect in step.effects):
-            raise BrokenPromise("a run that is cancelled has not been asked to stop", job.job)
+            raise BrokenPromise("the executor was not asked to stop a cancelled run", job.job)
 
     def _on_retry(self, asker: Asker, call: Retry, answer: Answer | None, step: Step) -> None:
         self._check_dead(call.job, answer)
@@ -289,57 +292,61 @@ class Answers:
         else:
             right = answer == Did(known.state is State.DEAD)
         if not right:
-            raise BrokenPromise(f"P7: retry or discard of {text(known)} was answered by {text(answer)}", job)
+            raise BrokenPromise(f"P7: retry or discard of {text(known)} got the wrong reply {text(answer)}", job)
 
     def _on_await(self, asker: Asker, call: AwaitResult, answer: Answer | None, step: Step) -> None:
         books = self._books
         job = books.jobs.get(call.job)
         if answer is None:
             if job is None or not job.is_live:
-                self.round_waits.append(call.job)  # only a round that is still to come may be waited for
+                self.round_waits.append(call.job)  # the only unknown id that may be awaited is a future occurrence
             books.waiters[asker] = (call.job, False)
         elif isinstance(answer, Refused) and answer.why is not Refusal.UNKNOWN_JOB:
             self._check_too_many(asker, answer)
         elif isinstance(answer, Refused):
             if job is not None and (books.is_here(call.job) or books.result_is_kept(job, step.now_ms)):
-                raise BrokenPromise("P7: a result that has to be known is not", call.job)
+                raise BrokenPromise("P7: a job or its stored result was reported as unknown", call.job)
             self._seen["result forgotten"] += job is not None
         elif job is None or job.outcome is None or answer != books.ended_answer(job):
-            raise BrokenPromise(f"P7: a wrong result: {text(answer)}", call.job)
+            raise BrokenPromise(f"P7: wrong result: {text(answer)}", call.job)
 
     def _check_too_many(self, asker: Asker, answer: Answer) -> None:
         waiters = self._books.waiters
         waiters.pop(asker, None)
         full = len(waiters) >= self._limits.waiters_max_count
         if not full or not isinstance(answer, Refused) or answer.why is not Refusal.QUEUE_FULL:
-            raise BrokenPromise(f"P7: nobody may wait, said {text(answer)}, but only {len(waiters)} do")
+            raise BrokenPromise(
+                f"P7: a wait was refused with {text(answer)}, but there are only {len(waiters)} waiters"
+            )
         self._seen["too many waiters"] += 1
 
     def check(self, answers: dict[Asker, list[Answer]]) -> None:
-        """Whoever waited for what has now ended is told, and nobody else is."""
+        """Check that the waiters of the jobs that finished in this step got their replies, and no other caller did."""
         books = self._books
         for asker, owed in books.owed:
             got = answers.get(asker)
             if not got:
-                raise BrokenPromise(f"P7: {text(asker)} is never told {text(owed)}", *_job_of(owed))
+                raise BrokenPromise(f"P7: {text(asker)} never received {text(owed)}", *_job_of(owed))
             if (told := got.pop(0)) != owed:
-                raise BrokenPromise(f"P7: {text(asker)} is told {text(told)}, not {text(owed)}", *_job_of(owed))
+                raise BrokenPromise(f"P7: {text(asker)} received {text(told)}, expected {text(owed)}", *_job_of(owed))
         for asker, got in answers.items():
             if isinstance(asker, tuple) and asker[1] == TO_ALL:
-                continue  # a client is told that the node leaves
+                continue  # a notice to a client that the node is shutting down
             awaited, _ = books.waiters.get(asker, (NO_JOB, False))
             if got and awaited != NO_JOB and not books.is_here(awaited):
                 del books.waiters[asker]
-                self.round_answers.append((awaited, got.pop(0)))  # a round that was to come, and now will not
+                self.round_answers.append((awaited, got.pop(0)))  # a future occurrence that will no longer run
             while got and asker in self._gathers:
-                self._seen["answer of all"] += 1
+                self._seen["cluster-wide query answered"] += 1
                 self._on_gathered(asker, got.pop(0))
             if got and not isinstance(got[0], Left):
-                raise BrokenPromise(f"P7: {text(asker)} did not ask for {text(got[0])}", *_job_of(got[0]))
+                raise BrokenPromise(
+                    f"P7: {text(asker)} received the unrequested reply {text(got[0])}", *_job_of(got[0])
+                )
 
 
 def _is_for_a_round(call: Enqueue) -> bool:
-    """Whether a periodic task can be enqueued so: once, and with no params."""
+    """Return whether the call is valid for a periodic task: one job, with no arguments."""
     return len(call.jobs) == 1 and call.jobs[0][1] == NO_PARAMS
 
 
@@ -348,5 +355,5 @@ def _job_of(answer: Answer) -> list[str]:
 
 
 def _is_over(held: int, more: int, most: int) -> bool:
-    """Whether a node with so much may refuse more: nearly all of what it may hold is there, or would not do."""
+    """Return whether a node may refuse more work: the addition would exceed the limit, or the node is nearly full."""
     return held + more > most or held >= most * (FULL + 1) / 100

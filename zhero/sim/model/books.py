@@ -1,11 +1,8 @@
-"""What is known of every job there ever was, and who waits for what: the state behind the ledger.
+"""The state of the single-node model: the expected state of every job, and the callers that wait for jobs.
 
-A job here is as it has to be, by what its callers and its executor have seen; how it gets from one state to the next is
-the same for all who cause it, and stands here. Where the engine may decide (whether a job that has ended is still
-remembered), there are two questions: whether it has to be, and whether it may be.
-
-State: id -> `Job`; ids live and dead, in their order; caller -> what it waits for. What a step has changed (`ended`,
-`owed`, `displaced`, `touched`) is kept until the next one begins.
+The state is derived only from what callers and the executor observe. In some cases the engine is free to choose, for
+example whether it still remembers a finished job. The model then answers two questions: whether the engine must
+remember the job, and whether it may.
 """
 
 from __future__ import annotations
@@ -40,16 +37,16 @@ _COUNTER_OF = {Status.SUCCEEDED: "succeeded", Status.CANCELLED: "cancelled"}
 
 @dataclass(slots=True)
 class Job:
-    """One job as it has to be.
+    """The expected state of one job.
 
     Attributes:
-        not_before_us: true time before which it must not start.
-        home: the shard that it is in, since each has its own bounds.
-        number: the round that it, or the job it is a part of, is; else 0.
-        state: READY: waits, for its time or for a slot; LENT: the executor holds it.
-        started: the executor has said that it runs.
-        open: of an "all" job, its parts that have not ended.
-        parts: of an "all" job that has been spread, how the others ended.
+        not_before_us: The time on the node's clock before which the job must not start.
+        shard_name: The shard that holds the job. Each shard has its own size limits.
+        number: The occurrence number of the job or of its parent, or 0 if the task is not periodic.
+        state: The job's state. READY includes delayed jobs, and ASSIGNED includes running jobs.
+        started: Whether the executor has reported the start of the current run.
+        open_children: For a broadcast, the unfinished child jobs and their members.
+        children: For a broadcast that has fanned out, the outcome on each member that has finished.
     """
 
     job: JobId
@@ -78,7 +75,7 @@ class Job:
 
     @property
     def size(self) -> int:
-        """What counts as its bytes."""
+        """The number of bytes that the job counts toward the queue's size limit."""
         return len(self.params) + size_of(self.carried)
 
     @property
@@ -87,13 +84,16 @@ class Job:
 
 
 class Books:
-    """All jobs of one node."""
+    """The expected state of all jobs on one node.
+
+    The attributes `finished`, `owed_replies`, `displaced` and `touched` describe the current step only.
+    """
 
     def __init__(self, engine: Engine, limits: Limits, seen: Counter[str]) -> None:
         self.jobs: dict[JobId, Job] = {}
-        self.live: dict[JobId, Job] = {}  # accepted, and not ended
+        self.live: dict[JobId, Job] = {}  # accepted and unfinished
         self.dead: dict[JobId, None] = {}  # oldest first
-        self.waiters: dict[Asker, tuple[JobId, bool]] = {}  # -> job, and whether only a cancel is asked about
+        self.waiters: dict[Asker, tuple[JobId, bool]] = {}  # caller -> job, and whether the call was a cancel
         self.counters: Counter[str] = Counter()
         self.bytes = 0
         self.held_count = 0
@@ -105,30 +105,33 @@ class Books:
         self._engine = engine
         self._limits = limits
         self._seen = seen
-        self._ends_ms: dict[str, list[int]] = {}  # shard -> ends of its jobs
+        self._ends_ms: dict[str, list[int]] = {}  # shard -> the times at which its jobs finished
         self._keyed_ends_ms: dict[str, list[int]] = {}
 
     def begin(self) -> None:
-        """A new step: nothing has changed yet."""
+        """Reset the per-step attributes."""
         self.ended, self.owed, self.displaced = [], [], []
         self.touched.clear()
 
-    # --- what is known --------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def is_here(self, job: JobId) -> bool:
-        """Whether it is live or a dead letter."""
+        """Return whether the job is live or a dead letter."""
         known = self.jobs.get(job)
         return known is not None and known.state is not State.ABSENT
 
     def must_be_known(self, job: JobId, now_ms: int) -> bool:
-        """Whether the same id again has to be taken for this job."""
+        """Return whether the engine must treat another enqueue call with this id as a duplicate."""
         known = self.jobs.get(job)
         return self.is_here(job) or (
             known is not None and (self.result_is_kept(known, now_ms) or self._id_is_kept(known, now_ms))
         )
 
     def may_be_known(self, job: JobId) -> bool:
-        """Whether the same id again may be taken for this job: only a tick forgets."""
+        """Return whether the engine may treat another enqueue call with this id as a duplicate.
+
+        The engine forgets expired ids only during a tick.
+        """
         known = self.jobs.get(job)
         if known is None or self.is_here(job):
             return known is not None
@@ -136,7 +139,7 @@ class Books:
         return age_ms < max(known.result_ttl_ms, TOMB_MS) or (known.keyed and age_ms < self._limits.id_ttl_ms)
 
     def result_is_kept(self, job: Job, now_ms: int) -> bool:
-        """False: its time is over, or so many have ended since that one of them may have taken its place."""
+        """Return whether the result must still be stored: it has not expired and cannot have been evicted."""
         if now_ms - job.ended_ms >= job.result_ttl_ms:
             return False
         return _count_from(self._ends_ms[job.home], job.ended_ms) <= self._limits.results_max_count
@@ -147,11 +150,11 @@ class Books:
         return _count_from(self._keyed_ends_ms[job.home], job.ended_ms) <= self._limits.ids_max_count
 
     def is_awaited(self, job: JobId) -> bool:
-        """Whether somebody waits for its end."""
+        """Return whether any caller waits for the job to finish."""
         return any(awaited == job for awaited, _ in self.waiters.values())
 
     def ended_answer(self, job: Job) -> Ended:
-        """What those are told who wait for its end."""
+        """Return the reply that the waiters of a finished job must receive."""
         assert job.outcome is not None
         if job.parts is None:
             return Ended(job.job, job.outcome)
@@ -161,23 +164,23 @@ class Books:
             [PartEnded(replace(self._engine.me, life=life), part) for life, part in job.parts.items()],
         )
 
-    # --- how it changes -------------------------------------------------------------------------------------------
+    # --- state transitions --------------------------------------------------------------------------------------------
 
     def enter(self, job: Job) -> None:
-        """It is live."""
+        """Add a live job."""
         self.jobs[job.job] = self.live[job.job] = job
         self.bytes += job.size
         self.touched[job.job] = None
 
     def lend(self, job: Job) -> None:
-        """The executor gets it."""
+        """Mark a job as assigned to the executor."""
         job.state, job.started = State.LENT, False
         job.attempt += 1
         self.held_count += 1
         self.touched[job.job] = None
 
     def wait(self, job: Job, not_before_us: int, *, counted: bool) -> None:
-        """Its run is over and another follows; `counted`: it used up a try."""
+        """Return a job to the queue for a retry if `counted` is true, or else for a snooze."""
         job.state, job.started, job.not_before_us = State.READY, False, not_before_us
         job.tries += counted
         self.held_count -= 1
@@ -186,11 +189,11 @@ class Books:
         self._seen["retry" if counted else "snooze"] += 1
 
     def end(self, job: Job, outcome: Outcome, now_ms: int) -> None:
-        """It has ended for good."""
+        """Finish a job and remove it."""
         self._close(job, State.ABSENT, outcome, now_ms)
 
     def die(self, job: Job, outcome: Outcome, now_ms: int) -> None:
-        """It is a dead letter from now on; where there are too many, the oldest makes room."""
+        """Turn a job into a dead letter, and evict the shard's oldest dead letter if there are too many."""
         self._close(job, State.DEAD, outcome, now_ms)
         self._seen["dead"] += 1
         self.dead[job.job] = None
@@ -198,16 +201,16 @@ class Books:
         if len(near) > self._limits.dead_max_count:
             self.drop(near[0])
             self.displaced.append(near[0])
-            self._seen["dead letter made room"] += 1
+            self._seen["dead letter evicted"] += 1
 
     def drop(self, job: JobId) -> None:
-        """The dead letter is forgotten."""
+        """Remove a dead letter."""
         del self.dead[job]
         self.jobs[job].state = State.ABSENT
         self.touched[job] = None
 
     def revive(self, job: Job) -> None:
-        """The dead letter is a job again, and no part or round any more."""
+        """Turn a dead letter into a live job. It no longer counts as a child job or an occurrence."""
         del self.dead[job.job]
         job.state, job.tries, job.parent, job.not_before_us = State.READY, 0, NO_JOB, 0
         job.cancel_asked, job.started, job.revived = False, False, True
@@ -215,24 +218,24 @@ class Books:
         self._seen["revived"] += 1
 
     def spread(self, job: Job, members: list[Life], skipped: list[Life], now_ms: int) -> None:
-        """An "all" job becomes one part per member."""
+        """Create one child job of a broadcast for each member."""
         job.state, job.parts = State.SPREAD, dict.fromkeys(skipped, _SKIPPED)
         self.touched[job.job] = None
         for member in members:
             part = replace(job, job=part_id(job.job, member.node), parent=job.job, not_before_us=0, keyed=False)
             part.state, part.open, part.parts = State.READY, {}, None
-            self.dead.pop(part.job, None)  # of an older job with this id
+            self.dead.pop(part.job, None)  # left by an older broadcast with the same id
             job.open[part.job] = member
             self.enter(part)
         self._end_if_whole(job, now_ms)
 
     def rehome(self, home: Life) -> None:
-        """The node goes on under another life."""
+        """Move all unfinished child jobs to the node's new incarnation after a rejoin."""
         for job in self.live.values():
             job.open = dict.fromkeys(job.open, home)
 
     def _end_if_whole(self, job: Job, now_ms: int) -> None:
-        """An "all" job ends with its last part."""
+        """Finish a broadcast if all its child jobs have finished."""
         assert job.parts is not None
         if job.open:
             return
@@ -255,7 +258,7 @@ class Books:
         self._ends_ms.setdefault(job.home, []).append(now_ms)
         if job.keyed:
             self._keyed_ends_ms.setdefault(job.home, []).append(now_ms)
-        if job.parts is None:  # of an "all" job its parts are counted
+        if job.parts is None:  # a broadcast is counted through its child jobs
             self.counters[_COUNTER_OF.get(outcome.status, "dead")] += outcome.status is not Status.SKIPPED
         self.ended.append(job)
         for asker, (awaited, cancel) in list(self.waiters.items()):
@@ -271,5 +274,5 @@ class Books:
 
 
 def _count_from(ends_ms: list[int], since_ms: int) -> int:
-    """How many have ended since then."""
+    """Return the number of jobs that have finished since `since_ms`."""
     return len(ends_ms) - bisect_left(ends_ms, since_ms)

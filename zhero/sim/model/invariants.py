@@ -1,9 +1,13 @@
-"""What has to hold after every step, besides what the ledger and the plans know.
+"""Per-node checkers that complement the job model and the schedule model.
 
-Each checker is an object that is shown every step, in order, and raises `BrokenPromise`. `Invariants` asks the engine
-itself; `Replica` keeps a copy of each shard by its entries, as a backup would; `Fairness` sees that jobs are claimed in
-order and that nothing starves; `Draining` watches the end; `Questions` holds lists, counts and statistics against what
-is known.
+Each checker receives the steps of one node in order, and raises `InvariantViolation` if something is wrong:
+
+- `EngineChecker` runs the engine's own consistency checks.
+- `PhaseChecker` verifies the failover phase transitions of each shard.
+- `ReplicaChecker` rebuilds each shard from its log entries, as a backup would.
+- `FairnessChecker` verifies that jobs are assigned in order and that none starves.
+- `ShutdownChecker` verifies graceful shutdown.
+- `QueryChecker` compares job lists, counts and statistics with the model.
 """
 
 from __future__ import annotations
@@ -44,10 +48,10 @@ from .ledger import Ledger
 from .schedules import Schedules
 
 _UNSETTLED = ("give_up",)
-"""Inputs that tell the engine something, but make it do nothing."""
+"""The inputs that give the engine information without making it process pending work."""
 _CHECKED_COUNT = 30
 _CHECKED_ELSE_COUNT = 5
-"""So many live jobs are looked at per step that has decided something, and per other step, on average."""
+"""The average number of live jobs inspected per step: for steps with log entries, and for steps without."""
 _LOWER_EVERY = 16
 _SLACK_COUNT = 40
 
@@ -57,20 +61,22 @@ def _is_unsettled(step: Step) -> bool:
 
 
 class Checker(Protocol):
-    """Sees every step of one node."""
+    """A checker that receives every step of one node."""
 
     def after(self, step: Step) -> None:
-        """Judge it.
+        """Check one step.
 
         Raises:
-            BrokenPromise: what it must not do.
+            InvariantViolation: The step violates an invariant.
         """
         ...
 
 
 class Invariants:
-    """The engine's own checks. They look at every job, so where many are live they are made less often, and so they are
-    where nothing has been decided: what is broken then is still broken a few steps later.
+    """A checker that runs the engine's own consistency checks.
+
+    Those checks inspect every job, so they run less often when many jobs are live or when steps add no log entries.
+    Corrupted state is still corrupted a few steps later.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -87,11 +93,11 @@ class Invariants:
         try:
             self._engine.check()
         except Bug as bug:
-            raise BrokenPromise(f"an invariant does not hold: {bug}") from bug
+            raise BrokenPromise(f"the engine's consistency check failed: {bug}") from bug
 
 
 class Phases:
-    """Each shard is in one phase at a node, and takes only steps that `core/failover/phases.py` has."""
+    """A checker that verifies that each shard follows the phase transitions in `core/failover/phases.py`."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -103,14 +109,14 @@ class Phases:
         try:
             self._page.look(self._engine.phases(), self._engine.moved, step.now_ms)
         except Bug as bug:
-            raise BrokenPromise(f"a shard has lost its way: {bug}") from bug
+            raise BrokenPromise(f"invalid shard phase: {bug}") from bug
 
 
 class Replica:
-    """A copy of each shard, made of its entries alone, holds the same jobs and schedules.
+    """A checker that rebuilds each shard from its log entries and compares the result with the original.
 
-    Where a shard begins with a shard that something is in already, since it was another's before, its copy begins with
-    a snapshot of it, as a follower's does.
+    If a shard already has contents when this node becomes its primary, the replica starts from a snapshot, as a
+    backup's does.
     """
 
     def __init__(self, engine: Engine, limits: Limits) -> None:
@@ -118,12 +124,13 @@ class Replica:
         self._limits = limits
         self._copies: dict[ShardLog, Shard] = {}
         self._entries: list[tuple[ShardLog, Entry]] = []  # since the last step
-        self._puts: dict[ShardLog, tuple[Put, int]] = {}  # the last entry of a shard, if a put, and its jobs that far
+        # If a shard's last entry is a `Put`: that entry, and how many of its jobs have been applied.
+        self._puts: dict[ShardLog, tuple[Put, int]] = {}
         for log in engine.shards:
             self.begin(log)
 
     def begin(self, log: ShardLog) -> None:
-        """From now on there is this shard."""
+        """Start a replica of a shard from a snapshot."""
         copy = self._copies[log] = Shard(log.name, log.shard.home, 0, self._limits)
         for chunk in (*export_all(log.shard), export_plans(log.shard)):
             copy.epoch = max(copy.epoch, chunk.epoch)
@@ -132,12 +139,12 @@ class Replica:
         self._puts.pop(log, None)
 
     def hear(self, log: ShardLog, entry: Entry) -> None:
-        """It is the next of that shard."""
+        """Queue a shard's next log entry, to be applied at the end of the step."""
         self._entries.append((log, entry))
 
     def after(self, step: Step) -> None:
         changed = {log: None for log, (put, count) in self._puts.items() if len(put.jobs) > count}
-        for log in changed:  # calls of one turn may make one entry, over several steps
+        for log in changed:  # enqueue calls in one loop iteration may extend a single entry over several steps
             put, count = self._puts[log]
             self._copies[log].join(replace(put, jobs=put.jobs[count:]))
             self._puts[log] = put, len(put.jobs)
@@ -165,30 +172,32 @@ class Replica:
             if numbered_alike and ones == copies:
                 continue
             if _queued(shard, ones) != _queued(copy, copies):
-                raise BrokenPromise(f"{what} of shard {name} and of its copy differ")
+                raise BrokenPromise(f"shard {name} and its replica differ in {what}")
         for what in ("plans", "rounds", "parts", "keyed", "bytes", "last"):
             if getattr(shard, what) != getattr(copy, what):
-                raise BrokenPromise(f"{what} of shard {name} and of its copy differ")
+                raise BrokenPromise(f"shard {name} and its replica differ in {what}")
         for ones, copies in ((shard.peek(), copy.peek()), (shard.dead, copy.dead)):
             job = _first_difference(ones, copies)
             if job is not None:
                 raise BrokenPromise(
-                    f"{text(ones.get(job))} of shard {name} is {text(copies.get(job))} in its copy", job
+                    f"{text(ones.get(job))} of shard {name} is {text(copies.get(job))} in the replica", job
                 )
 
 
 def _queued(of: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, bytes]]:
-    """What is held of each; whose headers a copy numbers in another order may be the same all the same."""
+    """Return the header and data of each queued job. Headers are resolved because a replica may number them
+    differently.
+    """
     headers = of.headers.from_number(0)
     return {job: (headers[int.from_bytes(held[:4])], held[4:]) for job, held in queue.items()}
 
 
 _TOLD = attrgetter(*(one.name for one in fields(Record) if one.name not in ("state", "started_at_ms")))
-"""What the entries tell of a job: when a run began is told to people only."""
+"""A getter for the replicated fields of a job record. The start time is for display only and is not replicated."""
 
 
 def _first_difference(ones: dict[JobId, Record], copies: dict[JobId, Record]) -> JobId | None:
-    """The first job whose records differ."""
+    """Return the first job whose records differ between the primary and the replica, or None."""
     for job, one in ones.items():
         copy = copies.get(job)
         state = State.LENT if one.state is State.RUNNING else one.state
@@ -199,7 +208,13 @@ def _first_difference(ones: dict[JobId, Record], copies: dict[JobId, Record]) ->
 
 @dataclass(slots=True)
 class _Line:
-    """Ready jobs that are claimed in their order. `passed`: claims since its first job could have been claimed."""
+    """The ready jobs of one queue, task and priority, which must be assigned in FIFO order.
+
+    Attributes:
+        bypassed_count: The number of assignments to other lanes since this lane's first job became eligible.
+        levels: The largest number of priorities that have competed in this lane's queue.
+        tasks: The largest number of tasks that have competed at this lane's priority.
+    """
 
     queue: str
     task: str
@@ -211,25 +226,26 @@ class _Line:
 
     @property
     def bound(self) -> int:
-        """How many claims may pass it by.
+        """The maximum number of assignments that may bypass this lane.
 
-        Two shards take turns, and in each the parts of one member with all others. One claim in 16 goes to the lower
-        priorities, in turn, and within one the tasks take turns. Twice that, since both come and go meanwhile.
+        The two shards alternate, and within each shard, child jobs alternate with other jobs. One assignment in 16 goes
+        to the lower priorities in round-robin order, and the tasks within a priority also rotate. The result is doubled
+        because priorities and tasks come and go.
         """
         lower = _LOWER_EVERY * (self.levels - 1) if self.levels > 1 else 1
         return 2 * 4 * lower * self.tasks + _SLACK_COUNT
 
 
 class Fairness:
-    """First in, first out within a task and a priority; no line waits for ever; no slot is idle while a job waits."""
+    """A checker that verifies FIFO order within each lane, and that no job starves or waits while a slot is free."""
 
     def __init__(self, ledger: Ledger, leaving: Draining) -> None:
         self._ledger = ledger
-        self._draining = leaving  # a node that has left begins nothing
+        self._draining = leaving  # a node that has left starts no jobs
         self._lines: dict[tuple[str, str, int], _Line] = {}
         self._line_of: dict[JobId, _Line] = {}  # ready jobs
-        self._key_of: dict[JobId, tuple[str, str, int]] = {}  # all jobs that ever were in a line
-        self._again: set[JobId] = set()  # ids put more than once: the place of a cancelled one may be taken up again
+        self._key_of: dict[JobId, tuple[str, str, int]] = {}  # all jobs that have ever been in a lane
+        self._again: set[JobId] = set()  # ids enqueued more than once, which may reuse a cancelled job's position
 
     def after(self, step: Step) -> None:
         for name, entry in step.entries:
@@ -266,7 +282,7 @@ class Fairness:
         self._check_idle(step)
 
     def _know(self, job: JobId, name: str, task: str, priority: int, spreads: bool) -> None:
-        """Parts and the jobs they are parts of are in lines of their own kind, or in none."""
+        """Record the lane of a new job. A broadcast has no lane, and its child jobs get separate lanes."""
         if self._key_of.pop(job, None) is not None:
             self._again.add(job)
         if not spreads:
@@ -289,9 +305,9 @@ class Fairness:
     def _claim(self, job: JobId) -> None:
         claimed = self._line_of.get(job)
         if claimed is None:
-            raise BrokenPromise("a job is lent that is not ready", job)
+            raise BrokenPromise("a job was assigned although it was not ready", job)
         if (first := next(iter(claimed.jobs))) != job and job not in self._again:
-            raise BrokenPromise("a job is claimed before one that came first", job, first)
+            raise BrokenPromise("a job was assigned before an earlier job", job, first)
         self._drop(job)
         claimed.passed = 0
         waiting = [line for line in self._lines.values() if line.jobs and line.task in self._ledger.specs]
@@ -307,10 +323,8 @@ class Fairness:
             line.passed += 1
             if line.passed > line.bound:
                 first = next(iter(line.jobs))
-                about = (
-                    f"{line.queue}, {line.task}, {line.priority}: {line.levels} levels, {line.tasks} tasks in its own"
-                )
-                raise BrokenPromise(f"a job starves: {line.passed} claims passed it by ({about})", first)
+                about = f"{line.queue}, {line.task}, {line.priority}: {line.levels} priorities, {line.tasks} tasks"
+                raise BrokenPromise(f"a job is starving: {line.passed} assignments bypassed it ({about})", first)
 
     def _check_idle(self, step: Step) -> None:
         ledger = self._ledger
@@ -320,11 +334,15 @@ class Fairness:
             return
         for line in self._lines.values():
             if line.jobs and line.task in self._ledger.specs:
-                raise BrokenPromise("a slot is free, a job is ready, and nothing happens", next(iter(line.jobs)))
+                raise BrokenPromise("a ready job was not assigned to a free slot", next(iter(line.jobs)))
 
 
 class Draining:
-    """A node that is told to leave does so as soon as nothing can go on, or its time is up, and says what it leaves."""
+    """A checker that verifies graceful shutdown.
+
+    A node must leave as soon as no job can make progress or its deadline passes, and must report how many jobs it
+    leaves behind.
+    """
 
     def __init__(self, ledger: Ledger, seen: Counter[str]) -> None:
         self.left = False
@@ -332,8 +350,8 @@ class Draining:
         self._seen = seen
         self._askers: list[Asker] = []
         self._by_ms = 0
-        self._over_at_ms: int | None = None  # when it interrupted its runs
-        self._lingers_ms = 0  # a client may still ask for something that it has to be refused
+        self._over_at_ms: int | None = None  # when the node interrupted its runs
+        self._lingers_ms = 0  # until then, the node stays to refuse late client requests
 
     def after(self, step: Step) -> None:
         told = [effect.frame.messages for effect in step.effects if isinstance(effect, Send)]
@@ -358,7 +376,7 @@ class Draining:
         owed = {asker: [Left(lost)] for asker in self._askers} if leaves else {}
         got = {asker: told for asker, told in answers.items() if isinstance(told[0], Left)}
         if got != owed:
-            raise BrokenPromise(f"who told it to leave was answered {text(got)}, and has to be {text(owed)}")
+            raise BrokenPromise(f"the shutdown call got the reply {text(got)}, expected {text(owed)}")
         if leaves:
             self._askers, self.left = [], True
             self._seen["left"] += 1
@@ -379,7 +397,7 @@ class Draining:
 
 
 class Questions:
-    """Lists have every job once, counts agree with them, statistics with what was seen."""
+    """A checker that compares the replies to list, find, count, statistics and status queries with the model."""
 
     def __init__(self, ledger: Ledger, plans: Schedules) -> None:
         self._ledger = ledger
@@ -387,11 +405,11 @@ class Questions:
 
     def after(self, step: Step) -> None:
         if len(step.calls) != 1:
-            return  # another call of the same frame may have changed things since the question
+            return  # another call in the same frame may have changed the state after the query
         answers = step.answers()
         for asker, call in step.calls:
             if self._ledger.answers.asks_all(asker):
-                continue  # it is to be answered by others, too
+                continue  # the reply includes data from other members
             for answer in answers.get(asker, []):
                 if isinstance(call, ListJobs) and isinstance(answer, Listed):
                     self._check_list(call, answer)
@@ -405,7 +423,10 @@ class Questions:
                     self._check_status(answer)
 
     def _listed(self, task: str | None = None) -> dict[JobId, None]:
-        """What a list of live jobs has to have: rounds to come, and no job that its parts stand for."""
+        """Return the ids that a list of live jobs must contain.
+
+        The list includes upcoming occurrences, and shows the child jobs of a broadcast instead of the broadcast.
+        """
         jobs = dict.fromkeys(
             job.job
             for job in self._ledger.books.live.values()
@@ -423,34 +444,36 @@ class Questions:
         listed = [info.job for info in answer.jobs]
         count = min(len(asked), call.limit) if call.limit else len(asked)
         if len(set(listed)) != len(listed):
-            raise BrokenPromise("a list has a job twice")
+            raise BrokenPromise("a job list contains a duplicate")
         if answer.total != len(asked) or len(listed) != count or not asked.keys() >= set(listed):
             missing = [job for job in asked if job not in listed]
-            raise BrokenPromise(f"{len(listed)} of {answer.total} listed, there are {len(asked)}: {text(missing)}")
+            raise BrokenPromise(
+                f"{len(listed)} of {answer.total} jobs listed, expected {len(asked)}; missing {text(missing)}"
+            )
         for info in answer.jobs:
             known = self._ledger.books.jobs.get(info.job)
             if known is not None and (info.task, info.params) != (known.task, known.params):
-                raise BrokenPromise(f"listed as {text(info)}", info.job)
+                raise BrokenPromise(f"a job is wrongly listed as {text(info)}", info.job)
 
     def _check_found(self, call: FindJob, answer: Listed | Refused) -> None:
         here = call.job in self._ledger.books.dead or call.job in self._ledger.books.live
         planned = call.job in (job for _, job in self._plans.next_rounds())
         found = isinstance(answer, Listed) and [info.job for info in answer.jobs] == [call.job]
         if found is not (here or planned):
-            raise BrokenPromise(f"P7: asked for a job, answered by {text(answer)}", call.job)
+            raise BrokenPromise(f"P7: a job lookup got the wrong reply {text(answer)}", call.job)
 
     def _check_count(self, answer: Counted) -> None:
         count = len(self._listed())
         held = answer.queues["local"] + answer.queues["processing"]
         if sum(answer.queues.values()) != count or held != self._ledger.books.held_count:
             raise BrokenPromise(
-                f"counted {answer.queues}, there are {count}, {self._ledger.books.held_count} of them lent"
+                f"job counts are {answer.queues}, expected {count} jobs with {self._ledger.books.held_count} assigned"
             )
 
     def _check_stats(self, answer: Stats) -> None:
         asked = {name: self._ledger.books.counters[name] for name in answer.totals}
         if asked != answer.totals:
-            raise BrokenPromise(f"statistics say {answer.totals}, seen were {asked}")
+            raise BrokenPromise(f"statistics are {answer.totals}, expected {asked}")
 
     def _check_status(self, answer: ClusterStatus) -> None:
         self._check_count(Counted(answer.queues))
@@ -458,4 +481,4 @@ class Questions:
         plans = {plan.task for plan in answer.plans if plan.due_in_ms is not None}
         asked = {task for task, _ in self._plans.next_rounds()}
         if answer.dead != len(self._ledger.books.dead) or not set(answer.missing) <= waiting or plans != asked:
-            raise BrokenPromise(f"the status is {text(answer)}")
+            raise BrokenPromise(f"wrong cluster status: {text(answer)}")

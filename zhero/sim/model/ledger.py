@@ -1,15 +1,11 @@
-"""What becomes of every job: a model of the tasks system, fed with what its callers and its executor see.
+"""The single-node model of jobs, which predicts the state of every job and compares it with the engine.
 
-From the calls and their answers, the starts and the reports the ledger works out what each job has to be, with no look
-into the engine, and after each step it compares. So a job is there from its `Accepted` to its end and not a step longer
-(P1), starts once per attempt (P2), never before its time nor as something else (P3), and a job of scope "all" runs once
-at each member (P5). What callers do, and whether every answer is the right one (P7), is looked at by `answers`.
+The model derives each job's expected state from calls, replies, starts and executor reports. It verifies that a job
+exists exactly from its acceptance until it finishes (P1), starts once per attempt (P2), and never starts early or
+altered (P3), and that a broadcast runs once per member (P5). `ReplyModel` checks the replies (P7).
 
-Time is that of the node's clock here, but in microseconds, while the engine sees whole milliseconds: what it rounds the
-wrong way is found.
-
-State: the `Books`; definitions and capacity as the engine was told; `doubtful`: it does not know whether the others
-still count it, and starts nothing.
+The model reads the node's clock in microseconds, while the engine sees whole milliseconds. This exposes rounding in the
+wrong direction.
 """
 
 from __future__ import annotations
@@ -35,11 +31,17 @@ _STATES = {
     State.DEAD: (State.DEAD,),
     State.ABSENT: (State.ABSENT,),
 }
-"""State here -> states there: this side does not tell waiting for a time from waiting for a slot."""
+"""The engine states that match each model state. For example, the model does not distinguish ready from delayed."""
 
 
 class Ledger:
-    """Checks P1, P2, P3, P5 and P7 of one node."""
+    """A model of all jobs on a single node (P1, P2, P3, P5 and P7).
+
+    Attributes:
+        specs: The task definitions last given to the engine.
+        capacity: The executor capacity last given to the engine.
+        is_unconfirmed: Whether the node starts no jobs because its peers may have declared it dead.
+    """
 
     def __init__(self, engine: Engine, limits: Limits, seen: Counter[str], answer_ms: int) -> None:
         self.books = Books(engine, limits, seen)
@@ -52,17 +54,20 @@ class Ledger:
         self._steps_count = 0
 
     def unfinished(self, until_ms: int) -> list[Job]:
-        """Live jobs that can go on and were there at that time: rounds never cease, and a task may be gone."""
+        """Return the runnable live jobs accepted up to `until_ms`.
+
+        Later jobs are excluded because periodic tasks never stop creating them.
+        """
         live = self.books.live.values()
         return [job for job in live if job.accepted_ms <= until_ms and (job.task in self.specs or job.parent)]
 
-    # --- a step ---------------------------------------------------------------------------------------------------
+    # --- steps --------------------------------------------------------------------------------------------------------
 
     def after(self, step: Step) -> None:
-        """Judge a step.
+        """Apply a step to the model and compare the result with the engine.
 
         Raises:
-            BrokenPromise: the engine did something else than it had to.
+            InvariantViolation: The engine differs from the model.
         """
         self.books.begin()
         self.answers.begin(step)
@@ -92,7 +97,7 @@ class Ledger:
         self._compare()
 
     def _on_input(self, step: Step) -> int:
-        """Returns: how many verdicts have to be ignored."""
+        """Apply the step's input, and return the number of executor reports that the engine must ignore."""
         if step.what == "tick":
             self.books.ticked_ms = step.now_ms
             self.answers.check_gathers(step)
@@ -109,7 +114,7 @@ class Ledger:
             self.books.waiters.pop(step.given, None)
         return self._on_finished(step.given, step) if step.what == "finished" else 0
 
-    # --- reports of the executor ----------------------------------------------------------------------------------
+    # --- executor reports ---------------------------------------------------------------------------------------------
 
     def _on_started(self, jobs: list[JobId]) -> None:
         for one in jobs:
@@ -119,7 +124,7 @@ class Ledger:
                 self.books.counters["started"] += 1
 
     def _on_finished(self, reports: list[Finished], step: Step) -> int:
-        """Returns: how many of them concern no run that is waited for."""
+        """Apply the reports of finished runs, and return the number of stale reports among them."""
         ignored = 0
         for report in reports:
             job = self.books.jobs.get(report.job)
@@ -136,11 +141,11 @@ class Ledger:
                 self.books.wait(job, not_before_us, counted=report.verdict is Verdict.RETRY)
             else:
                 self.books.die(job, report.outcome, step.now_ms)
-        self._seen["late verdict ignored"] += ignored
+        self._seen["late report ignored"] += ignored
         return ignored
 
     def _on_cannot_stop(self, job: JobId) -> None:
-        """It runs on, and so does what it is part of: who wants that cancelled hears so."""
+        """Expect a negative reply to each cancel call for an uninterruptible job or for its broadcast."""
         self._seen["cannot stop"] += 1
         parent = self.books.jobs[job].parent
         for asker, (awaited, cancel) in list(self.books.waiters.items()):
@@ -148,12 +153,12 @@ class Ledger:
                 del self.books.waiters[asker]
                 self.books.owed.append((asker, Did(False)))
 
-    # --- what the engine does by itself ---------------------------------------------------------------------------
+    # --- engine decisions ---------------------------------------------------------------------------------------------
 
     def _on_advanced(self, entry: Advanced, home: str, step: Step) -> None:
         header = entry.header
         if self.books.is_here(entry.job):
-            raise BrokenPromise("P4: a round that is here is made again", entry.job, header.task)
+            raise BrokenPromise("P4: an existing occurrence was created again", entry.job, header.task)
         made = Job(
             entry.job,
             header.task,
@@ -171,22 +176,22 @@ class Ledger:
     def _on_spread(self, entry: Spread, step: Step) -> None:
         whole = self.books.jobs.get(entry.job)
         if whole is None or whole.scope != "all" or whole.state is not State.READY:
-            raise BrokenPromise(f"P5: {text(whole)} is spread", entry.job)
+            raise BrokenPromise(f"P5: {text(whole)} was fanned out but is not a ready broadcast", entry.job)
         if step.own_us < whole.not_before_us:
-            raise BrokenPromise("P3: spread before its time", entry.job)
+            raise BrokenPromise("P3: a broadcast was fanned out early", entry.job)
         if whole.task not in self.specs:
-            raise BrokenPromise("P1: spread, though no member has the task: it has to wait", entry.job)
+            raise BrokenPromise("P1: a broadcast was fanned out although no member has its task", entry.job)
         busy = whole.number > 0 and self._is_busy(whole.task)
         me = self._engine.me.life
         able = self.capacity > 0 and not busy and self._part_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
-            raise BrokenPromise(f"P5: spread over the wrong members, able={able}", entry.job)
-        self._seen["spread"] += able
-        self._seen["round skipped by a busy member"] += busy
+            raise BrokenPromise(f"P5: a broadcast was fanned out to the wrong members, able={able}", entry.job)
+        self._seen["broadcast"] += able
+        self._seen["occurrence skipped by a busy member"] += busy
         self.books.spread(whole, entry.members, entry.skipped, step.now_ms)
 
     def _on_done(self, entry: Done, step: Step) -> None:
-        """Parts of a task that is not here any more end by themselves, when it is their turn."""
+        """Check the child jobs that the engine finishes as skipped or lost because their task was removed."""
         for one, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             if outcome.status not in (Status.SKIPPED, Status.LOST):
                 continue
@@ -196,32 +201,32 @@ class Ledger:
             right = Status.LOST if part.attempt else Status.SKIPPED
             gone = part.task not in self.specs and step.own_us >= part.not_before_us
             if part.state is not State.READY or not gone or outcome.status is not right:
-                raise BrokenPromise(f"P5: {text(part)} ends as {outcome.status.value}", one)
-            self._seen["part whose task is gone"] += 1
+                raise BrokenPromise(f"P5: {text(part)} wrongly finished as {outcome.status.value}", one)
+            self._seen["child job of a removed task"] += 1
             self.books.end(part, outcome, step.now_ms)
 
     def _is_busy(self, task: str) -> bool:
-        """Whether an earlier round of the task still has an open part."""
+        """Return whether an earlier occurrence of a broadcast task still has an unfinished child job."""
         return any(
             other.state is State.SPREAD and other.task == task and other.number and other.open
             for other in self.books.live.values()
         )
 
     def _part_is_free(self, job: JobId) -> bool:
-        """Whether no older part of this id is live: that of an older job, which a person wants tried again."""
+        """Return whether the child job's id is unused. A revived child of an older broadcast may still have it."""
         part = self.books.jobs.get(part_id(job, self._engine.me.life.node))
         return part is None or not part.is_live
 
     def _on_start(self, run: Run, step: Step) -> None:
         job = self.books.jobs.get(run.job)
         if job is None:
-            raise BrokenPromise("P3: something starts that nobody has enqueued", run.job)
+            raise BrokenPromise("P3: a job started that was never enqueued", run.job)
         if job.state is not State.READY:
-            raise BrokenPromise(f"P2: a start of a job that is {job.state.value} ({text(job.outcome)})", run.job)
+            raise BrokenPromise(f"P2: a job started in state {job.state.value} ({text(job.outcome)})", run.job)
         if step.own_us < job.not_before_us:
-            raise BrokenPromise(f"P3: started {job.not_before_us - step.own_us} us before its time", run.job)
+            raise BrokenPromise(f"P3: a job started {job.not_before_us - step.own_us} us early", run.job)
         if job.task not in self.specs:
-            raise BrokenPromise("a job starts whose task is not here", run.job)
+            raise BrokenPromise("a job started although its task is not defined", run.job)
         number = 0 if job.revived else job.number
         asked = (
             job.task,
@@ -237,48 +242,50 @@ class Ledger:
         given = (header.task, header.priority, run.params, header.carried)
         got = (*given, run.enqueued_at_ms, run.attempt, run.tries, run.number)
         if asked != got:
-            raise BrokenPromise(f"P3: {text(asked)} was asked for, {text(got)} starts", run.job)
+            raise BrokenPromise(f"P3: expected a run with {text(asked)}, got {text(got)}", run.job)
         self.books.lend(job)
         if self.books.held_count > self.capacity:
-            raise BrokenPromise(f"{self.books.held_count} jobs held, {self.capacity} wanted", run.job)
+            raise BrokenPromise(
+                f"{self.books.held_count} jobs are assigned, but the capacity is {self.capacity}", run.job
+            )
 
     # --- checks ---------------------------------------------------------------------------------------------------
 
     def _check_facts(self, step: Step, ignored: int) -> None:
         facts = [effect.fact for effect in step.effects if isinstance(effect, Tell)]
-        # In order within a shard; shards are independent shards, and nothing orders one's entries against another's.
+        # Compare the order within each shard only, because the entries of different shards have no defined order.
         jobs = self.books.jobs
         told = [fact.job for fact in facts if isinstance(fact, DeadLetterDropped)]
         told.sort(key=lambda job: jobs[job].home)
         displaced = sorted(self.books.displaced, key=lambda job: jobs[job].home)
         if told != displaced:
-            raise BrokenPromise(f"dead letters {text(displaced)} made room, told were {text(told)}", *displaced)
+            raise BrokenPromise(f"expected evictions {text(displaced)}, but events name {text(told)}", *displaced)
         count = sum(isinstance(fact, VerdictIgnored) for fact in facts)
         if count != ignored:
-            raise BrokenPromise(f"{count} verdicts were ignored, not {ignored}")
+            raise BrokenPromise(f"{count} executor reports were ignored, expected {ignored}")
 
     def _compare(self) -> None:
-        """What the engine holds is what it has to hold."""
+        """Check that the engine's jobs, dead letters and byte count match the model."""
         books = self.books
         if self.answers.put_in:
-            raise BrokenPromise("P3: a job is made that nobody has enqueued", *self.answers.put_in)
+            raise BrokenPromise("P3: a job was created that was never enqueued", *self.answers.put_in)
         self._steps_count += 1
         everything = self._steps_count % _COMPARE_ALL_EVERY == 0
         for job in books.jobs if everything else books.touched:
             state, known = self.state_there(job), books.jobs[job]
             if state not in _STATES[known.state]:
-                raise BrokenPromise(f"P1: a job is {state.value} and has to be {known.state.value}", job, known.task)
+                raise BrokenPromise(f"P1: a job is {state.value}, expected {known.state.value}", job, known.task)
         slices = [log.shard for log in self._engine.shards]
         got = (sum(map(len, slices)), sum(len(shard.dead) for shard in slices), sum(shard.bytes for shard in slices))
         asked = (len(books.live), len(books.dead), books.bytes)
         if got != asked:
-            raise BrokenPromise(f"P1: (live, dead, bytes) are {got} and have to be {asked}")
+            raise BrokenPromise(f"P1: (live, dead, bytes) are {got}, expected {asked}")
 
     def state_there(self, job: JobId) -> State:
-        """Where the engine has it.
+        """Return the state of a job in the engine.
 
         Raises:
-            BrokenPromise: in two places.
+            InvariantViolation: The job is in two shards.
         """
         states = [state for log in self._engine.shards if (state := log.shard.state(job)) is not State.ABSENT]
         if len(states) > 1:

@@ -1,11 +1,11 @@
-"""When periodic tasks have to have their rounds: a model of all schedules (P4).
+"""The single-node model of periodic tasks (P4).
 
-From the definitions, the calls and the ends of rounds it works out, for each task, whether the next round may begin
-and from when on; each `Advanced` of the engine is held against that. So rounds are numbered upwards, rounds of a
-fixed-delay task never overlap and keep their distance, a pause over many periods makes one round, a stopped task makes
-none; and after each step every schedule is the one that it has to be, so none is ever lost.
+From the task definitions, the calls and the finished occurrences, the model computes whether and when each task's next
+occurrence may start. It checks every `ScheduleAdvanced` entry against that, and compares all schedules with the
+engine's after each step.
 
-State: task -> `Expected`, for each that ever was periodic.
+This verifies that occurrence numbers increase, that fixed-delay occurrences keep their distance and never overlap, that
+a pause of many periods causes one occurrence, that a stopped task has none, and that no schedule is lost.
 """
 
 from __future__ import annotations
@@ -40,12 +40,13 @@ _BAD_ENDS = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, 
 
 @dataclass(slots=True)
 class Expected:
-    """The schedule of one task. Instants on the engine's clock.
+    """The expected schedule of one task. Timestamps are on the engine's clock.
 
     Attributes:
-        number: of the last round.
-        due_ms: not before this is the next round; of a fixed rate, while one runs: when that one was due.
-        running: the round that the next one waits for.
+        number: The number of the last occurrence.
+        due_ms: The earliest time of the next occurrence. While a fixed-rate occurrence runs, the time at which that
+            occurrence was due.
+        running: The unfinished occurrence that the next one waits for.
     """
 
     task: str
@@ -58,27 +59,27 @@ class Expected:
 
 
 class Schedules:
-    """Checks P4 of one node."""
+    """A model of all schedules on a single node (P4)."""
 
     def __init__(self, engine: Engine, ledger: Ledger, seen: Counter[str]) -> None:
         self._engine = engine
         self._ledger = ledger
         self._seen = seen
         self._plans: dict[str, Expected] = {}
-        self._cancelled: list[JobId] = []  # rounds that were to come next, and in this step turned out not to
+        self._cancelled: list[JobId] = []  # upcoming occurrences that were cancelled in this step
 
     def after(self, step: Step) -> None:
-        """Judge a step, after the ledger did.
+        """Apply a step to the model and compare the schedules. Call this after `JobModel.after_step`.
 
         Raises:
-            BrokenPromise: a round that must not be, or a schedule that is not as it has to be.
+            InvariantViolation: An occurrence is not allowed, or a schedule differs from the model.
         """
         self._cancelled = []
         planned = [job for _, job in self.next_rounds()]
         for job in self._ledger.answers.round_waits:
             if job not in planned:
-                raise BrokenPromise("P7: somebody is left waiting for a job that is not live", job)
-            self._seen["round awaited"] += 1
+                raise BrokenPromise("P7: a caller is left waiting for a job that is not live", job)
+            self._seen["occurrence awaited"] += 1
         if step.joins or (step.what == "define" and step.joined):
             self._on_define(step.now_ms)
         answers = step.answers()
@@ -95,7 +96,7 @@ class Schedules:
         self._compare(step)
 
     def next_rounds(self) -> list[tuple[str, JobId]]:
-        """Task and job of each round that waits for its time, as people see it."""
+        """Return the task name and job id of each upcoming occurrence, as job lists show them."""
         return [(plan.task, round_id(plan.task, plan.number + 1)) for plan in self._waiting()]
 
     def _waiting(self) -> Iterator[Expected]:
@@ -104,7 +105,7 @@ class Schedules:
                 yield plan
 
     def _spec(self, task: str) -> TaskSpec | None:
-        """Its definition, if it is here and periodic."""
+        """Return the task's definition, or None if the task is undefined or not periodic."""
         spec = self._ledger.specs.get(task)
         return spec if spec is not None and spec.frequency_ms else None
 
@@ -134,13 +135,13 @@ class Schedules:
         if isinstance(call, Enqueue):
             if spec is None or not spec.frequency_ms or isinstance(answer, Refused):
                 if isinstance(answer, Refused) and answer.why is Refusal.ALREADY_QUEUED and stopped:
-                    raise BrokenPromise("P7: refused as scheduled already, but it is not", call.task)
+                    raise BrokenPromise("P7: a stopped task was refused as already scheduled", call.task)
             elif not stopped:
-                raise BrokenPromise("P4: a task that is scheduled was scheduled once more", call.task)
+                raise BrokenPromise("P4: a task with an active schedule was scheduled again", call.task)
             else:
                 plan = self._start(spec, call.delay_ms, step.now_ms)
                 if answer != Accepted([round_id(call.task, plan.number + 1)]):
-                    raise BrokenPromise(f"P7: a schedule was answered by {text(answer)}", call.task)
+                    raise BrokenPromise(f"P7: starting a schedule got the wrong reply {text(answer)}", call.task)
             return
         if spec is None:
             right = isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_TASK
@@ -149,7 +150,7 @@ class Schedules:
         else:
             right = answer == Did(stopped is isinstance(call, StartTask))
         if not right:
-            raise BrokenPromise(f"P7: {text(call)} was answered by {text(answer)}", call.task)
+            raise BrokenPromise(f"P7: {text(call)} got the wrong reply {text(answer)}", call.task)
         if answer != Did(True) or spec is None:
             return
         if isinstance(call, StartTask):
@@ -160,7 +161,7 @@ class Schedules:
             self._seen["task stopped while it ran"] += plan.running != NO_JOB
 
     def _start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> Expected:
-        """The task is to go on; the end of a round that still runs may delay it."""
+        """Start or resume a task's schedule. An occurrence that is still running may delay the next one."""
         self._seen["task started"] += 1
         due_ms = _after(now_ms, delay_ms or spec.frequency_ms)
         old = self._plans.get(spec.name)
@@ -173,33 +174,33 @@ class Schedules:
         return plan
 
     def _on_skip(self, job: JobId, done: bool, step: Step) -> None:
-        """Somebody cancelled a job that is none, or the next round."""
+        """Handle a cancel call for an id that is either an upcoming occurrence or unknown."""
         planned = [plan for plan in self._waiting() if round_id(plan.task, plan.number + 1) == job]
         if bool(planned) is not done:
-            raise BrokenPromise(f"P7: cancel of what is no job said {done}", job)
+            raise BrokenPromise(f"P7: cancelling an unknown id or upcoming occurrence wrongly returned {done}", job)
         for plan in planned:
             self._cancelled.append(job)
             plan.number += 1
             plan.due_ms = max(plan.due_ms, step.now_ms) + plan.frequency_ms
-            self._seen["round skipped by a person"] += 1
+            self._seen["occurrence cancelled"] += 1
 
     def _on_advanced(self, entry: Advanced, step: Step) -> None:
         task, now_ms = entry.header.task, step.now_ms
         plan, spec = self._plans.get(task), self._spec(task)
         if plan is None or spec is None:
-            raise BrokenPromise("P4: a round of a task that is not periodic, or not here", task)
+            raise BrokenPromise("P4: an occurrence was created for an undefined or non-periodic task", task)
         if plan.stopped:
-            raise BrokenPromise("P4: a round of a task that is stopped", task)
+            raise BrokenPromise("P4: an occurrence was created for a stopped task", task)
         if plan.running != NO_JOB:
-            raise BrokenPromise("P4: a round begins while another runs", task)
+            raise BrokenPromise("P4: an occurrence was created while the previous one was running", task)
         if entry.number <= plan.number or entry.job != round_id(task, entry.number):
-            raise BrokenPromise(f"P4: round {entry.number} after {plan.number}", task)
+            raise BrokenPromise(f"P4: occurrence {entry.number} was created after {plan.number}", task)
         if now_ms < plan.due_ms:
-            raise BrokenPromise(f"P4: a round {plan.due_ms - now_ms} ms before it is due", task)
+            raise BrokenPromise(f"P4: an occurrence was created {plan.due_ms - now_ms} ms early", task)
         if self._ledger.answers.leaving:
-            raise BrokenPromise("a round begins while the node leaves", task)
-        self._seen["round"] += 1
-        self._seen["round overdue by periods"] += now_ms - plan.due_ms > 2 * plan.frequency_ms
+            raise BrokenPromise("an occurrence was created during shutdown", task)
+        self._seen["occurrence"] += 1
+        self._seen["occurrence overdue by periods"] += now_ms - plan.due_ms > 2 * plan.frequency_ms
         plan.number = entry.number
         if spec.scope == "any":
             plan.running = entry.job
@@ -215,7 +216,7 @@ class Schedules:
         if plan.running == job.job:
             plan.running = NO_JOB
             if plan.fixed_rate:
-                self._seen["round overran its period"] += now_ms >= plan.due_ms + plan.frequency_ms
+                self._seen["occurrence overran its period"] += now_ms >= plan.due_ms + plan.frequency_ms
                 plan.due_ms = _next_point(plan, now_ms)
             else:
                 plan.due_ms = max(plan.due_ms, _after(now_ms, plan.frequency_ms))
@@ -227,45 +228,47 @@ class Schedules:
             self._seen["task stopped by an error"] += 1
 
     def _check_told(self) -> None:
-        """Who waits for a round that will not be hears so."""
+        """Check that the waiters of a cancelled upcoming occurrence were notified."""
         for job in self._cancelled:
             if self._ledger.books.is_awaited(job):
-                raise BrokenPromise("P7: somebody is left waiting for a round that will not be", job)
+                raise BrokenPromise("P7: a caller is left waiting for a cancelled occurrence", job)
         for job, answer in self._ledger.answers.round_answers:
             if job not in self._cancelled or answer != Ended(job, Outcome(Status.CANCELLED)):
-                raise BrokenPromise(f"P7: a round to come was answered by {text(answer)}", job)
+                raise BrokenPromise(f"P7: waiting for an upcoming occurrence got the wrong reply {text(answer)}", job)
 
     def _stop(self, plan: Expected) -> None:
         plan.stopped = True
         self._cancelled.append(round_id(plan.task, plan.number + 1))
 
     def _compare(self, step: Step) -> None:
-        """Every schedule is the one that it has to be, and none is overdue once time has been let pass."""
+        """Check that the engine's schedules equal the model's, and that none is overdue after a tick."""
         delayed = self._engine.shards.delayed
         plans = delayed.shard.plans if delayed is not None else {}
         if plans.keys() != self._plans.keys():
-            raise BrokenPromise(f"P4: schedules of {list(plans)}, there have to be those of {list(self._plans)}")
+            raise BrokenPromise(f"P4: schedules exist for {list(plans)}, expected {list(self._plans)}")
         for plan in self._plans.values():
             got = plans[plan.task]
             asked = (plan.number, plan.running, plan.stopped)
             period = plan.stopped or (plan.frequency_ms, plan.fixed_rate) == (got.frequency_ms, got.fixed_rate)
             if not period or asked != (got.number, got.running, got.stopped):
-                raise BrokenPromise(f"P4: the schedule is {text(got)} and has to be {text(plan)}", plan.task)
+                raise BrokenPromise(f"P4: the schedule is {text(got)}, expected {text(plan)}", plan.task)
         overdue_ms = step.now_ms if step.what == "tick" and not self._ledger.answers.leaving else 0
         for plan in self._waiting():
             if plan.due_ms != plans[plan.task].due_at_ms:
-                raise BrokenPromise(f"P4: due at {plans[plan.task].due_at_ms} and has to be {plan.due_ms}", plan.task)
+                raise BrokenPromise(
+                    f"P4: the due time is {plans[plan.task].due_at_ms}, expected {plan.due_ms}", plan.task
+                )
             if plan.due_ms <= overdue_ms:
-                raise BrokenPromise("P4: a round is overdue, and nothing happens", plan.task)
+                raise BrokenPromise("P4: an overdue occurrence was not created", plan.task)
 
 
 def _after(now_ms: int, span_ms: int) -> int:
-    """When a span is surely over that begins in this millisecond."""
+    """Return the first millisecond at which a duration that starts during `now_ms` has certainly passed."""
     return now_ms + span_ms + 1
 
 
 def _next_point(plan: Expected, now_ms: int) -> int:
-    """Of the grid of a fixed rate, the first point that is still to come."""
+    """Return the first time after `now_ms` on the grid of a fixed-rate schedule."""
     due_ms = plan.due_ms
     while due_ms <= now_ms:
         due_ms += plan.frequency_ms

@@ -1,1 +1,1 @@
-"""Simulated processes: an engine of `zhero.core` with a made-up loop, heart and executor, and its callers."""
+"""Simulated processes: a real engine with a simulated event loop, heartbeat thread and executor, and its callers."""

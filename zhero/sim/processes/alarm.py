@@ -1,4 +1,4 @@
-"""Rings a simulated node at the deadline of its engine: mostly at it, now and then a little early, late or twice."""
+"""The timer that ticks a simulated engine at its deadline, or occasionally a little early, late or twice."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ..surroundings.clock import Clock
 
 
 class World(Protocol):
-    """What an alarm needs of it."""
+    """The parts of a simulation that timers and event loops need."""
 
     rng: Random
     now_us: int
@@ -21,12 +21,12 @@ class World(Protocol):
 
 
 class Alarm:
-    """Of one node.
+    """The deadline timer of one simulated node.
 
     Args:
-        clock: of the node; deadlines are instants on it.
-        do: has something done by the node, now or, where it does not turn, when it does again.
-        tick: what is done then.
+        clock: The node's clock, on which deadlines are measured.
+        submit: Runs an action on the node's event loop.
+        tick: The action to run at the deadline.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Alarm:
         self._number = 0
 
     def set(self, deadline_ms: int | None) -> None:
-        """This is the deadline from now on; None: there is none."""
+        """Replace the current deadline. None cancels the timer."""
         if deadline_ms == self._at_ms:
             return
         self._at_ms = deadline_ms

@@ -1,8 +1,8 @@
-"""Those who ask a node for something: code in its own process, and clients over the network.
+"""Simulated callers: code in a node's own process, and clients on the network.
 
-A client does what a bad day makes clients do: it says the same again when no answer comes, in a frame of the same
-bytes; it loses its connection and comes back, or does not; it says two things at once, or one thing twice, or what
-makes no sense, or bytes that are no frame.
+A simulated client behaves like a real one on a bad network. It resends requests that get no reply, loses its connection
+and may not return, sends several messages in one frame, duplicates frames, and sends invalid messages and corrupted
+bytes.
 """
 
 from __future__ import annotations
@@ -34,26 +34,26 @@ from ..surroundings.network import Channel, Network
 from ..workload import Workload
 
 Later = Callable[[int, Callable[[], None]], None]
-"""Microseconds from now, and what is to be done then."""
+"""A function that schedules an action to run after a number of microseconds."""
 
 _PATIENCE_US = (300_000, 3_000_000)
 _AGAIN_MAX_COUNT = 3
 
 
 class Callee(Protocol):
-    """A node, for code in its own process."""
+    """A simulated node, as code in its own process sees it."""
 
     def call(self, ref: int, call: Call) -> None:
-        """The answer comes through `LocalCaller.on_reply`."""
+        """Submit a call. The reply arrives through `SimLocalCaller.on_reply`."""
         ...
 
     def give_up(self, ref: int) -> None:
-        """Nobody waits for it any more."""
+        """Stop waiting for the reply to a call."""
         ...
 
 
 class LocalCaller:
-    """Code in the process of the node."""
+    """Simulated application code that calls the node in its own process."""
 
     def __init__(
         self, node: Callee, workload: Workload, rng: Random, later: Later, pace_ms: int, seen: Counter[str]
@@ -71,15 +71,15 @@ class LocalCaller:
         self._open: dict[int, Call] = {}
 
     def start(self) -> None:
-        """Ask on and on, until `asking` is off."""
+        """Make random calls until `is_active` is set to false."""
         self.asking = True
         self._go_on()
 
     def ask(self, call: Call) -> int:
-        """Ask now.
+        """Make one call now.
 
         Returns:
-            The reference under which `answers` has the answer, when it is there.
+            The key under which the reply will appear in `answers`.
         """
         self._ref = ref = self._ref + 1
         self._open[ref] = call
@@ -89,14 +89,14 @@ class LocalCaller:
         return ref
 
     def ids(self) -> IdSource:
-        """Where its jobs have their ids from."""
+        """Return the source of this caller's job ids."""
         return self._ids
 
     def on_reply(self, ref: int, answer: Answer) -> None:
-        """What it asked for is answered."""
+        """Record the reply to a call, and sometimes await one of the accepted jobs."""
         call = self._open.pop(ref, None)
         if call is None:
-            return  # it gave up in the moment of the answer
+            return  # the call was abandoned just before the reply arrived
         self.answers[ref] = answer
         self._workload.note(call, answer)
         if isinstance(answer, Accepted) and self.asking and self._rng.random() < 0.3:
@@ -120,14 +120,14 @@ class LocalCaller:
 
 
 class Client:
-    """A program that is no member, over the network: it speaks to whoever listens at one endpoint, for a while.
+    """A simulated program that is not a member and calls a node over the network.
 
     Args:
-        endpoints: where it may find somebody; when it has not been answered it tries another one, and asks there for
-            something else, since what it has asked for before may have been taken.
+        endpoints: The endpoints that the client may connect to. After repeated timeouts it may switch to another. It
+            then drops its pending requests, because the previous node may have accepted them.
 
     Attributes:
-        place: of its own; nobody listens there.
+        address: The client's own address, at which no process listens.
     """
 
     is_stopped = False
@@ -156,24 +156,24 @@ class Client:
         self._ids = IdSource(rng.getrandbits(64))
         self._ref = 0
         self._open: dict[int, Call] = {}
-        self._asked: dict[int, Life] = {}  # reference -> whom new jobs were said to
+        self._asked: dict[int, Life] = {}  # request reference -> the node that first received the enqueue call
         self._channel: Channel | None = None
-        self._met: Life | None = None  # who listens there, as far as it knows
+        self._met: Life | None = None  # the node at the endpoint, as far as the client knows
         self._asking = False
         self._gone = False
 
     def start(self) -> None:
-        """Come, and ask on and on."""
+        """Connect, and make random calls until stopped."""
         self._asking = True
         self._come()
         self._go_on()
 
     def stop(self) -> None:
-        """Ask for nothing new."""
+        """Stop making new calls."""
         self._asking = False
 
     def receive(self, frame: Frame) -> None:
-        """Something comes back."""
+        """Handle a frame from the node."""
         for message in frame.messages:
             if isinstance(message, Response) and not message.more:
                 call = self._open.pop(message.ref, None)
@@ -190,14 +190,14 @@ class Client:
             self._say([Hello()])
 
     def _leave(self) -> None:
-        """Its connection is over, and whoever it led to need not be there any more."""
+        """Close the connection and forget the peer, which may be gone."""
         self._met = None
         if self._channel is not None:
             self._channel.close()
             self._channel = None
 
     def _forget(self) -> None:
-        """Whoever it spoke to may be gone: from now on it speaks to whoever listens there."""
+        """Forget the peer, which may be gone. Later frames are addressed to any node at the endpoint."""
         self._met = None
 
     def _say(self, messages: list[Message]) -> None:
@@ -205,9 +205,10 @@ class Client:
             self._channel.send(Frame(self.life, self._met, [it for it in messages if self._may_say(it)]))
 
     def _may_say(self, message: Message) -> bool:
-        """New jobs are said to a node that was met, and never to another one under the same ids.
+        """Return whether a message may be sent to the current peer.
 
-        That one need not know yet what has become of them: the caller of a real client hears `NotReached`.
+        An enqueue call goes only to a known node, and is never repeated to a different node, which might not know the
+        jobs' state yet. A real client raises `NotReached` in that case.
         """
         if not isinstance(message, Request) or not isinstance(message.call, Enqueue):
             return True
@@ -225,14 +226,15 @@ class Client:
             self._break()
         elif chance < 0.06:
             self._seen["garbage"] += 1
-            # With a reference and ids of its own: one changed bit would make them those of something else it asks for.
+            # Use an unrelated reference and unrelated job ids. Otherwise one flipped bit could turn them into those of
+            # a real request.
             others = Random(f"{self.life.boot} {self._ref} {self._seen['garbage']}")
             call = self._workload.draw(IdSource(others.getrandbits(64)))
             frame = Frame(self.life, self._met, [Request(others.getrandbits(40), call)])
             if self._channel is not None:
                 self._channel.send_bytes(self._network.spoil(frame))
         elif chance < 0.08:
-            self._seen["senseless message"] += 1
+            self._seen["invalid message"] += 1
             self._say([self._senseless()])
         else:
             self._ask()
@@ -249,7 +251,7 @@ class Client:
             self._seen["several messages in a frame"] += 1
         self._say(messages)
         if self._rng.random() < 0.04:
-            self._seen["frame said twice"] += 1
+            self._seen["frame sent twice"] += 1
             self._say(messages)
         self._expect(messages, 0)
 
@@ -259,7 +261,7 @@ class Client:
         return Request(self._ref, call)
 
     def _expect(self, messages: list[Message], again: int) -> None:
-        """Say it once more if there is no answer in time, and some day do without."""
+        """Set a timeout after which unanswered requests are resent and eventually abandoned."""
         self._later(self._rng.randint(*_PATIENCE_US), lambda: self._look(messages, again))
 
     def _look(self, messages: list[Message], again: int) -> None:
@@ -279,7 +281,7 @@ class Client:
                 self._move()
 
     def _move(self) -> None:
-        """Whoever it knew may be gone."""
+        """Reconnect, possibly to another endpoint, because the peer may be gone."""
         if len(self._endpoints) > 1:
             self._endpoint = self._rng.choice(self._endpoints)
             self._open.clear()
@@ -287,7 +289,7 @@ class Client:
         self._come()
 
     def _break(self) -> None:
-        """The connection is lost, and at times the client with it."""
+        """Drop the connection, and then either reconnect later or vanish."""
         self._leave()
         if self._rng.random() < 0.2:
             self._gone, self._asking = True, False

@@ -1,8 +1,8 @@
-"""Stands for the threads, coroutines and children that run jobs: runs nothing, reports everything.
+"""The simulated executor, which replaces the threads, coroutines and child processes that run jobs.
 
-It holds what it is given, starts as many at once as it has slots, and reports each start and each end, as a real one
-does: in batches, later than it happened, and, where the engine has to bear it, once more than it should. A run takes
-the time and has the end that its `Kind` draws.
+No task code runs. The job's `SimTask` draws the duration and the outcome of each run. Like a real executor, this one
+queues jobs, starts as many as it has slots for, and reports starts and ends late and in batches. It sometimes repeats a
+report, which the engine must tolerate.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from ..story import BrokenPromise
 from ..workload import Kind
 
 Later = Callable[[int, Callable[[], None]], None]
-"""Microseconds from now, and what is to be done then."""
+"""A function that schedules an action to run after a number of microseconds."""
 Watch = Callable[[Run, Finished | None], None]
-"""A run, and its end; None: it begins."""
+"""A callback that receives a run and None when the run starts, and the run and its report when it ends."""
 
 
 class Executor:
     """The simulated executor of one node.
 
     Args:
-        wake: asks for a turn, in which what there is to report is taken.
-        slots: how many jobs run at once.
-        window: how many more are held in advance.
-        watch: sees each run when it really begins, and again with its end.
+        wake: Requests a loop iteration, in which the node collects the reports.
+        slots: The number of jobs that run concurrently.
+        window: The number of additional jobs that are prefetched.
+        on_run: Called when a run actually starts, and again when it ends.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Executor:
         self._stopping: set[JobId] = set()
         self._started: list[JobId] = []
         self._finished: list[Finished] = []
-        self.unheard: set[JobId] = set()  # the node had left before it heard that they have ended
+        self.unheard: set[JobId] = set()  # jobs whose end was not yet reported when the node left
         self.never_started: set[tuple[JobId, int]] = set()  # job and attempt of runs interrupted while queued
         self._reported: deque[Finished] = deque(maxlen=20)
 
@@ -66,17 +66,17 @@ class Executor:
         return len(self._running) >= self.slots
 
     def submit(self, runs: list[Run]) -> None:
-        """Run these, now or as soon as a slot is free."""
+        """Start the runs now, or as soon as slots are free."""
         self._queued.extend(runs)
         self._fill()
 
     def begin_no_more(self) -> None:
-        """What waits here for a slot runs elsewhere: the node has left."""
+        """Drop the queued runs, which will run elsewhere because the node has left."""
         self._queued.clear()
         self.unheard = {report.job for report in self._finished}
 
     def stop(self, job: JobId, *, requeue: bool = False) -> bool:
-        """End that run; False: it can't be. Its end is reported in any case, now or later."""
+        """Stop a run, and return false if it cannot be interrupted. Its end is reported in either case."""
         for run in self._queued:
             if run.job == job:
                 self._queued.remove(run)
@@ -86,7 +86,7 @@ class Executor:
                 return True
         current = self._running.get(job)
         if current is None:
-            return True  # its end waits to be reported
+            return True  # the run has ended, and its report is already queued
         if not self._kinds[current.header.task].stoppable:
             return False
         if job not in self._stopping:
@@ -101,13 +101,13 @@ class Executor:
         return run is not None and not self._kinds[run.header.task].stoppable
 
     def resize(self, slots: int) -> None:
-        """A job that waits for another gave its slot back, or took it again."""
+        """Change the number of slots, as when a job releases its slot to await another job."""
         self.slots = slots
         self._fill()
         self._wake()
 
     def repeat(self, *reports: Finished) -> None:
-        """Say again what was said before."""
+        """Queue reports for the engine, typically duplicates of earlier ones."""
         self._finished.extend(reports)
         self._wake()
 
@@ -116,7 +116,7 @@ class Executor:
         return started
 
     def take_finished(self) -> list[Finished]:
-        """The ends since the last time, and now and then an old one again."""
+        """Return the reports queued since the last call, sometimes with a duplicate added."""
         finished, self._finished = self._finished, []
         if finished and self._reported and self._rng.random() < 0.05:
             finished.insert(self._rng.randint(0, len(finished)), self._rng.choice(self._reported))
@@ -131,7 +131,7 @@ class Executor:
 
     def _begin(self, run: Run) -> None:
         if run.job in self._running:
-            raise BrokenPromise("P2: two runs of one job at once", run.job)
+            raise BrokenPromise("P2: one executor has two concurrent runs of the job", run.job)
         self._running[run.job] = run
         self._started.append(run.job)
         self.watch(run, None)
@@ -141,7 +141,7 @@ class Executor:
 
     def _end(self, run: Run, finished: Finished) -> None:
         if self._running.get(run.job) is not run:
-            return  # it was stopped before
+            return  # the run was stopped earlier
         del self._running[run.job]
         self._stopping.discard(run.job)
         self.watch(run, finished)

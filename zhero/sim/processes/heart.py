@@ -1,7 +1,7 @@
-"""The beat of a simulated node: on time also while its loop is blocked, for as long as that may last.
+"""The simulated heartbeat thread, which keeps sending while the node's event loop is blocked.
 
-A beat is made of the snapshot that the engine left at its last turn, and says how long ago that was. A process that is
-stopped says nothing; a loop that has not turned for `STUCK_AFTER_MS` makes its heart fall silent, until it turns.
+A heartbeat contains the engine's state at the last loop iteration, and the time since that iteration. A paused process
+sends no heartbeats. Heartbeats also stop once the loop has been blocked for `STUCK_AFTER_MS`, until it runs again.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from ...core.schema.messages import Frame
 from ..story import BrokenPromise
 
 Later = Callable[[int, Callable[[], None]], None]
-"""Microseconds from now, and what is to be done then."""
+"""A function that schedules an action to run after a number of microseconds."""
 
 _JITTER_US = 20_000
 
 
 class Body(Protocol):
-    """The node that a heart beats for."""
+    """A simulated node, as its heartbeat thread sees it."""
 
     @property
     def is_over(self) -> bool: ...
@@ -36,14 +36,14 @@ class Body(Protocol):
     def beat_us(self) -> int: ...
 
     def snapshot(self) -> tuple[Frame, int]:
-        """What is to be published, and how many ms ago the loop last turned."""
+        """Return the frame to publish, and the milliseconds since the last loop iteration."""
         ...
 
     def publish(self, frame: Frame) -> None: ...
 
 
 class Heart:
-    """Beats on and on, until its node is over."""
+    """A simulated thread that publishes heartbeats until its node exits."""
 
     def __init__(self, body: Body, rng: Random, later: Later, seen: Counter[str]) -> None:
         self._body = body
@@ -53,7 +53,7 @@ class Heart:
         self._number = 0
 
     def start(self) -> None:
-        """The first beat comes soon."""
+        """Schedule the first heartbeat."""
         self._later(self._rng.randint(0, _JITTER_US), self._beat)
 
     def _beat(self) -> None:
@@ -65,10 +65,10 @@ class Heart:
             return
         frame, age_ms = body.snapshot()
         if age_ms >= STUCK_AFTER_MS:
-            self._seen["heart silent"] += 1
+            self._seen["heartbeats stopped"] += 1
             return
         beat = frame.messages[0] if len(frame.messages) == 1 else None
         if frame.to is not None or frame.numbered or not isinstance(beat, Heartbeat) or beat.number or beat.age_ms:
-            raise BrokenPromise(f"a snapshot for beats is {frame}")
+            raise BrokenPromise(f"invalid heartbeat snapshot: {frame}")
         self._number += 1
         body.publish(replace(frame, messages=[replace(beat, number=self._number, age_ms=age_ms)]))

@@ -1,9 +1,9 @@
-"""One simulated process: an engine, an executor, sockets and a heart, and the turns in which they meet.
+"""A simulated node: a real engine with a simulated executor, sockets, journal and heartbeat thread.
 
-Each input of the engine is a `Step`, shown to every checker before its effects are carried out. What is owed to an
-engine is owed as late and as clumsily as allowed: reports of the executor come in batches, ticks a little early, late
-or twice. Whether an input is one now, or waits until the process goes on, is for its `Loop` to say. A process may also
-end, at any moment, and in the middle of what one input made it do.
+Each input to the engine becomes a `TraceStep`, which every checker inspects before its effects are executed. Inputs
+arrive as late and as irregularly as the engine's contract allows: executor reports come in batches, and ticks come
+early, late or twice. The node's `SimLoop` holds inputs back while the process is stalled. The process can crash at any
+time, even between two effects of one input.
 """
 
 from __future__ import annotations
@@ -43,37 +43,37 @@ from .notes import Notes
 from .sockets import Sockets
 
 STEPS_MAX_COUNT = 400_000
-"""A world that has more is one that never goes quiet."""
+"""The maximum number of steps in a simulation. More steps mean that the nodes never become idle."""
 _GOES_US = 300_000
 _LOOKS_EVERY = 16
 _MORE_SHARE = 0.25
 _STOPS = -1
-"""The call by which a node without a good disk leaves."""
-_NETWORK_INPUTS = ("receive", "hear", "peer_lost", "probed", "seeds")
+"""The reference of the `Leave` call that a node makes when its disk has failed."""
+_NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
 
 
 class Witness(Protocol):
-    """Sees what all nodes do."""
+    """An observer of the activity of all nodes."""
 
     def after(self, node: Node, step: Step) -> None:
-        """Judge a step of that node."""
+        """Check one step of a node."""
         ...
 
     def ran(self, node: Node, run: Run, report: Finished | None) -> None:
-        """Its executor begins a run, or ends it with that report."""
+        """Handle the start of a run if `report` is None, or else its end."""
         ...
 
     def written(self, node: Node, persists: list[Persist]) -> None:
-        """Its journal has these."""
+        """Handle a completed write to a node's journal."""
         ...
 
     def ended(self, node: Node) -> None:
-        """The process is over."""
+        """Handle the exit of a process."""
         ...
 
 
 class Surroundings(Protocol):
-    """What a node needs of its world."""
+    """The parts of a simulation that a node needs."""
 
     rng: Random
     disk_rng: Random
@@ -87,24 +87,24 @@ class Surroundings(Protocol):
 
     @property
     def is_modelled(self) -> bool:
-        """Whether a model knows beforehand what the one node does."""
+        """Whether the simulation has one node without a disk, whose every step a model can predict."""
         ...
 
     def later(self, delay_us: int, act: Callable[[], None]) -> None: ...
 
     def time_of_day_ms(self, place: str) -> int | None:
-        """What the wall clock there says, in ms since the epoch; None: no task goes by it."""
+        """Return the wall clock at an address in ms since the epoch, or None if no task needs wall clocks."""
         ...
 
 
 class Node:
-    """One simulated process.
+    """One simulated process that runs an engine.
 
     Args:
-        place: its name, too.
-        seeds: endpoints of others that it is told of.
-        disk: where it has a journal; None: it has none.
-        has_elder: see `Engine`.
+        address: The name of the address, which is also the node's name.
+        seeds: The endpoints of the nodes to contact at startup.
+        disk: The disk that holds the journal, or None for a node without a journal.
+        has_older_node: Whether discovery found an older local node. See `Engine`.
     """
 
     def __init__(
@@ -128,10 +128,10 @@ class Node:
         self.on_reply: Callable[[int, Answer], None] = _nobody_asked
         self.is_over = False
         self.was_killed = False
-        self.said_count = 0  # frames besides beats
+        self.said_count = 0  # frames sent, not counting heartbeats
         self.ended_us = 0
         self.began_us = world.now_us
-        self.given_up: set[int] = set()  # calls whose caller waits no more
+        self.given_up: set[int] = set()  # references of the calls that their callers no longer wait for
         self.loop = Loop(world, self._tick)
         self._world = world
         endpoint, beats = f"tcp://{place}:7040", f"tcp://{place}:7041"
@@ -159,7 +159,7 @@ class Node:
             key_of=unique_key,
             values=VALUES,
         )
-        self._ahead_ms = 0  # what the wall clock has more than the engine's, as that knows it
+        self._ahead_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._drive = self._open(disk)
         self.joined_us = world.now_us if self.engine.joined else -1
         by_name = {kind.spec.name: kind for kind in kinds}
@@ -172,14 +172,14 @@ class Node:
         self._replica = Replica(self.engine, options.limits)
         self.checkers: list[Checker] = [self.notes, self._invariants, Phases(self.engine), self._replica]
         self._is_alone = world.is_modelled
-        if self._is_alone:  # the model of one node; more nodes are judged from outside, by the witness
+        if self._is_alone:  # only a single node has a model; a cluster is checked by the observer
             questions = Questions(self.ledger, self.plans)
             self.checkers += [self.ledger, self.plans, Fairness(self.ledger, self.leaving), self.leaving, questions]
         self._sockets = Sockets(world.network, self, endpoint, beats)
         self._heart = Heart(self, rng, world.later, world.seen)
-        self._others_count = 0  # steps without a job in them
+        self._others_count = 0  # network steps that involve no job
         self._step: Step | None = None
-        self._effects_left: int | None = None  # so many effects of the next input are carried out, and no more
+        self._effects_left: int | None = None  # if set, the process crashes after executing this many more effects
         self._held: list[tuple[Asker, Call | GiveUp]] = []
         self._capacity = -1
         self._ahead = options.window if options.limits.majority else 0
@@ -190,7 +190,7 @@ class Node:
         self.engine.shards.on_new = self._begin
 
     def _begin(self, log: ShardLog) -> None:
-        """It is home of this one from now on."""
+        """Start tracking a shard for which this node has become primary."""
         self._replica.begin(log)
         self._tap(log)
 
@@ -200,7 +200,9 @@ class Node:
         def hear(number: int, entry: Entry) -> None:
             nonlocal last
             if self._step is None or number != last + 1:
-                raise BrokenPromise(f"entry {number} of shard {log.name} after {last}, in step {self._step}")
+                raise BrokenPromise(
+                    f"entry {number} of shard {log.name} unexpectedly follows {last}, in step {self._step}"
+                )
             last = number
             self._step.entries.append((log.name, entry))
             self._replica.hear(log, entry)
@@ -209,10 +211,10 @@ class Node:
 
     @property
     def life(self) -> Life:
-        """Its life of now."""
+        """The node's current incarnation."""
         return self.engine.me.life
 
-    # --- its journal ----------------------------------------------------------------------------------------------
+    # --- journal ------------------------------------------------------------------------------------------------------
 
     def _open(self, disk: Disk | None) -> Drive | None:
         if disk is None:
@@ -227,7 +229,7 @@ class Node:
 
     @property
     def loses_disk(self) -> bool:
-        """Whether its journal has failed, so that it is about to stop by itself."""
+        """Whether the journal has failed permanently, so that the node is about to shut itself down."""
         return self._drive is not None and self._drive.is_broken
 
     def _written(self, persists: list[Persist]) -> None:
@@ -239,10 +241,10 @@ class Node:
         self._world.seen[f"disk {fault.value}"] += 1
         self._input("persist_failed", fault, lambda now_ms: self.engine.persist_failed(fault, why, now_ms))
 
-    # --- what happens to it ---------------------------------------------------------------------------------------
+    # --- inputs -------------------------------------------------------------------------------------------------------
 
     def start(self, specs: list[TaskSpec]) -> None:
-        """Begin to work with these tasks."""
+        """Start the node with the given task definitions."""
         self._heart.start()
         if self.disk is not None:
             found = self.disk.take_found()
@@ -252,23 +254,23 @@ class Node:
         self._wake()
 
     def time_of_day_ms(self) -> int:
-        """What the wall clock there says, in ms since the epoch."""
+        """Return the node's wall clock, in milliseconds since the epoch."""
         wall_ms = self._world.time_of_day_ms(self.place)
         return self.clock.ms() if wall_ms is None else wall_ms
 
     def _follow_wall(self) -> None:
-        """Tell the engine where the time of day has gone another way than its clock."""
+        """Report the wall clock offset to the engine if the offset has changed."""
         wall_ms = self._world.time_of_day_ms(self.place)
         if wall_ms is not None and abs(wall_ms - self.clock.ms() - self._ahead_ms) >= STEP_MS:
             self._ahead_ms = ahead_ms = wall_ms - self.clock.ms()
             self._input("time_of_day", ahead_ms, lambda now_ms: self.engine.time_of_day(ahead_ms, now_ms))
 
     def define(self, specs: list[TaskSpec]) -> None:
-        """These are its tasks from now on."""
+        """Replace the node's task definitions."""
         self._take("define", specs, lambda now_ms: self.engine.define(specs, now_ms))
 
     def call(self, ref: int, call: Call) -> None:
-        """Code in its process asks."""
+        """Submit a call from code in the node's own process."""
         calls: list[tuple[Asker, Call | GiveUp]] = [(ref, call)]
         self._take("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
 
@@ -278,7 +280,7 @@ class Node:
         return self.engine.call(ref, call, now_ms, more=True) + self.engine.settle(now_ms)
 
     def give_up(self, ref: int) -> None:
-        """Code in its process waits no more."""
+        """Notify the engine that a local caller no longer waits for the reply to a call."""
 
         def act(now_ms: int) -> list[Effect]:
             self.engine.give_up(ref)
@@ -288,78 +290,78 @@ class Node:
         self._take("give_up", ref, act)
 
     def receive(self, frame: Frame) -> None:
-        """A frame arrives; now and then others are said to follow, and all are acted on together."""
+        """Handle an incoming frame. Sometimes announce more input, so that the engine batches its work."""
         more = bool(frame.numbered) and not frame.messages and self._world.rng.random() < _MORE_SHARE
         self._take("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
 
     def hear(self, frame: Frame) -> None:
-        """A beat arrives; where a loop does not turn, only so many wait."""
+        """Handle an incoming heartbeat. While the loop is stalled, only a limited number are queued."""
         if self.loop.turns:
             more = self._world.rng.random() < _MORE_SHARE
-            self._input("hear", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
+            self._input("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
         else:
             self.loop.put_off_beat(
-                lambda: self._input("hear", frame, lambda now_ms: self.engine.receive(frame, now_ms))
+                lambda: self._input("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms))
             )
 
     def peer_lost(self, life: Life) -> None:
-        """A connection to that one's endpoint is lost, or so it seems."""
+        """Report to the engine that the connection to a peer appears to be broken."""
         self._take("peer_lost", life, lambda now_ms: self.engine.peer_lost(life, now_ms))
 
     def seeds(self, endpoints: list[str]) -> None:
-        """Somebody has looked who is there."""
+        """Pass newly discovered endpoints to the engine."""
         self._take("seeds", endpoints, lambda now_ms: self.engine.seeds(endpoints, now_ms))
 
     def _probed(self, life: Life, found: Listener) -> None:
         self._take("probed", (life, found), lambda now_ms: self.engine.probed(life, found, now_ms))
 
-    # --- trouble --------------------------------------------------------------------------------------------------
+    # --- faults -------------------------------------------------------------------------------------------------------
 
     def wake_up(self) -> None:
-        """Whatever holds it up is over, and so is the crash that it was to have."""
+        """End any pause or blocked loop, and cancel a pending crash."""
         self._effects_left = None
         self.loop.wake_up()
 
     def crash(self, effects_count: int | None = None) -> None:
-        """It ends without a word: now, or when so many of the effects of its next inputs have been carried out."""
+        """Kill the process now or, if `effects_count` is given, after it has executed that many more effects."""
         if effects_count is None:
             self.end(killed=True)
         else:
             self._effects_left = effects_count
 
     def end(self, *, killed: bool) -> None:
-        """It is over."""
+        """End the process, and close its loop, journal and sockets."""
         if not self.is_over:
             self.is_over, self.was_killed = True, killed
             self.ended_us = self._world.now_us
             self.loop.end()
             if self._drive is not None and self._drive.end(killed=killed):
-                self._world.seen["torn end of a journal"] += 1
+                self._world.seen["torn journal write"] += 1
             self._sockets.close(killed=killed)
             self._world.witness.ended(self)
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it does nothing at the moment, as its connections and its heart see it."""
+        """Whether the process is paused, so that even its connections and heartbeats are inactive."""
         return self.loop.is_stopped
 
-    # --- its heart ------------------------------------------------------------------------------------------------
+    # --- heartbeats ---------------------------------------------------------------------------------------------------
 
     @property
     def beat_us(self) -> int:
-        """From one beat to the next, on everybody's clock."""
+        """The interval between heartbeats, in true time."""
         return self.engine.beat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
 
     def snapshot(self) -> tuple[Frame, int]:
-        """What is to be published, and how many ms ago the loop last turned."""
+        """Return the heartbeat frame to publish, and the milliseconds since the last loop iteration."""
         age_us = self.loop.age_us()
         return self.engine.beat(self.clock.ms() - age_us // 1000), age_us // 1000
 
     def publish(self, frame: Frame) -> None:
-        """Let it be heard by all who want to."""
+        """Send a heartbeat to all subscribers."""
         self._sockets.publish(frame)
 
-    # --- turns ----------------------------------------------------------------------------------------------------
+    # --- loop iterations ----------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
         if not self._turn_is_due:
@@ -369,7 +371,7 @@ class Node:
             self._world.later(delay_us, lambda: self.loop.do(self._turn))
 
     def _turn(self) -> None:
-        """Hand on what the executor has done."""
+        """Run the engine's pending work, then report the executor's starts, ends and capacity to it."""
         self._turn_is_due = False
         if self.engine.has_more:
             self._input("settle", None, self.engine.settle)
@@ -386,9 +388,10 @@ class Node:
             self._input("capacity", capacity, lambda now_ms: self.engine.capacity(capacity, now_ms, ahead))
 
     def _tick(self) -> None:
-        """Let time pass; what it brings to this node may be overdue itself, so once more if need be.
+        """Tick the engine, and tick again while its next deadline is already due.
 
-        At most three times: who has come back alone takes up its own, then the copies of others, then what is due.
+        Three ticks must be enough. In the worst case a node restarts alone and recovers its own shard, then the
+        replicas of other shards, and then the jobs that are due.
         """
         deadline_ms: int | None = None
         self._follow_wall()
@@ -397,7 +400,7 @@ class Node:
             deadline_ms = self.engine.deadline_ms()
             if deadline_ms is None or deadline_ms > self.clock.ms() or self.is_over:
                 return
-        raise BrokenPromise(f"a tick leaves a deadline in the past: {deadline_ms}")
+        raise BrokenPromise(f"the deadline is still in the past after a tick: {deadline_ms}")
 
     # --- one input ------------------------------------------------------------------------------------------------
 
@@ -408,7 +411,7 @@ class Node:
         act: Callable[[int], list[Effect]],
         calls: list[tuple[Asker, Call | GiveUp]] | None = None,
     ) -> None:
-        """An input from outside: it is one when the loop turns."""
+        """Queue an external input, which becomes a step when the event loop runs."""
         self.loop.do(lambda: self._input(what, given, act, calls))
 
     def _input(
@@ -418,12 +421,12 @@ class Node:
         act: Callable[[int], list[Effect]],
         calls: list[tuple[Asker, Call | GiveUp]] | None = None,
     ) -> None:
-        """One step: let the engine act, have it judged, then do what it wants."""
+        """Run one step: call the engine, run the checkers, and then execute the effects."""
         world = self._world
         if self.is_over:
             return
         if len(world.story) >= STEPS_MAX_COUNT:
-            raise BrokenPromise(f"it never goes quiet: {STEPS_MAX_COUNT} steps")
+            raise BrokenPromise(f"the nodes are still not idle after {STEPS_MAX_COUNT} steps")
         now_ms = self.clock.ms()
         calls = calls or (self._calls_of(given) if isinstance(given, Frame) else [])
         step = Step(world.now_us, self.clock.us(), now_ms, self.place, what, given, calls, [], [])
@@ -464,7 +467,7 @@ class Node:
             self._alarm.set(self.engine.deadline_ms())
 
     def _calls_of(self, frame: Frame) -> list[tuple[Asker, Call | GiveUp]]:
-        """What a client asks for."""
+        """Return the client calls in a frame that is addressed to this node."""
         if frame.to not in (None, self.life):
             return []
         calls: list[tuple[Asker, Call | GiveUp]] = []
@@ -476,7 +479,7 @@ class Node:
         return calls
 
     def _hold(self, step: Step) -> None:
-        """What is enqueued before the node has joined waits until then, or until it is told to leave."""
+        """Move enqueue calls made before the node joined to the step in which it joins or starts to leave."""
         leaves = any(isinstance(call, Leave) for _, call in step.calls)
         if not step.joins and not leaves:
             self._held += [(asker, call) for asker, call in step.calls if isinstance(call, Enqueue)]
@@ -487,7 +490,7 @@ class Node:
         self._held = []
 
     def _judge(self, step: Step) -> None:
-        """Have it looked at: by the checkers of jobs where it has to do with jobs, by all others in any case."""
+        """Run the checkers on a step. Most network steps that involve no job skip the per-node checkers."""
         if step.what not in _NETWORK_INPUTS or step.is_about_jobs:
             for checker in self.checkers:
                 checker.after(step)
@@ -531,7 +534,7 @@ class Node:
                 world.later(world.disk_rng.randint(0, _GOES_US), lambda: self.call(_STOPS, Leave(0)))
         elif isinstance(effect, Persist):
             if self._drive is None:
-                raise BrokenPromise("something is to be persisted, and there is no journal")
+                raise BrokenPromise("the engine requested a journal write, but the node has no journal")
             self._drive.append(effect)
         elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
@@ -539,4 +542,4 @@ class Node:
 
 
 def _nobody_asked(ref: int, answer: Answer) -> None:
-    raise BrokenPromise(f"an answer to call {ref}, and nobody is there who asked")
+    raise BrokenPromise(f"received a reply to call {ref}, but the node has no local caller")

@@ -1,7 +1,7 @@
-"""What is plain to see of one process, without a model: its tasks and slots as it was told, and how far its end is.
+"""The state of one process that can be read directly from its steps: tasks, capacity and shutdown progress.
 
-Worlds of one node work all this out in the ledger, which needs it step by step; what the world itself asks of a node,
-and what judges many nodes from outside, stands here.
+The simulation and the cluster checkers use this state. A single node's `JobModel` tracks similar values separately,
+because it needs to update them in the middle of a step.
 """
 
 from __future__ import annotations
@@ -16,15 +16,19 @@ from ..story import Step
 
 
 class Notes:
-    """Of one process. Instants in true microseconds.
+    """The observed state of one process. Timestamps are in true microseconds.
 
     Attributes:
-        specs: its tasks; changed_us: when these, or whether it has slots at all, last changed.
-        capacity: jobs its executor wants to hold.
-        leaving, left: it was told to leave; it has said that it does. left_us: when; `abandoned`: jobs that it left
-            behind; `hurried`: its time was up, so the copies that it kept need not be anywhere else.
-        doubtful: it does not know whether the others still count it, and starts nothing.
-        late_us: since then its journal lacks what is accepted; 0: it has all.
+        specs: The node's task definitions, by name.
+        changed_at_us: The last time that the definitions changed, or that the capacity changed to or from zero.
+        capacity: The number of jobs that the executor is willing to hold.
+        is_leaving: Whether the node was asked to shut down.
+        has_left: Whether the node has reported that its shutdown is complete.
+        left_at_us: The time of that report.
+        abandoned_count: The number of jobs that the node could not hand off.
+        missed_deadline: Whether the shutdown ran out of time, so that the node's replicas may exist nowhere else.
+        is_unconfirmed: Whether the node starts no jobs because its peers may have declared it dead.
+        journal_late_since_us: The time since which the journal lacks accepted jobs, or 0 if it is up to date.
     """
 
     def __init__(self, seen: Counter[str]) -> None:
@@ -42,7 +46,7 @@ class Notes:
         self._seen = seen
 
     def after(self, step: Step) -> None:
-        """Note what this step shows."""
+        """Update the state from one step."""
         if step.what == "define":
             self.specs = {spec.name: spec for spec in step.given}
             self.changed_us = step.at_us
@@ -52,7 +56,8 @@ class Notes:
             self.capacity = step.given
         for _, call in step.calls:
             if isinstance(call, Leave):
-                self.leaving, self._leaves_by_us = True, step.at_us + 980 * call.within_ms - 1000  # by its own clock
+                # Use a slightly earlier deadline, because the node measures the time on its own clock.
+                self.leaving, self._leaves_by_us = True, step.at_us + 980 * call.within_ms - 1000
         for effect in step.effects:
             if isinstance(effect, Tell) and isinstance(effect.fact, (Paused, Confirmed)):
                 self.doubtful = isinstance(effect.fact, Paused)

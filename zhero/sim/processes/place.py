@@ -1,4 +1,4 @@
-"""Where processes live, one after another: a machine with a clock, a port, and what is known there of others."""
+"""A simulated address: the host, port, clock and disk that successive processes use."""
 
 from __future__ import annotations
 
@@ -13,18 +13,21 @@ from .node import Node
 
 @dataclass(slots=True)
 class Place:
-    """One address and whoever lives at it.
+    """One network address, and the processes that run at it one after another.
 
     Attributes:
-        host: machine; places of one host freeze together.
-        specs, workers: tasks and slots of a process here, at its start.
-        seeds: endpoints that a process is told of at its start.
-        node: the process of now; None: nobody has lived here yet. It may be over.
-        local: code in that process.
-        past: processes before it, the oldest first.
-        node_id: kept by the next process, as from a data directory; None: each has one of its own.
-        disk: with the journal of the processes here; None: they have none.
-        stays_away: nobody starts a process here before all is healed.
+        name: The name of the address and of its nodes, such as "web-1".
+        host: The number of the machine. Processes on one host freeze together.
+        specs: The task definitions that a new process starts with.
+        workers: The number of slots that a new process starts with.
+        advertised: Whether the address is reached through a proxy.
+        seeds: The seed endpoints of a new process.
+        node: The most recent process, which may have exited, or None if none has started yet.
+        local_caller: The caller inside that process.
+        past_nodes: The earlier processes, oldest first.
+        node_id: The node id that new processes reuse, as from a data directory, or None for a new id each time.
+        disk: The disk that holds the journal, or None if there is no journal.
+        stays_away: Whether no process may start here until all faults are healed.
     """
 
     name: str
@@ -43,10 +46,10 @@ class Place:
 
     @property
     def endpoint(self) -> str:
-        """Where a process here has its inbox."""
+        """The endpoint at which a process at this address receives frames."""
         return f"tcp://{self.name}:7040"
 
     @property
     def living(self) -> Node | None:
-        """The process of now, if it is not over."""
+        """The process that is running at this address, or None."""
         return self.node if self.node is not None and not self.node.is_over else None

@@ -1,7 +1,7 @@
-"""The sockets of one simulated node: what it asks of the network, by life, as the driver over ZeroMQ keeps it.
+"""The sockets of one simulated node, managed per peer incarnation as in the real ZeroMQ driver.
 
-State: life -> member, channel; beats endpoint -> subscription, shared by lives that had the same one; endpoint ->
-channel that was opened to knock there.
+Each incarnation has its own channel. Incarnations with the same heartbeat endpoint share one subscription. Join
+requests use temporary channels, one per endpoint.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ _KNOCK_US = (3_000_000, 8_000_000)
 
 
 class Owner(Process, Protocol):
-    """A node, as its sockets see it."""
+    """A simulated node, as its sockets see it."""
 
     def hear(self, frame: Frame) -> None:
-        """A beat arrives."""
+        """Handle an incoming heartbeat."""
         ...
 
     def peer_lost(self, life: Life) -> None:
-        """A connection to that one's endpoint is lost, or so it seems."""
+        """Handle a connection to a peer that appears to be broken."""
         ...
 
 
 class Sockets:
-    """What one node has open."""
+    """The open channels and subscriptions of one simulated node."""
 
     def __init__(self, network: Network, owner: Owner, endpoint: str, beats: str) -> None:
         self._network = network
@@ -43,7 +43,7 @@ class Sockets:
         network.listen(beats, owner)
 
     def connect(self, member: Member) -> None:
-        """There will be frames for it, and its beats are wanted. Again: at other endpoints."""
+        """Open a channel to a member and subscribe to its heartbeats. Reconnect if its endpoints have changed."""
         life = member.life
         known = self._members.get(life)
         if known is not None and (known.endpoint, known.beats) == (member.endpoint, member.beats):
@@ -59,7 +59,7 @@ class Sockets:
             )
 
     def disconnect(self, life: Life) -> None:
-        """Nothing more for it."""
+        """Close the channel to an incarnation, and the subscription if no other incarnation shares it."""
         member = self._members.pop(life, None)
         if member is None:
             return
@@ -70,7 +70,7 @@ class Sockets:
                 subscription.close()
 
     def send(self, to: Life, frame: Frame) -> None:
-        """To a member, or to a client on the connection it last spoke on."""
+        """Send a frame to a member, or to a client over the connection that the client last used."""
         channel = self._channels.get(to)
         if channel is not None:
             channel.send(frame)
@@ -78,7 +78,7 @@ class Sockets:
             self._network.answer(self._owner, to, frame)
 
     def knock(self, endpoint: str, frame: Frame) -> None:
-        """To whoever listens there."""
+        """Send a frame to an endpoint over a temporary channel."""
         channel = self._knocks.get(endpoint)
         if channel is None:
             channel = self._knocks[endpoint] = self._network.open(self._owner, endpoint, _nobody_cares)
@@ -87,16 +87,16 @@ class Sockets:
         channel.send(frame)
 
     def probe(self, member: Member, tell: Callable[[Listener], None]) -> None:
-        """Try a plain connect to its inbox."""
+        """Try a plain TCP connect to a member's endpoint."""
         self._network.probe(self._owner, member.endpoint, tell)
 
     def publish(self, frame: Frame) -> None:
-        """To all who have subscribed."""
+        """Send a heartbeat to all subscribers."""
         if not self._closed:
             self._network.publish(self._owner, frame)
 
     def close(self, *, killed: bool) -> None:
-        """The process is gone."""
+        """Close all sockets because the process has exited."""
         self._closed = True
         self._network.end(self._owner, killed=killed)
 

@@ -1,1 +1,1 @@
-"""What is around simulated processes: clocks, disks, and a network that loses what ZeroMQ loses, and a little more."""
+"""The environment of simulated processes: clocks, disks, and a network that is slightly less reliable than ZeroMQ."""

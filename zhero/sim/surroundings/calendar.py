@@ -1,8 +1,10 @@
-"""The time of day in simulated worlds: wall clocks that are nearly right, and a calendar that is easy to follow.
+"""Simulated wall clocks and a simplified cron calendar.
 
-An expression is a number of ms, and its instants are the multiples of that, but for each seventh, as no calendar is
-even. Members agree on the time of day to some hundredths of a second, as those whose clocks are set over a network do;
-the clocks that engines are given are off by up to an hour, and by more with each second.
+A simulated cron expression is a number of milliseconds. It fires at the multiples of that number, except for every
+seventh multiple, because real calendars are irregular too.
+
+Wall clocks differ by a few hundredths of a second, like clocks that are synchronized over a network. The engine clocks,
+in contrast, are off by up to an hour and drift further.
 """
 
 from __future__ import annotations
@@ -10,22 +12,22 @@ from __future__ import annotations
 from ...core.schema.values import TaskSpec
 
 SKEW_MAX_MS = 30
-"""How far a wall clock is off."""
+"""The maximum error of a wall clock."""
 STEP_MS = 3
-"""A world tells its engines of no smaller step."""
+"""The smallest change of the wall clock offset that is reported to an engine."""
 
 
 def period_ms(spec: TaskSpec) -> int:
-    """How often a periodic task runs, about."""
+    """Return the approximate interval between the occurrences of a periodic task."""
     return int(spec.cron.split()[0]) if spec.cron else spec.frequency_ms
 
 
 def following(cron: str, instant: int) -> int:
-    """The first instant after that one: what engines are given as their calendar."""
+    """Return the first time after `after_ms` at which a simulated cron expression fires."""
     number = instant // int(cron.split()[0]) + 1
     return (number + (number % 7 == 0)) * int(cron.split()[0])
 
 
 def skew_ms(place: str) -> int:
-    """How far the wall clock there is off: the same in each world."""
+    """Return the error of the wall clock at an address. The error does not depend on the seed."""
     return sum(place.encode()) % (2 * SKEW_MAX_MS + 1) - SKEW_MAX_MS

@@ -1,7 +1,7 @@
-"""Clocks of simulated processes: each is off by some span, and goes a little too fast or too slow.
+"""The clocks of simulated processes. Each has an offset and runs slightly fast or slow.
 
-True time counts microseconds since the world began, and nobody in it can read that. So whatever compares the clocks of
-two nodes, or takes a span of one clock for the same span of another, goes wrong here, as it would in life.
+*True time* is the number of microseconds since the simulation started, and engines cannot read it. Code that compares
+timestamps or durations from two different nodes therefore fails here, as it would in production.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ _MILLION = 1_000_000
 
 
 class Clock:
-    """The clock of one process.
+    """The clock of one simulated process.
 
     Args:
-        now_us: true time.
-        begun_ms: what this clock said when the world began, in ms since the epoch.
-        drift_ppm: how much too fast it goes, in millionths.
+        now_us: A function that returns the true time.
+        start_ms: The reading of this clock when the simulation started, in milliseconds since the epoch.
+        drift_ppm: How much too fast the clock runs, in parts per million.
     """
 
     def __init__(self, now_us: Callable[[], int], begun_ms: int, drift_ppm: int = 0) -> None:
@@ -26,15 +26,15 @@ class Clock:
         self._now_us = now_us
 
     def us(self) -> int:
-        """Now, in microseconds since the world began, as this clock counts them."""
+        """Return the microseconds since the simulation started, as measured by this clock."""
         return self._own_us(self._now_us())
 
     def ms(self) -> int:
-        """Now, in ms since the epoch: what an engine is told."""
+        """Return the time to pass to the engine, in milliseconds since the epoch."""
         return self.begun_ms + self.us() // 1000
 
     def true_us(self, at_ms: int) -> int:
-        """The true instant from which on it says that, or more."""
+        """Return the earliest true time at which this clock reads `at_ms` or later."""
         own_us = (at_ms - self.begun_ms) * 1000
         true_us = own_us * _MILLION // (_MILLION + self.drift_ppm)
         while self._own_us(true_us) >= own_us:

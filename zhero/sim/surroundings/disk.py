@@ -1,15 +1,14 @@
-"""Disks of simulated machines: what a journal has written, in the order in which it did, and what becomes of it.
+"""Simulated disks, and the simulated thread that writes a journal to them.
 
-What is *written* survives the end of the process, what is *synced* also the loss of power. The order is kept: a disk
-loses the end of what was not synced, never something in the middle. A `Drive` is the thread of one process that writes:
-all that waits when it looks is one transaction, which is there as a whole or not at all, also when the process ends in
-the middle of it (a torn end). It may be slow, find the disk full, or fail for good.
+*Written* data survives the end of the process. *Synced* data also survives a power loss. A disk preserves write order:
+it can lose the tail of the unsynced data, but never something in the middle.
 
-A disk may also be damaged: some rows and entries can't be read any more, which is noticed at the next start. Then the
-node gets a new identity, and the rest counts as an old copy, as with the real journal.
+A `SimJournalThread` writes everything in its queue as one atomic transaction. If the process is killed during the
+write, the transaction may be missing entirely (a *torn write*). A write can also be slow, find the disk full, or fail
+permanently.
 
-State: what is synced, shelf by shelf, and what was written after that. What is on a disk is frozen when it is written:
-what the engine does to its objects later does not show.
+A disk can also be damaged, which makes some rows and entries unreadable. As with the real journal, the next start
+detects this, gives the node a new identity and treats the remaining data as an old replica.
 """
 
 from __future__ import annotations
@@ -43,21 +42,21 @@ Level = Literal["process", "power"]
 _pack_portion, _ = packer(Portion, "portion")
 
 RESERVE_COUNT = 200
-"""So many transactions have room in what is kept for a full disk."""
+"""The number of transactions that fit in the space reserved for when the disk is full."""
 _AGAIN_US = 250_000
-"""Between two tries to write to a disk that is full."""
+"""The interval between attempts to write to a full disk."""
 _WRITE_US = (100, 3_000)
 _SYNC_US = (500, 12_000)
 _SLOW_US = (50_000, 1_500_000)
 _PACES = (1, 1, 1, 8)
-"""Disks differ: so many times as long a write takes, one as likely as another."""
+"""The equally likely factors by which a disk's writes are slowed down."""
 _SYNCED_EVERY = 40
-"""Of what nobody has to wait for, about every so many transactions are synced: SQLite folds its log into its file."""
+"""About one in this many transactions is synced without being asked, as when SQLite checkpoints its write-ahead log."""
 
 
 @dataclass(slots=True)
 class _Kept:
-    """A shelf. `portions`: number -> what it says, ascending."""
+    """The synced state of one journal segment. `chunks` is keyed by chunk number, in ascending order."""
 
     head: Shelf
     portions: dict[int, Portion] = field(default_factory=dict[int, Portion])
@@ -66,20 +65,23 @@ class _Kept:
 
 @dataclass(slots=True)
 class _Written:
-    """One transaction that is written, and when, in true microseconds."""
+    """One written transaction, with the true time of the write."""
 
     at_us: int
     steps: bytes
 
 
 class Disk:
-    """What a node has on its disk.
+    """The contents and the health of one node's disk.
 
     Attributes:
-        node: whose it is.
-        boot: of the last process that used it.
-        is_damaged: the next start will find that.
-        is_full, is_slow, fails: how it is at the moment. `reserve`: transactions that it still has room for when full.
+        node: The id of the node that owns the disk.
+        boot: The boot number of the last process that used the disk.
+        is_damaged: Whether the next start will find the journal damaged.
+        is_full: Whether the disk is currently full.
+        is_slow: Whether writes are currently slow.
+        fails: Whether the next write fails permanently.
+        reserve: The number of transactions that still fit when the disk is full.
     """
 
     def __init__(self, node: NodeId, level: Level = "process") -> None:
@@ -93,28 +95,29 @@ class Disk:
         self._noted = Noted([], None)
         self._unsynced: list[_Written] = []
         self._salvaged: list[Shelf] = []
-        self._placement: set[int] = set()  # shelves of what its node is home of
+        self._placement: set[int] = set()  # segments of the shards for which this node is primary
 
     def write(self, persists: Sequence[Persist], at_us: int = 0) -> None:
-        """They survive the process from now on, as one transaction."""
+        """Write the operations as one transaction, which from now on survives the end of the process."""
         steps = [step for persist in persists for step in persist.steps]
         for step in steps:
             if isinstance(step, Shelved) and not step.is_copy:
                 self._placement.add(step.shelf)
+        # Pickle the operations, so that the engine's later changes to its objects do not reach the disk.
         self._unsynced.append(_Written(at_us, pickle.dumps(steps)))
 
     def sync(self) -> None:
-        """All that was written survives the loss of power from now on."""
+        """Sync all written transactions, so that they survive a power loss."""
         for written in self._unsynced:
             for step in pickle.loads(written.steps):
                 self._take(step)
         self._unsynced.clear()
 
     def lose(self, count: int) -> int | None:
-        """Power is lost: of what was written and not synced only the first `count` are there.
+        """Simulate a power loss by keeping only the first `count` unsynced transactions.
 
         Returns:
-            When the first that is not was written; None: all are.
+            The write time of the first lost transaction, or None if none was lost.
         """
         lost = self._unsynced[count:]
         del self._unsynced[count:]
@@ -125,20 +128,20 @@ class Disk:
         return len(self._unsynced)
 
     def is_home(self, shelf: int) -> bool:
-        """Whether its node is home of what is on that shelf."""
+        """Return whether the segment holds a shard for which this node is primary."""
         return shelf in self._placement
 
     def found(self) -> Found:
-        """What a journal finds there. Of a damaged one as much as makes sense, for a node that nobody knows."""
+        """Sync the disk and return the contents that a journal would read from it."""
         self.sync()
         whole = [_found(kept) for kept in self._shelves.values() if kept.head.number >= 0]
         return Found(whole, self._noted)
 
     def spoil(self, rng: Random, node: NodeId) -> None:
-        """Some of it can't be read any more, and whoever starts from it is `node`."""
+        """Make a random part of the journal unreadable, and set `node` as the id of the next process."""
         share = rng.choice((0.02, 0.3, 0.9))
         self.sync()
-        for kept in self._shelves.values():  # what later portions said does not count any more
+        for kept in self._shelves.values():  # losing a chunk also loses its updates to earlier chunks
             kept.portions = {number: it for number, it in kept.portions.items() if rng.random() >= share}
         found = self.found()
         salvaged: list[Shelf] = []
@@ -151,7 +154,7 @@ class Disk:
         self._shelves, self._placement, self._salvaged = {}, set(), salvaged
 
     def take_found(self) -> Found:
-        """The same for a process that begins: what is salvaged of a damaged journal is not there a second time."""
+        """Return the journal contents for a starting process. Data salvaged from a damaged journal is returned once."""
         found = self.found()
         if self.is_damaged:
             self.is_damaged = False
@@ -217,7 +220,7 @@ def _found(kept: _Kept) -> Shelf:
 
 
 def _drop_some(shelf: Shelf, rng: Random, share: float) -> None:
-    """Of what is on a shelf so much is damaged, and what hangs on it makes no sense."""
+    """Drop a fraction of a segment's rows and entries, and then the rows that depend on them."""
     chunk = shelf.chunk
 
     for rows in (chunk.ready, chunk.delayed, chunk.records, chunk.dead, chunk.parts, chunk.ended, chunk.tombs):
@@ -231,12 +234,12 @@ def _thin_out(rows: list[Any], rng: Random, share: float) -> None:
 
 
 class Drive:
-    """What of one process writes to its disk.
+    """The simulated thread that writes one process's journal to its disk.
 
     Args:
-        written: the journal has these.
-        failed: it can't write: for now, or for good.
-        has_room: the disk is not full any more.
+        on_written: Called with each batch after it is written.
+        on_failed: Called when a write fails, temporarily or permanently.
+        on_space_available: Called when the disk is no longer full.
     """
 
     def __init__(
@@ -257,20 +260,23 @@ class Drive:
         self._failed = failed
         self._has_room = has_room
         self._queue: list[Persist] = []
-        self._batch: list[Persist] = []  # under way
+        self._batch: list[Persist] = []  # the batch that is being written
         self._busy = self._over = self._full = False
-        self.is_broken = False  # nothing is written any more
+        self.is_broken = False  # true after a permanent failure
 
     def append(self, persist: Persist) -> None:
-        """Write this too, soon."""
+        """Queue a write."""
         self._queue.append(persist)
         self._go_on()
 
     def end(self, *, killed: bool) -> bool:
-        """The process is over. What was under way is there as a whole, or not; else all that waits is written.
+        """Stop the thread because its process exits.
+
+        After a kill, the current batch is either written completely or lost. After a normal exit, the whole queue is
+        written and synced.
 
         Returns:
-            Whether the end of it is torn.
+            Whether the last write was torn.
         """
         if self._over:
             return False
@@ -324,7 +330,7 @@ class Drive:
         self._go_on()
 
     def _look(self) -> None:
-        """Whether there is room again; then some of it is kept for the next time."""
+        """Poll until the disk has free space again, then refill the reserve and notify the node."""
         if self._over or self.is_broken:
             return
         if self._disk.is_full:

@@ -1,11 +1,15 @@
-"""Carries frames between processes as ZeroMQ does, losing what it loses, and a little more.
+"""A simulated network that carries frames like ZeroMQ, but loses slightly more of them.
 
-An endpoint belongs to a place, and a place may have one process after another. A `Channel` is what one process has to
-say to an endpoint: while nobody listens there it is kept, and the next one who listens there gets it, whoever that
-is. When its connection breaks, part of what was under way is lost, and the rest is said again over the next one. A
-`Subscription` is what one process wants to hear of those who publish at an endpoint; it takes a while, and what is
-published meanwhile, above a bound, or in a bad moment, is not heard. Every frame passes through the real codec;
-bytes that are no frame are counted and dropped, as a node does.
+An endpoint belongs to an address, and several processes may use an address one after another.
+
+A `SimChannel` carries one process's frames to an endpoint. While no process listens there, the channel queues the
+frames, and it delivers them to the next listener even if that is a different process. When the connection breaks, some
+frames in flight are lost and the rest are resent over the next connection.
+
+A `SimSubscription` carries the heartbeats published at an endpoint. It takes a while to connect, and it drops
+heartbeats before it is connected, when too many are in flight, and at random.
+
+Every frame passes through the real codec. Bytes that do not decode are counted and dropped, as on a real node.
 """
 
 from __future__ import annotations
@@ -22,9 +26,9 @@ from ..story import BrokenPromise
 from .wires import Load, Pipe, Ways
 
 CHANNEL_MAX_COUNT = 1_000
-"""Frames that wait in a channel or are under way on it; what comes then is dropped."""
+"""The maximum number of frames queued or in flight on one channel. Further frames are dropped."""
 BEATS_MAX_COUNT = 30
-"""Beats that are under way to one subscriber; the same. So few that a long cut gets there."""
+"""The maximum number of heartbeats in flight to one subscriber. It is low, so that a long cut reaches it."""
 LINGER_US = 200_000
 _DIAL_US = (200, 10_000)
 _REDIAL_US = (100_000, 400_000)
@@ -35,56 +39,56 @@ _LATE_HINT_US = 5_000_000
 
 
 class Process(Protocol):
-    """One end of a connection."""
+    """A simulated process, as the network sees it."""
 
     @property
     def place(self) -> str:
-        """Where it runs."""
+        """The name of the address at which the process runs."""
         ...
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it does nothing at the moment, not even shake hands."""
+        """Whether the process is paused, so that it cannot even complete a handshake."""
         ...
 
     def receive(self, frame: Frame) -> None:
-        """A frame arrives at its inbox."""
+        """Handle an incoming frame."""
         ...
 
 
 def place_of(endpoint: str) -> str:
-    """The place that an endpoint belongs to."""
+    """Return the name of the address that an endpoint belongs to."""
     return endpoint.removeprefix("tcp://").partition(":")[0]
 
 
 class Network:
-    """All connections of one world."""
+    """All listeners and connections of one simulation."""
 
     def __init__(self, ways: Ways, cluster: str, seen: Counter[str]) -> None:
         self.ways = ways
         self.seen = seen
         self.garbage_count = 0
         self.lost_count = 0
-        self.advertised: dict[str, None] = {}  # endpoints of proxies: what they refuse shows nothing
-        self.hosts: dict[str, int] = {}  # place -> the machine that it is on
-        self.losses: dict[tuple[str, str], list[int]] = {}  # places, in order -> when a connection broke
+        self.advertised: dict[str, None] = {}  # endpoints behind proxies, where a refused connection proves nothing
+        self.hosts: dict[str, int] = {}  # address -> host number
+        self.losses: dict[tuple[str, str], list[int]] = {}  # sorted address pair -> times of broken connections
         self._tag = wire.cluster_tag(cluster)
         self._listeners: dict[str, Process] = {}
         self._channels: list[Channel] = []
         self._subscriptions: list[Subscription] = []
-        self._heard: dict[int, dict[Life, Channel]] = {}  # process -> who has spoken to it, and over what
+        self._heard: dict[int, dict[Life, Channel]] = {}  # id of a process -> sender -> channel last used
 
     # --- processes ------------------------------------------------------------------------------------------------
 
     def listen(self, endpoint: str, process: Process) -> None:
-        """A process is there."""
+        """Register a process as the listener at an endpoint."""
         self._listeners[endpoint] = process
 
     def listener(self, endpoint: str) -> Process | None:
         return self._listeners.get(endpoint)
 
     def end(self, process: Process, *, killed: bool) -> None:
-        """A process is gone; what it had said is on its way, or, if it was killed, only some of that."""
+        """Remove an exited process. Its frames in flight may still arrive, but a kill loses some of them."""
         for endpoint in [endpoint for endpoint, one in self._listeners.items() if one is process]:
             del self._listeners[endpoint]
         self._heard.pop(id(process), None)
@@ -100,7 +104,7 @@ class Network:
                 subscription.lose()
 
     def lose(self, one: str, other: str) -> None:
-        """Connections between two places break."""
+        """Break most connections between two addresses."""
         pair = (min(one, other), max(one, other))
         self.losses.setdefault(pair, []).append(self.ways.now_us())
         links: list[Channel | Subscription] = [*self._channels, *self._subscriptions]
@@ -108,7 +112,7 @@ class Network:
             if link.joins(one, other) and self.ways.rng.random() < 0.7:
                 link.lose()
 
-    # --- talk -----------------------------------------------------------------------------------------------------
+    # --- sending ------------------------------------------------------------------------------------------------------
 
     def open(
         self,
@@ -117,7 +121,7 @@ class Network:
         on_lost: Callable[[], None],
         hear: Callable[[Frame], None] | None = None,
     ) -> Channel:
-        """A way to say something there; `hear`: what comes back on it is read."""
+        """Open a channel to an endpoint. If `on_frame` is given, it receives the frames sent back on the channel."""
         channel = Channel(self, owner, endpoint, on_lost, hear)
         self._channels.append(channel)
         return channel
@@ -125,13 +129,13 @@ class Network:
     def subscribe(
         self, owner: Process, endpoint: str, on_lost: Callable[[], None], hear: Callable[[Frame], None]
     ) -> Subscription:
-        """Hear what is published there, some time from now on."""
+        """Subscribe to the heartbeats published at an endpoint. The subscription takes effect after a delay."""
         subscription = Subscription(self, owner, endpoint, on_lost, hear)
         self._subscriptions.append(subscription)
         return subscription
 
     def publish(self, process: Process, frame: Frame) -> None:
-        """Say it to all who have subscribed to this process."""
+        """Send a frame to all subscribers of a process."""
         sent: Frame | None = None
         for subscription in self._subscriptions:
             if subscription.publisher is process:
@@ -139,7 +143,7 @@ class Network:
                 subscription.write(sent)
 
     def answer(self, process: Process, to: Life, frame: Frame) -> None:
-        """Say it to a client, over what it has last spoken on."""
+        """Send a frame to a client over the channel that the client last used."""
         channel = self._heard.get(id(process), {}).get(to)
         if channel is None or channel.back is None:
             self.lost_count += 1
@@ -147,7 +151,7 @@ class Network:
             channel.back.write(self.through_codec(frame))
 
     def probe(self, owner: Process, endpoint: str, tell: Callable[[Listener], None]) -> None:
-        """Try a plain connect, and tell what it shows."""
+        """Try a plain TCP connect to an endpoint, and pass the result to `on_result`."""
         ways = self.ways
         place = place_of(endpoint)
         if (owner.place, place) in ways.refused:
@@ -169,17 +173,17 @@ class Network:
 
         ways.later(min(_PROBE_US, 2 * ways.delay_us()), arrive)
 
-    # --- what channels need ---------------------------------------------------------------------------------------
+    # --- support for channels -----------------------------------------------------------------------------------------
 
     def through_codec(self, frame: Frame) -> Frame:
-        """The frame as it is read at the other end."""
+        """Encode and decode a frame, and check that the result equals the original."""
         read = wire.decode(wire.encode(frame, self._tag), self._tag)
         if read != frame:
-            raise BrokenPromise(f"the codec changes {frame}")
+            raise BrokenPromise(f"frame changed in a codec round trip: {frame}")
         return read
 
     def spoil(self, frame: Frame) -> bytes:
-        """A frame with some of its bytes changed, missing or added."""
+        """Encode a frame, then change, remove or add some bytes."""
         rng = self.ways.rng
         data = bytearray(wire.encode(frame, self._tag))
         place = rng.randrange(len(data))
@@ -195,7 +199,7 @@ class Network:
         return bytes(data)
 
     def arrive(self, channel: Channel, listener: Process, load: Load) -> None:
-        """Something arrives at an inbox."""
+        """Deliver a payload to a listener, unless it fails to decode."""
         frame = load if isinstance(load, Frame) else self._read(load)
         if frame is not None:
             heard = self._heard.setdefault(id(listener), {})
@@ -210,13 +214,13 @@ class Network:
             return None
 
     def hint(self, source: str, target: str, on_lost: Callable[[], None]) -> None:
-        """The end of a connection shows at its other end: soon, late, or never."""
+        """Notify the other end that its connection broke. The notification may be prompt, late or lost."""
         rng = self.ways.rng
         chance = rng.random()
         if not self.ways.reaches(source, target) or chance < 0.05:
-            self.seen["end of a connection never seen"] += 1
+            self.seen["disconnect never reported"] += 1
         elif chance < 0.15:
-            self.seen["end of a connection seen late"] += 1
+            self.seen["disconnect reported late"] += 1
             self.ways.later(rng.randint(_HINT_US[1], _LATE_HINT_US), on_lost)
         else:
             self.ways.later(rng.randint(*_HINT_US), on_lost)
@@ -229,11 +233,11 @@ class Network:
 
 
 class Channel:
-    """What one process has to say to an endpoint, and the connection under it.
+    """An outgoing channel from one process to an endpoint, which reconnects automatically.
 
     Attributes:
-        listener: whom the present connection leads to; None: there is none.
-        back: the other way of the present connection.
+        listener: The process at the other end of the current connection, or None if there is no connection.
+        reply_pipe: The reverse direction of the current connection.
     """
 
     def __init__(
@@ -259,11 +263,11 @@ class Channel:
         self._dial_later(_DIAL_US)
 
     def send(self, frame: Frame) -> None:
-        """Say it, now or when somebody listens."""
+        """Send a frame now, or queue it until a process listens at the endpoint."""
         self.send_bytes(self._network.through_codec(frame))
 
     def send_bytes(self, load: Load) -> None:
-        """The same with any bytes."""
+        """Send or queue a payload without passing it through the codec."""
         under_way = len(self._waiting) + (len(self._pipe.flying) if self._pipe is not None else 0)
         if self._closed:
             self._network.lost_count += 1
@@ -276,7 +280,7 @@ class Channel:
             self._waiting.append(load)
 
     def lose(self) -> None:
-        """The connection breaks: what was under way is lost, or only the first of it."""
+        """Break the connection. Some or all frames in flight are lost, and the rest are queued again."""
         pipe, listener = self._pipe, self.listener
         if pipe is None or listener is None:
             return
@@ -292,18 +296,18 @@ class Channel:
             self._dial_later(_REDIAL_US)
 
     def end(self, *, killed: bool) -> None:
-        """Its process is gone."""
+        """Close the channel because its process has exited: at once after a kill, otherwise after a linger period."""
         if killed:
             self.close()
         else:
             self.linger()
 
     def linger(self) -> None:
-        """Nothing more will be said; what has been gets a moment to leave."""
+        """Close the channel after a short delay that lets queued frames leave."""
         self._ways.later(LINGER_US, self.close)
 
     def close(self) -> None:
-        """The connection ends; of what is under way, some still arrives."""
+        """Close the channel now. Some frames in flight still arrive."""
         if self._closed:
             return
         self._closed = True
@@ -315,7 +319,7 @@ class Channel:
         self._network.forget(self)
 
     def joins(self, one: str, other: str) -> bool:
-        """Whether it connects the two places."""
+        """Return whether the channel currently connects the two addresses."""
         return self.listener is not None and {self.owner.place, self.listener.place} == {one, other}
 
     def _dial_later(self, span_us: tuple[int, int]) -> None:
@@ -329,7 +333,7 @@ class Channel:
             self._dial_later(_REDIAL_US)
             return
         if self._waiting and self._was_up:
-            self._network.seen["said again over the next connection"] += 1
+            self._network.seen["resent after a reconnect"] += 1
         self._was_up = True
         self.listener = listener
         self._pipe = Pipe(
@@ -346,7 +350,7 @@ class Channel:
 
 
 class Subscription:
-    """What one process wants to hear of whoever publishes at an endpoint."""
+    """One process's subscription to the heartbeats published at an endpoint."""
 
     def __init__(
         self,
@@ -368,18 +372,18 @@ class Subscription:
         self._dial_later(_DIAL_US)
 
     def write(self, frame: Frame) -> None:
-        """It has been published."""
+        """Forward a published heartbeat to the subscriber, or drop it."""
         if self._pipe is None:
             return
         if len(self._pipe.flying) >= BEATS_MAX_COUNT:
-            self._network.seen["beat above the bound"] += 1
+            self._network.seen["heartbeat queue overflow"] += 1
         elif self._ways.rng.random() < self._ways.weather.drop_share:
-            self._network.seen["beat dropped"] += 1
+            self._network.seen["heartbeat dropped"] += 1
         else:
             self._pipe.write(frame)
 
     def lose(self) -> None:
-        """The connection breaks, with all that is on it."""
+        """Break the connection, losing some of the heartbeats in flight, and reconnect later."""
         publisher = self.publisher
         if self._pipe is None or publisher is None:
             return
@@ -389,7 +393,7 @@ class Subscription:
         self._dial_later(_REDIAL_US)
 
     def close(self) -> None:
-        """Nobody wants to hear it any more."""
+        """Cancel the subscription."""
         if self._closed:
             return
         self._closed = True
@@ -399,14 +403,14 @@ class Subscription:
         self._network.forget(self)
 
     def joins(self, one: str, other: str) -> bool:
-        """Whether it connects the two places."""
+        """Return whether the subscription currently connects the two addresses."""
         return self.publisher is not None and {self.owner.place, self.publisher.place} == {one, other}
 
     def _dial_later(self, span_us: tuple[int, int]) -> None:
         self._ways.later(self._ways.rng.randint(*span_us), self._dial)
 
     def _dial(self) -> None:
-        """Connect, and be heard as a subscriber a while later."""
+        """Connect to the publisher. The subscription takes effect after a further delay."""
         if self._closed or self._pipe is not None:
             return
         publisher = self._network.listener(self.endpoint)
@@ -432,5 +436,5 @@ class Subscription:
 
 
 def _can_meet(ways: Ways, one: Process, other: Process) -> bool:
-    """Whether they can shake hands now."""
+    """Return whether two processes can complete a handshake now."""
     return not (one.is_stopped or other.is_stopped) and ways.reaches_and_back(one.place, other.place)

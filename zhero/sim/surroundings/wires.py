@@ -1,8 +1,11 @@
-"""What frames travel on between simulated processes: ways that are late, get cut, and break with what is on them.
+"""The lowest layer of the simulated network: routes that can be cut, and the connections that use them.
 
-A `Pipe` is one direction of one TCP connection: in order, late, and when it breaks, what is under way is lost or stays
-in the sender's memory. A cut of the way from one place to another loses nothing by itself: what is under way stands
-still until the cut is healed, as with packets that are sent again, unless the connection breaks meanwhile.
+A *route* is the one-way path from one address to another. A `SimPipe` is one direction of one TCP connection, which
+delivers frames in order after a delay. When a connection breaks, the frames in flight are lost or stay in the sender's
+memory.
+
+Cutting a route loses nothing by itself. As with TCP retransmission, the frames in flight wait until the route is
+healed, unless the connection breaks first.
 """
 
 from __future__ import annotations
@@ -15,22 +18,23 @@ from random import Random
 from ...core.schema.messages import Frame
 
 Later = Callable[[int, Callable[[], None]], None]
-"""Microseconds from now, and what is to be done then."""
+"""A function that schedules an action to run after a number of microseconds."""
 Load = Frame | bytes
-"""A frame that has been through the codec, or bytes that are none."""
+"""A frame that has passed through the codec, or raw bytes that may not be a valid frame."""
 
 _AGAIN_US = 1_000_000
-"""After a cut, what stood still is sent again within so long."""
+"""The maximum delay before stalled frames are retransmitted after a route is healed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Weather:
-    """How good a network is. Spans in microseconds.
+    """The delay and loss characteristics of a simulated network.
 
     Attributes:
-        delay_us: the shortest and the longest time a frame takes, most often.
-        slow_share: how many take longer, up to `slow_us`.
-        drop_share: how many beats are lost by themselves.
+        delay_us: The minimum and maximum delay of a normal frame.
+        slow_share: The fraction of frames that may take longer.
+        slow_us: The maximum delay of a slow frame.
+        drop_share: The fraction of heartbeats that are dropped at random.
     """
 
     delay_us: tuple[int, int] = (50, 5_000)
@@ -40,9 +44,12 @@ class Weather:
 
 
 class Ways:
-    """Which places reach which others, and how long it takes.
+    """The reachability and delay between all addresses.
 
-    State: (from, to) that is cut -> since when; (from, to) -> when it was last healed; pipes that stand still.
+    Attributes:
+        cuts: The time at which each currently cut route was cut, keyed by (source, target).
+        healed_us: The time at which each route was last healed.
+        refused: The routes on which a firewall refuses connections.
     """
 
     def __init__(self, rng: Random, weather: Weather, now_us: Callable[[], int], later: Later) -> None:
@@ -52,29 +59,29 @@ class Ways:
         self.later = later
         self.cuts: dict[tuple[str, str], int] = {}
         self.healed_us: dict[tuple[str, str], int] = {}
-        self.refused: set[tuple[str, str]] = set()  # a firewall says so to whoever dials there
+        self.refused: set[tuple[str, str]] = set()
         self._still: list[Pipe] = []
 
     def delay_us(self) -> int:
-        """How long the next frame takes."""
+        """Draw the delay of the next frame."""
         weather, rng = self.weather, self.rng
         if rng.random() < weather.slow_share:
             return rng.randint(weather.delay_us[0], weather.slow_us)
         return rng.randint(*weather.delay_us)
 
     def reaches(self, source: str, target: str) -> bool:
-        """Whether what one place sends gets to the other."""
+        """Return whether frames from `source` currently reach `target`."""
         return (source, target) not in self.cuts
 
     def reaches_and_back(self, source: str, target: str) -> bool:
         return self.reaches(source, target) and self.reaches(target, source)
 
     def cut(self, source: str, target: str) -> None:
-        """From now on nothing gets from one place to the other."""
+        """Cut the route from `source` to `target`."""
         self.cuts.setdefault((source, target), self.now_us())
 
     def heal(self, source: str, target: str) -> None:
-        """It gets there again."""
+        """Heal the route from `source` to `target`, and resume the stalled pipes."""
         if self.cuts.pop((source, target), None) is not None:
             self.healed_us[source, target] = self.now_us()
             still, self._still = self._still, []
@@ -82,23 +89,23 @@ class Ways:
                 pipe.go_on()
 
     def heal_all(self) -> None:
-        """No way is cut any more."""
+        """Heal every cut route."""
         for source, target in list(self.cuts):
             self.heal(source, target)
 
     def last_cut_us(self, source: str, target: str) -> int:
-        """When the way was last cut, or is; long ago if never."""
+        """Return the last time at which the route was down: now if it still is, or the far past if it never was."""
         if (source, target) in self.cuts:
             return self.now_us()
         return self.healed_us.get((source, target), -(1 << 60))
 
     def stand_still(self, pipe: Pipe) -> None:
-        """It goes on when the cut is healed."""
+        """Register a stalled pipe, to be resumed when a route is healed."""
         self._still.append(pipe)
 
 
 class Pipe:
-    """One direction of one connection, from place to place."""
+    """One direction of one simulated TCP connection."""
 
     def __init__(self, ways: Ways, source: str, target: str, deliver: Callable[[Load], None]) -> None:
         self.flying: deque[Load] = deque()
@@ -112,16 +119,16 @@ class Pipe:
         self._generation = 0
 
     def write(self, load: Load) -> None:
-        """Send it; it arrives after what was sent before, or never."""
+        """Send a payload. It arrives after all earlier payloads, or never."""
         self.flying.append(load)
         if not self._stands_still:
             self._expect(self._ways.delay_us())
 
     def shut(self, arriving_count: int = 0) -> list[Load]:
-        """The connection is over; of what is under way, the first few still arrive.
+        """Close the pipe. Only the first `arriving_count` payloads in flight still arrive.
 
         Returns:
-            What does not.
+            The payloads that will not arrive.
         """
         flying = list(self.flying)
         self.flying = deque(flying[:arriving_count])
@@ -129,7 +136,7 @@ class Pipe:
         return flying[arriving_count:]
 
     def go_on(self) -> None:
-        """The cut is healed."""
+        """Retransmit the payloads in flight if the pipe was stalled."""
         if not self._stands_still:
             return
         self._stands_still = False
