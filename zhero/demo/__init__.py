@@ -1,21 +1,21 @@
-"""`make demo`: three nodes at real work, two of them killed, and the proof that nothing was lost.
+"""The demo (`make demo`): three nodes do real work, two of them are killed, and no job is lost.
 
-The work is the source of the Python standard library: one job per file, which parses it and counts. It is real (files
-of all sizes, some of which do not parse, CPU bound), it is on every machine, and it can be done a second time in one
-plain loop, so that what the cluster says in the end is not believed but compared.
+The work is to parse each source file of the Python standard library and count its functions and branches, with one job
+per file. This work is CPU bound, varies in size and is available on every machine. The demo repeats it in a plain loop,
+and compares those results with the cluster's.
 
-    analysis   the work: pure functions from a file to its counts, the plain loop, counts merged into figures
-    record     who ran what, when: written by the handlers, read from outside
-    picture    the cluster at one moment, as rows and as a line
-    report     figures as text, for the screen and for the file
-    screen     the live cluster and tables on a terminal, plain lines elsewhere
-    verdict    what was lost, repeated, unequal
-    tasks      the work as tasks: one per file, a periodic one, a delayed one, one for all members
-    node       a process that is a node, until whoever started it is gone
-    nodes      such processes, from outside
-    run        the story: jobs handed over, nodes killed, results asked for
-    __main__   options, the order of things, the exit code
+    analysis     pure functions that analyze files and merge the counts
+    run_log      a shared file in which tasks record their runs
+    snapshot     the state of the cluster at one time, for display
+    report       tables of the results, for the screen and for a file
+    screen       terminal output, live or as plain lines
+    evaluation   detection of lost, repeated and wrong results
+    tasks        the tasks: one per file, a periodic one, a delayed one and a broadcast
+    node         the program that each node process runs
+    processes    starting and killing the node processes
+    run          the script: enqueue jobs, kill nodes, fetch results
+    __main__     the command line and exit codes
 
-What is counted is measured: each run of a handler is put on record before anything else happens in it, so `repeated`
-shows a job that ran twice, and `lost` one that was accepted and gave no result.
+All reported figures are measured. Each run writes to the run log before it does anything else, so `repeated` counts
+real repeated runs, and `lost` counts accepted jobs that returned no result.
 """

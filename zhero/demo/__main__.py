@@ -1,12 +1,14 @@
-"""`python -m zhero.demo`: the jobs on three nodes, the same in one plain loop, and whether they agree.
+"""The demo's command line, `python -m zhero.demo`: run the jobs on three nodes and in a plain loop, then compare.
 
-| exit code | what |
+| exit code | meaning |
 |---|---|
-| 0 | every job gave its result though two nodes were killed, and the figures are equal |
-| 1 | something was lost, differs or went wrong; a line says what |
-| 2 | wrong usage |
+| 0 | every job returned the correct result, although two nodes were killed |
+| 1 | a job was lost, a result differs or an error occurred; the output says which |
+| 2 | invalid arguments |
 | 130 | Ctrl-C |
-| 143 | SIGTERM; no child is left behind, nor by any other end |
+| 143 | SIGTERM |
+
+No child process outlives the demo, however it ends.
 """
 
 from __future__ import annotations
@@ -34,14 +36,14 @@ from .verdict import Verdict, judge, rang_on, rounds, shares
 
 FINE, FAILED, INTERRUPTED, TERMINATED = 0, 1, 130, 143
 FILES_COUNT, FILES_MIN_COUNT = 1_200, 12
-"""How many files are analysed unless the user says otherwise: work for half a minute on a small machine."""
+"""The default and the minimum number of files to analyze. The default takes half a minute on a small machine."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the demo.
 
     Args:
-        argv: without the name of the program; None: that of this process.
+        argv: The arguments without the program name. Defaults to `sys.argv[1:]`.
 
     Returns:
         The exit code.
@@ -49,7 +51,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = _parsed(argv)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # a terminal that can't show a letter is no reason to fail
+            stream.reconfigure(errors="backslashreplace")  # do not fail if the terminal cannot show a character
     before = signal.signal(signal.SIGTERM, _terminate)
     try:
         with tempfile.TemporaryDirectory(prefix="zhero-demo-") as folder:
@@ -60,10 +62,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     except SystemExit:
         print("demo: terminated", file=sys.stderr)
         return TERMINATED
-    except BrokenPipeError:  # whoever reads has seen enough, and there is nobody to tell how it ends
+    except BrokenPipeError:  # the reader of stdout has exited, so no message can be printed
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILED
-    except (zhero.ZheroError, OSError) as error:  # with TimeoutError, which is an OSError
+    except (zhero.ZheroError, OSError) as error:  # OSError includes TimeoutError
         print(f"demo: {type(error).__name__}: {error}", file=sys.stderr)
         return FAILED
     finally:
@@ -78,18 +80,22 @@ def _terminate(number: int, frame: object) -> None:
 def _parsed(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m zhero.demo",
-        description="Analyse the source of the standard library on three nodes, two of which are killed, and compare.",
+        description="Analyze the standard library on three nodes, kill two of them, and verify the results.",
     )
     parser.add_argument(
-        "--limit", type=int, default=FILES_COUNT, metavar="N", help="the first N files only (%(default)s)"
+        "--limit",
+        type=int,
+        default=FILES_COUNT,
+        metavar="N",
+        help="analyze only the first N files (default: %(default)s)",
     )
-    parser.add_argument("--report", type=Path, metavar="PATH", help="keep the report there")
-    parser.add_argument("--plain", action="store_true", help="plain lines also on a terminal")
+    parser.add_argument("--report", type=Path, metavar="PATH", help="write a Markdown report to this file")
+    parser.add_argument("--plain", action="store_true", help="print plain lines even on a terminal")
     options = parser.parse_args(argv)
     if not FILES_MIN_COUNT <= options.limit <= SOURCES_MAX_COUNT:
-        parser.error(f"--limit is from {FILES_MIN_COUNT} to {SOURCES_MAX_COUNT}")
+        parser.error(f"--limit must be from {FILES_MIN_COUNT} to {SOURCES_MAX_COUNT}")
     if options.report is not None and not options.report.absolute().parent.is_dir():
-        parser.error(f"--report: there is no folder {options.report.absolute().parent}")
+        parser.error(f"--report: no such directory: {options.report.absolute().parent}")
     return options
 
 
@@ -97,14 +103,14 @@ def _demo(options: argparse.Namespace, folder: Path, screen: Screen) -> Verdict:
     root = standard_library()
     paths = list_sources(root, options.limit)
     if not paths:
-        raise FileNotFoundError(f"no source of the standard library in {root}")
-    screen.line(f"{len(paths)} files of Python {platform.python_version()} in {root}; three nodes of {WORKERS} workers")
+        raise FileNotFoundError(f"no standard library source files found in {root}")
+    screen.line(f"{len(paths)} files of Python {platform.python_version()} in {root}; 3 nodes, {WORKERS} workers each")
     taken = asyncio.run(run_on_three_nodes(Order(root, paths, folder), screen))
-    # What the cluster's loop leaves is taken away now: in a collection amid the plain loop, Python would lose a Ctrl-C.
+    # Collect the event loop's garbage now. If a collection ran during the plain loop, Python could swallow a Ctrl-C.
     gc.collect()
-    # Afterwards and outside of the loop: the two do not share the cores, and Ctrl-C ends it at once.
+    # Run the plain loop afterwards and outside asyncio, so that it does not compete for the cores and Ctrl-C stops it.
     started_s = time.perf_counter()
-    with screen.bar("analysed in a plain loop", len(paths)) as advance:
+    with screen.bar("analyzing in a plain loop", len(paths)) as advance:
         by_loop = analyse_all(root, paths, advance)
     loop_s = time.perf_counter() - started_s
     verdict = judge(
@@ -129,11 +135,11 @@ def _demo(options: argparse.Namespace, folder: Path, screen: Screen) -> Verdict:
 def _show_figures(figures: Figures, file: Path | None, screen: Screen) -> None:
     if figures["not_parsed"]:
         screen.table("files that do not parse", report.NOT_PARSED, report.not_parsed(figures))
-    screen.table("functions with most branches", report.MOST_BRANCHING, report.most_branching(figures))
+    screen.table("functions with the most branches", report.MOST_BRANCHING, report.most_branching(figures))
     screen.table("all files", report.TOTALS, report.totals(figures))
     if file is not None:
         file.write_text(report.as_markdown(figures, platform.python_version()), encoding="utf-8")
-        screen.line(f"report: in {file}")
+        screen.line(f"report written to {file}")
 
 
 def _show_run(taken: Taken, verdict: Verdict, loop_s: float, screen: Screen) -> None:
@@ -145,12 +151,12 @@ def _show_run(taken: Taken, verdict: Verdict, loop_s: float, screen: Screen) -> 
     screen.line(f"runs: {shared}")
     for it in verdict.interrupted:
         screen.line(it.sentence)
-    screen.line(f"repeated: {verdict.repeated} runs beyond one of each file")
+    screen.line(f"repeated: {verdict.repeated} runs in addition to one per file")
     screen.line(rounds(taken.entries))
     rang = rang_on(taken.entries)
     if rang is not None:
         screen.line(f"the delayed job ran on {rang[0]}, {rang[1] - taken.ring_at_s:.2f} s after it was due")
-    screen.line(f"by jobs: {taken.took_s:.1f} s, with two kills and what they cost; plain loop: {loop_s:.1f} s")
+    screen.line(f"cluster: {taken.took_s:.1f} s, including two kills and recovery; plain loop: {loop_s:.1f} s")
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
-"""The work: one source file -> its counts, all files in one plain loop, counts of files -> figures of all.
+"""The demo's work: count the lines, functions, classes and branches of source files, and merge the counts.
 
-Nothing here knows of tasks. All values are plain dicts, tuples and lists, as they travel as params and results; two
-analyses of the same bytes by the same Python are equal, whatever order or process they are made in.
+This module does not use zhero. All values are plain dicts, tuples and lists, so that they can be job arguments and
+results. With the same Python version, the same bytes give equal counts in any process and in any order.
 
-A **branch** is a place where the way through a function forks: `if`, `elif`, `for`, `while`, `except`, `case`, a
-conditional expression, each `for` and `if` of a comprehension, each `and` and `or`. A function has those of its own
-code with its lambdas, decorators and defaults; not those of functions defined in it, which are counted by themselves.
+A *branch* is a point where control flow forks: `if`, `elif`, `for`, `while`, `except`, `case`, a conditional
+expression, each `for` and `if` of a comprehension, and each `and` and `or`. A function's count includes its lambdas,
+decorators and default values, but not its nested functions, which are counted separately.
 
-A file that does not parse is a result too: the standard library has some that are broken on purpose, in order to test
-its own parser.
+A file that does not parse is a valid result: the standard library contains deliberately broken files that test its
+parser.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from typing import TypedDict
 
 SOURCES_MAX_COUNT = 1_800
 MOST_BRANCHING_COUNT = 10
-"""How many functions are named, of each file (so that none of the whole's is missed) and of all."""
+"""The length of the ranking of functions by branches. Each file keeps this many, so the merged ranking is exact."""
 
 SKIPPED_FOLDERS = frozenset(("site-packages", "dist-packages", "__pycache__"))
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _FORKS = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.IfExp, ast.ExceptHandler, ast.match_case)
 _LEAVES = (ast.Name, ast.Constant, ast.expr_context, ast.operator, ast.cmpop)
-"""More than half of all nodes, with nothing in them to count."""
+"""AST node types that contain nothing to count. They make up more than half of all nodes."""
 
 
 class Counts(TypedDict):
-    """What is found in one file.
+    """The counts for one file.
 
     Attributes:
-        most_branching: branches, qualified name and line of the functions with most; most first.
-        problem: why it did not parse, or could not be read; None if it did. What parsing tells is then 0.
+        most_branching: The branch count, qualified name and line of the top functions, highest count first.
+        problem: Why the file could not be read or parsed, or None. If set, the counts that need parsing are 0.
     """
 
     bytes: int
@@ -53,11 +53,11 @@ class Counts(TypedDict):
 
 
 class Figures(TypedDict):
-    """What is found in all files.
+    """The merged counts for all files.
 
     Attributes:
-        not_parsed: path and reason of each file that did not parse, by path.
-        most_branching: branches, path, qualified name and line; most first.
+        not_parsed: The path and error of each file that did not parse, sorted by path.
+        most_branching: The branch count, path, qualified name and line of the top functions, highest count first.
     """
 
     files: int
@@ -70,19 +70,19 @@ class Figures(TypedDict):
     most_branching: list[tuple[int, str, str, int]]
 
 
-# --- which files --------------------------------------------------------------------------------------------------
+# --- finding files ----------------------------------------------------------------------------------------------------
 
 
 def standard_library() -> Path:
-    """The folder where this Python has its standard library."""
+    """Return the directory of this interpreter's standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def list_sources(root: Path, limit: int = SOURCES_MAX_COUNT) -> list[str]:
-    """The source files below a folder, without installed packages.
+    """List the source files under `root`, excluding installed packages.
 
     Returns:
-        Paths relative to it, with slashes, in order; the first `limit` of them.
+        The first `limit` paths in sorted order, relative to `root` and with forward slashes.
     """
     found: list[str] = []
     for folder, inner, files in os.walk(root):
@@ -96,7 +96,7 @@ def list_sources(root: Path, limit: int = SOURCES_MAX_COUNT) -> list[str]:
 
 @dataclass(slots=True)
 class _Scope:
-    """The module (no name), or a function with its branches."""
+    """A function and its branch count. The module's top level is a scope with an empty name."""
 
     name: str
     line: int
@@ -110,11 +110,7 @@ class _Found:
 
 
 def analyse_file(root: Path, path: str) -> Counts:
-    """Read and analyse a file.
-
-    Args:
-        path: relative to `root`.
-    """
+    """Read and analyze the file at `path`, which is relative to `root`."""
     try:
         source = (root / path).read_bytes()
     except OSError as error:
@@ -123,12 +119,12 @@ def analyse_file(root: Path, path: str) -> Counts:
 
 
 def analyse_source(source: bytes) -> Counts:
-    """Analyse a file's content; its encoding is as it says in its first lines."""
+    """Analyze the contents of a source file, honoring its encoding declaration."""
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # what is doubtful in these files is not ours to report
+            warnings.simplefilter("ignore")  # warnings about the analyzed files do not concern the demo
             tree = ast.parse(source)
-    except (SyntaxError, ValueError, RecursionError, MemoryError) as error:  # the last two: nested too deep
+    except (SyntaxError, ValueError, RecursionError, MemoryError) as error:  # the last two mean excessive nesting
         return _unparsed(source, error)
     found = _walk(tree)
     module, functions = found.scopes[0], found.scopes[1:]
@@ -160,7 +156,7 @@ def _unparsed(source: bytes, error: Exception) -> Counts:
 
 
 def _walk(tree: ast.Module) -> _Found:
-    """All nodes, each with the scope and the prefix of names that it stands in: a stack, as trees may be deep."""
+    """Count the classes and the branches per function. Use an explicit stack, because trees can be very deep."""
     module = _Scope("", 0)
     found = _Found([module])
     stack: list[tuple[ast.AST, _Scope, str]] = [(tree, module, "")]
@@ -189,13 +185,13 @@ def _walk(tree: ast.Module) -> _Found:
 
 
 def analyse_all(root: Path, paths: Iterable[str], done: Callable[[], object]) -> dict[str, Counts]:
-    """The plain loop: one file after the other, here.
+    """Analyze the files one after another in this process.
 
     Args:
-        done: called after each file.
+        on_file_done: Called after each file.
 
     Returns:
-        Path -> its counts.
+        The counts of each file, keyed by path.
     """
     counts: dict[str, Counts] = {}
     for path in paths:
@@ -205,11 +201,7 @@ def analyse_all(root: Path, paths: Iterable[str], done: Callable[[], object]) ->
 
 
 def merge(counts: Mapping[str, Counts]) -> Figures:
-    """The figures of all files, whatever order they come in.
-
-    Args:
-        counts: path -> its counts.
-    """
+    """Merge the counts of all files, keyed by path. The result does not depend on their order."""
     named = [(it[0], path, *it[1:]) for path, found in counts.items() for it in found["most_branching"]]
     problems = [(path, found["problem"]) for path, found in sorted(counts.items())]
     return {

@@ -1,14 +1,14 @@
-"""A node of the demo: one process, started by `nodes.NodeProcess` as `python -m zhero.demo.node`.
+"""One node of the demo, which `DemoNodes` starts as `python -m zhero.demo.node`.
 
-It works until its stdin ends, which is when whoever started it closes the pipe or is gone, by whatever end: so no node
-is left behind. Both directions speak JSON, one value per line:
+The node runs until its stdin is closed. That also happens if the parent process dies, so no node is left behind. Both
+pipes carry one JSON value per line:
 
-    stdin     ["root", ["path", ...]]           enqueue these, as one batch
-    stdout    ["ready", endpoint]               once, when it has begun
-              ["accepted", job id, path]        one for each job of a batch, then
-              ["enqueued", count]
-              ["refused", why]                  nothing, or not surely, was enqueued
-              ["said", line]                    of its log, from WARNING upward
+    stdin     ["root", ["path", ...]]       enqueue these files as one batch
+    stdout    ["ready", endpoint]           sent once, when the node has started
+              ["accepted", job id, path]    sent for each job of a batch
+              ["enqueued", count]           sent after the last job of a batch
+              ["refused", reason]           the batch was not, or not certainly, enqueued
+              ["said", line]                a log line of level WARNING or higher
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ import zhero
 from .tasks import TASKS, analyse
 
 LINE_MAX_BYTES = 4 * 1024 * 1024
-"""Of a line on stdin: all paths of a batch."""
+"""The maximum length of a line on stdin, which must hold all paths of a batch."""
 
 
 class _Teller(logging.Handler):
-    """Log records as lines on stdout."""
+    """A log handler that sends each line to the parent process over stdout."""
 
     def emit(self, record: logging.LogRecord) -> None:
         for line in self.format(record).splitlines():
@@ -38,7 +38,7 @@ class _Teller(logging.Handler):
 def _tell(*values: object) -> None:
     try:
         print(json.dumps(values), flush=True)
-    except OSError:  # whoever listened is gone: the end of stdin comes too, and ends this node
+    except OSError:  # the parent is gone; stdin will close too, which stops this node
         pass
 
 
@@ -60,19 +60,19 @@ async def _enqueue(node: zhero.Node, root: str, paths: list[str]) -> None:
 
 
 async def serve(name: str, cluster: str, runtime_dir: str, workers: int) -> None:
-    """Be a node until stdin ends."""
+    """Run a node and enqueue the batches read from stdin, until stdin is closed."""
     lines = await _lines()
     node = zhero.Node(TASKS, name=name, cluster=cluster, runtime_dir=runtime_dir, workers=workers, data_dir="none")
     async with node:
         _tell("ready", next(it.endpoint for it in node.members() if it.is_me))
         while line := await lines.readline():
             await _enqueue(node, *json.loads(line))
-        await node.aclose(0)  # nobody waits for what is left
+        await node.aclose(0)  # do not wait for remaining jobs, because the demo is over
 
 
 def main() -> None:
-    """Run a node as the arguments say."""
-    parser = argparse.ArgumentParser(prog="python -m zhero.demo.node", description="A node of the demo.")
+    """Parse the command line and run a node."""
+    parser = argparse.ArgumentParser(prog="python -m zhero.demo.node", description="Run one node of the demo.")
     for field in ("name", "cluster", "runtime_dir"):
         parser.add_argument(field)
     parser.add_argument("workers", type=int)

@@ -1,7 +1,7 @@
-"""Processes of nodes, started, killed and ended by a program that is no member.
+"""Starts, kills and stops the demo's node processes.
 
-Each has a session of its own, so that Ctrl-C reaches only the program; and ends when the program's end of the pipe to
-its stdin closes, so also if the program is killed. What they say is told in `node`.
+Each process runs in its own session, so Ctrl-C reaches only the demo program. A node exits when its stdin is closed,
+which also happens if the demo is killed. The module `zhero.demo.node` describes the messages on the pipes.
 """
 
 from __future__ import annotations
@@ -23,31 +23,31 @@ from .record import NODE, RECORD
 from .verdict import Kill
 
 END_S = 10.0
-"""How long a node may take to end by itself; then it is killed."""
+"""How long a node may take to exit before it is killed."""
 
 Say = Callable[[str], None]
 
 
 @dataclass(slots=True)
 class NodeProcess:
-    """A node, from outside."""
+    """A handle to one node process."""
 
     name: str
     process: asyncio.subprocess.Process
     endpoint: asyncio.Future[str]
-    batch: dict[str, str] = field(default_factory=dict[str, str])  # job id -> path, of the batch that it is telling
+    batch: dict[str, str] = field(default_factory=dict[str, str])  # job id -> path, for the batch being reported
     enqueued: asyncio.Future[dict[str, str]] | None = None
-    ending: bool = False  # it is to end: no complaint when it does
+    ending: bool = False  # true if the demo expects the process to exit
     listening: list[asyncio.Task[None]] = field(default_factory=list[asyncio.Task[None]])
 
     async def enqueue(self, root: Path, paths: list[str]) -> dict[str, str]:
-        """Have it enqueue an analysis of each file.
+        """Make the node enqueue one analysis job per file.
 
         Returns:
-            Job id -> path: what has been accepted.
+            The path of each accepted job, keyed by job id.
 
         Raises:
-            ChildProcessError: it refused, or ended.
+            ChildProcessError: The node refused the batch or exited.
         """
         self.enqueued = asyncio.get_running_loop().create_future()
         self.process.stdin.write(json.dumps([str(root), paths]).encode() + b"\n")  # type: ignore[union-attr]
@@ -55,19 +55,20 @@ class NodeProcess:
 
 
 class Nodes:
-    """The processes, by name.
+    """An async context manager that owns the demo's node processes.
 
     Args:
-        folder: where they find one another, and where the record is.
-        cluster: its name.
-        workers: of each node.
-        say: tells people a line.
+        folder: The directory in which the nodes' runtime directory is created.
+        run_log: The path of the run log.
+        cluster: The cluster name.
+        workers: The number of workers per node.
+        print_line: Prints one line for the user.
     """
 
     def __init__(self, folder: Path, record: Path, cluster: str, workers: int, say: Say) -> None:
         self.living: dict[str, NodeProcess] = {}
         self.kills: list[Kill] = []
-        self.troubles: list[str] = []  # nodes that ended by themselves
+        self.troubles: list[str] = []  # one message per node that exited unexpectedly
         self.runtime_dir = folder / "runtime"
         self._record = record
         self._cluster = cluster
@@ -92,7 +93,7 @@ class Nodes:
                 await asyncio.gather(*(node.process.wait() for node in nodes))
         except TimeoutError:
             names = ", ".join(node.name for node in nodes if node.process.returncode is None)
-            self._say(f"! killed, as they did not end in {END_S:.0f} s: {names}")
+            self._say(f"! killing the nodes that did not exit within {END_S:.0f} s: {names}")
         finally:
             for node in nodes:
                 if node.process.returncode is None:
@@ -103,7 +104,7 @@ class Nodes:
     # --- starting and killing -------------------------------------------------------------------------------------
 
     async def start(self, name: str) -> NodeProcess:
-        """Start one. Its endpoint is there when it has begun."""
+        """Start a node process. Its `endpoint` future resolves when the node is ready."""
         arguments = (name, self._cluster, str(self.runtime_dir), str(self._workers))
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "zhero.demo.node", *arguments),
@@ -120,10 +121,10 @@ class Nodes:
         return node
 
     async def kill(self, name: str) -> Kill:
-        """SIGKILL, which it can neither catch nor delay; at return it is gone.
+        """Kill a node with SIGKILL and wait until it has exited.
 
         Raises:
-            ChildProcessError: it had ended before by itself.
+            ChildProcessError: The node had already exited.
         """
         node = self.living.pop(name)
         self._ended.append(node)
@@ -132,12 +133,12 @@ class Nodes:
         if node.process.returncode is None:
             node.process.kill()
         if await node.process.wait() != -signal.SIGKILL:
-            raise ChildProcessError(f"node {name} had ended before it was killed")
+            raise ChildProcessError(f"node {name} exited before it could be killed")
         kill = Kill(name, at_s)
         self.kills.append(kill)
         return kill
 
-    # --- what they say --------------------------------------------------------------------------------------------
+    # --- reading their output -----------------------------------------------------------------------------------------
 
     async def _listen(self, node: NodeProcess) -> None:
         assert node.process.stdout is not None
@@ -145,11 +146,11 @@ class Nodes:
             if line.endswith(b"\n"):  # a killed node may leave half a line
                 self._hear(node, *json.loads(line))
         code = await node.process.wait()
-        error = ChildProcessError(f"node {node.name} has ended by itself, with exit code {code}")
+        error = ChildProcessError(f"node {node.name} exited unexpectedly with exit code {code}")
         for waited in (node.endpoint, node.enqueued):
             if waited is not None and not waited.done():
                 waited.set_exception(error)
-                waited.exception()  # not everybody who asked still looks
+                waited.exception()  # mark the exception as retrieved, because the future may never be awaited
         if not node.ending:
             self.living.pop(node.name, None)
             self._ended.append(node)

@@ -1,4 +1,4 @@
-"""The cluster at one moment, as the screen shows it: rows of a table on a terminal, else one line."""
+"""A snapshot of the demo's cluster, formatted as table rows for a terminal or as one plain line."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from dataclasses import dataclass
 
 from ..views.models import ClusterView, MemberView
 
-MEMBERS = ("MEMBER", "STANDING", "OWNER", "BUSY", "RUNS", "SHARE", "PROCESS")
+MEMBERS = ("MEMBER", "STATE", "OWNER", "BUSY", "RUNS", "SHARE", "PROCESS")
 UNKNOWN = "-"
 
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """What is to be shown.
+    """The state of the cluster and the progress of the demo at one time.
 
     Attributes:
-        after_s: since the start.
-        view: what the cluster last said; None: nothing yet.
-        ended: files whose analysis has ended at least once; of `total`.
-        shares: node -> runs that it began.
-        killed: nodes that got SIGKILL.
+        elapsed_s: The time since the demo started.
+        view: The latest cluster status, or None if none has been received.
+        finished: The number of files whose analysis has finished at least once.
+        total: The total number of files.
+        shares: The number of runs that each node has started.
+        killed: The names of the killed nodes.
     """
 
     after_s: float
@@ -31,7 +32,7 @@ class Picture:
     killed: Collection[str]
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Rows for `MEMBERS`: who is known, oldest first, then those whom nobody remembers but the record."""
+        """Return the rows for `MEMBER_COLUMNS`: the current members, oldest first, and then the former members."""
         members = sorted(self._members(), key=lambda it: it.joined)
         names = {it.name for it in members}
         rows: list[tuple[str, ...]] = [
@@ -52,17 +53,17 @@ class Picture:
         ]
 
     def queues(self) -> str:
-        """The four queues, missing copies, who did not answer."""
+        """Format the queue sizes, the number of under-replicated jobs and the members that did not reply."""
         if self.view is None:
-            return "nobody has answered yet"
+            return "waiting for the first status"
         parts = [f"{name} {count}" for name, count in self.view.queues.items()]
-        parts.append(f"degraded {self.view.degraded}")
+        parts.append(f"under-replicated {self.view.degraded}")
         if self.view.silent:
-            parts.append(f"no answer from {', '.join(self.view.silent)}")
+            parts.append(f"no reply from {', '.join(self.view.silent)}")
         return ", ".join(parts)
 
     def line(self) -> str:
-        """All of it in a line."""
+        """Format the whole snapshot as one line."""
         members = ", ".join(
             f"{name}{'*' if owner else ''} {standing if standing != 'alive' else runs}"
             for name, standing, owner, _, runs, *_ in self.rows()
@@ -76,7 +77,7 @@ class Picture:
         return member.standing in ("alive", "suspect") and member.name not in self.killed
 
     def _standing(self, member: MemberView) -> str:
-        """Killed: it got the signal, and the others believe this of it as yet."""
+        """Return a member's state. For a killed node, also show what its peers believe until they declare it dead."""
         if member.name in self.killed:
             return "killed" if member.standing == "dead" else f"killed (seen {member.standing})"
         return "lagging" if member.lagging else member.standing

@@ -1,13 +1,11 @@
-"""The record: what handlers did, in which node, when; a file that only grows.
+"""The run log: an append-only file that records which task ran on which node, and when.
 
-A run puts a line there before anything else happens in it and another one at its end, each in one write to the end of
-the file. So a run whose process is killed is on record, any number of processes share the file, and nobody has to be
-asked afterwards who is not there any more.
+A run appends one line when it starts and one when it ends, each with a single write. Any number of processes can
+therefore share the file, and a run is recorded even if its process is killed. Timestamps come from the monotonic clock,
+which all processes on a machine share.
 
-Instants are seconds of the system's monotonic clock, which is one and the same for all processes of a machine.
-
-Handlers find the file and the name of their node in two environment variables, which the child processes of a node
-have from it; without them (a run outside of the demo's nodes) nothing is put on record.
+Tasks find the file and their node's name in two environment variables, which child processes inherit from the node. If
+the variables are not set, nothing is recorded.
 """
 
 from __future__ import annotations
@@ -19,14 +17,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 RECORD, NODE = "DEMO_RECORD", "DEMO_NODE"
-"""The environment variables."""
+"""The environment variables that hold the path of the run log and the name of the node."""
 
 BEGAN, ENDED, ROUND, RANG = "began", "ended", "round", "rang"
-"""A file's analysis began, and ended; a round of the periodic task; the delayed job."""
+"""The kinds of entry: an analysis started, an analysis finished, the periodic task ran, the delayed job ran."""
 
 
 class Entry(NamedTuple):
-    """A line. `what`: a path or the number of a round; `at_s`: when."""
+    """One line of the run log. `detail` is a file path or an occurrence number."""
 
     kind: str
     node: str
@@ -35,7 +33,7 @@ class Entry(NamedTuple):
 
 
 class Run(NamedTuple):
-    """One run of an analysis. `ended_s`: None: its end is not on record."""
+    """One run of an analysis. `finished_s` is None if the run log has no end for it."""
 
     node: str
     path: str
@@ -44,7 +42,7 @@ class Run(NamedTuple):
 
 
 def note(kind: str, what: str = "") -> None:
-    """Put something on record, if this process belongs to a node of the demo."""
+    """Append an entry to the run log, if this process belongs to a demo node."""
     place = os.environ.get(RECORD)
     if place is None:
         return
@@ -57,7 +55,7 @@ def note(kind: str, what: str = "") -> None:
 
 
 class Record:
-    """A reader: the entries so far; `read` adds those that are new."""
+    """An incremental reader of the run log. `entries` holds all entries read so far."""
 
     def __init__(self, place: Path) -> None:
         self.entries: list[Entry] = []
@@ -65,7 +63,7 @@ class Record:
         self._offset = 0
 
     def read(self) -> list[Entry]:
-        """Returns: the new entries, in the order of the file; none, if there is no file yet."""
+        """Read and return the new entries, in file order. Return an empty list if the file does not exist yet."""
         try:
             with self._place.open("rb") as file:
                 file.seek(self._offset)
@@ -81,7 +79,7 @@ class Record:
 
 
 def runs_of(entries: Iterable[Entry]) -> list[Run]:
-    """The runs on record, in the order in which they began."""
+    """Pair the start and end entries into runs, in the order in which the runs started."""
     runs: list[Run] = []
     open_runs: dict[tuple[str, str], int] = {}
     for kind, node, at_s, what in entries:

@@ -1,4 +1,4 @@
-"""Figures as text: rows for tables on the screen, and the report as a file."""
+"""Formats the merged counts as table rows for the screen and as a Markdown report."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from .analysis import Figures
 
 Row = tuple[str, ...]
 
-TOTALS = ("FIGURE", "COUNT")
+TOTALS = ("ITEM", "COUNT")
 MOST_BRANCHING = ("BRANCHES", "FUNCTION", "WHERE")
-NOT_PARSED = ("FILE", "WHY IT DOES NOT PARSE")
+NOT_PARSED = ("FILE", "ERROR")
 
 
 def totals(figures: Figures) -> list[Row]:
-    """Rows for `TOTALS`."""
+    """Return the rows for the `TOTALS` table."""
     parsed = figures["files"] - len(figures["not_parsed"])
     counted = (
         ("files", figures["files"]),
-        ("of these parsed", parsed),
+        ("files parsed", parsed),
         ("bytes", figures["bytes"]),
         ("lines", figures["lines"]),
         ("functions", figures["functions"]),
@@ -29,24 +29,24 @@ def totals(figures: Figures) -> list[Row]:
 
 
 def most_branching(figures: Figures) -> list[Row]:
-    """Rows for `MOST_BRANCHING`."""
+    """Return the rows for the `MOST_BRANCHING` table."""
     return [(str(branches), name, f"{path}:{line}") for branches, path, name, line in figures["most_branching"]]
 
 
 def not_parsed(figures: Figures) -> list[Row]:
-    """Rows for `NOT_PARSED`."""
+    """Return the rows for the `NOT_PARSED` table."""
     return list(figures["not_parsed"])
 
 
 def as_markdown(figures: Figures, python: str) -> str:
-    """The report.
+    """Return the report as Markdown.
 
     Args:
-        python: the version whose standard library it is about.
+        python: The version of the Python whose standard library was analyzed.
     """
     parts = [f"# The standard library of Python {python}"]
     parts += ["## All files", _table(TOTALS, totals(figures))]
-    parts += ["## Functions with most branches", _table(MOST_BRANCHING, most_branching(figures))]
+    parts += ["## Functions with the most branches", _table(MOST_BRANCHING, most_branching(figures))]
     if figures["not_parsed"]:
         parts += ["## Files that do not parse", _table(NOT_PARSED, not_parsed(figures))]
     return "\n\n".join(parts) + "\n"

@@ -1,18 +1,16 @@
-"""The story: three nodes at work, two of them killed, and what the cluster says in the end.
+"""The demo's script: start three nodes, kill two of them while they work, and fetch the results.
 
-The program that tells it is no member. It starts and kills processes (`nodes`) and asks the cluster, through a
-`zhero.Client`, who is here and what the results are; its own memory has job ids and instants, nothing of the work.
+The demo program is not a cluster member. It starts and kills processes, and uses a `zhero.Client` to query members and
+results. It keeps only job ids and timestamps, so every result has to come from the cluster.
 
-    three nodes, web-1 to web-3
-    web-1 enqueues two thirds of the files
-    a quarter of all has ended              SIGKILL for web-1, the home of all jobs; web-4 is started
-    three members, all jobs answered for,
-    nothing degraded                        the owner of the delayed queue enqueues the last third
-    60 % has ended                          a delayed job is enqueued; SIGKILL for the owner; web-5 is started
-    all has ended                           each result is asked for by its job's id
+    at the start               start web-1 to web-3; web-1 enqueues two thirds of the files
+    25 % finished              kill web-1, the primary of all jobs; start web-4
+    cluster healthy again      the owner of the delayed shard enqueues the last third
+    60 % finished              enqueue a delayed job; kill the owner; start web-5
+    all finished               fetch each result by its job id
 
-The owner's share keeps it a home with work left, however quickly the first two thirds were done. What the demo waits
-for, it waits for a bounded time: what does not come is a trouble that the verdict names, and the story goes on.
+The owner enqueues the last third so that it still has unfinished jobs when it is killed, however fast the machine is.
+Every wait has a timeout. After a timeout the script records a problem for the evaluation and continues.
 """
 
 from __future__ import annotations
@@ -39,40 +37,40 @@ from .verdict import Kill, shares
 
 FIRST_NAMES = ("web-1", "web-2", "web-3")
 WORKERS = 2
-"""Of each node: more than one, so that a kill interrupts several runs; few, so that six fit on a small machine."""
+"""The workers per node: enough that a kill interrupts several runs, and few enough for a small machine."""
 FIRST_SHARE = 2 / 3
 FIRST_KILL, SECOND_KILL = 0.25, 0.6
-"""The part of all files that has ended when a node is killed."""
+"""The fraction of files that have finished at each of the two kills."""
 RING_IN_S = 4.0
-"""The span of the delayed job: it is due when its owner is dead, and another has taken over."""
+"""The delay of the delayed job, chosen so that it is due after its owner has died and another node has taken over."""
 
 START_S = 40.0
 MEND_S = 40.0
 STALL_S = 20.0
 RESULTS_S = 60.0
-"""How long to wait: for the first nodes, for the cluster to be whole again, for the next file, for all results."""
+"""The timeouts for the first nodes to start, for recovery after a kill, for the next file, and for all results."""
 BUSY_S = 2.0
-"""How long to wait for the moment at which a node to be killed has just begun something."""
+"""The maximum time to wait for a node to start a job before killing it."""
 FRESH_S = 0.01
 LOOK_EVERY_S = 0.15
 READ_EVERY_S, WATCH_EVERY_S = 0.02, 0.002
 WITH_FILES: tuple[QueueName, ...] = ("global", "local", "processing")
-"""The queues that the jobs of files are in; the other kinds of jobs are mostly in none of these."""
+"""The queues that hold the analysis jobs. The demo's other jobs are rarely in these queues."""
 STEADY_LOOKS = 3
-"""So many looks in a row have to find the cluster whole."""
+"""The number of consecutive polls that must find the cluster healthy."""
 ASKED_AT_ONCE_COUNT = 64
 PATIENCE_S = 3.0
-"""Of the client: for one answer."""
+"""The client's timeout for one reply."""
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """What is to be done.
+    """The files to analyze and the demo's working directory.
 
     Attributes:
-        root: the folder of the sources.
-        paths: the sources, relative to it.
-        folder: where the nodes find one another, and the record is.
+        root: The directory that contains the source files.
+        paths: The source files, relative to `root`.
+        folder: The directory for the nodes' runtime files and the run log.
     """
 
     root: Path
@@ -82,19 +80,19 @@ class Order:
 
 @dataclass(slots=True)
 class Taken:
-    """What came of it.
+    """Everything that the script collected from the cluster.
 
     Attributes:
-        accepted: the file of each accepted job.
-        results: file -> its counts, as the cluster says.
-        rang: whether the cluster gave the result of the delayed job.
-        ring_at_s: when that was to run, at the earliest.
-        took_s: from the first job handed over to the last analysis.
-        kills: in order.
-        entries: the record.
-        places: member -> where it is.
-        members: names of those that are alive in the end.
-        troubles: sentences.
+        accepted: The file of each accepted job.
+        results: The counts that the cluster returned, keyed by file.
+        has_delayed_result: Whether the cluster returned the result of the delayed job.
+        delayed_due_at_s: The earliest time at which the delayed job was allowed to run.
+        duration_s: The time from the first enqueue call until the last analysis finished.
+        kills: The kills, in order.
+        entries: The contents of the run log.
+        member_info: The process and platform of each member.
+        members: The names of the members that are alive at the end.
+        problems: A message for each thing that went wrong.
     """
 
     accepted: list[str] = field(default_factory=list[str])
@@ -110,13 +108,13 @@ class Taken:
 
 
 async def run_on_three_nodes(order: Order, screen: Screen) -> Taken:
-    """Tell the story.
+    """Run the demo's script and return its outcome.
 
     Raises:
-        ChildProcessError: a node that was needed ended by itself, or refused.
-        ZheroError, TimeoutError: the cluster does not come up, or does not answer at all.
+        ChildProcessError: A required node exited unexpectedly or refused a batch.
+        ZheroError, TimeoutError: The cluster did not form or does not reply.
     """
-    cluster = f"demo-{os.getpid()}"  # of its own: it must not meet the nodes of whoever runs it
+    cluster = f"demo-{os.getpid()}"  # a unique name, so that the demo never joins the user's own nodes
     record = order.folder / "record"
     async with Nodes(order.folder, record, cluster, WORKERS, screen.line) as nodes:
         with screen.live() as show:
@@ -124,17 +122,17 @@ async def run_on_three_nodes(order: Order, screen: Screen) -> Taken:
                 return await Story(order, nodes, watch, screen).tell()
 
 
-# --- looking ------------------------------------------------------------------------------------------------------
+# --- monitoring -------------------------------------------------------------------------------------------------------
 
 
 class Watch:
-    """Looks at the cluster and at the record, again and again, and shows it."""
+    """A monitor that polls the cluster status and the run log, and displays them."""
 
     def __init__(self, nodes: Nodes, record: Record, cluster: str, total: int, show: Callable[[Picture], None]) -> None:
         self.view: zhero.ClusterView | None = None
         self.looks = 0
-        self.accepted = 0  # files with a job
-        self.ended: set[str] = set()  # files with an analysis that has ended
+        self.accepted = 0  # the number of files that have a job
+        self.ended: set[str] = set()  # the files whose analysis has finished
         self.record = record
         self._nodes = nodes
         self._cluster = cluster
@@ -143,25 +141,25 @@ class Watch:
         self._since_s = time.monotonic()
 
     def _chosen(self) -> NodeProcess:
-        """The node to ask: one that is not to be killed next, for it would leave the asker without an answer.
+        """Choose a node to query, avoiding the nodes that will be killed next and so might never reply.
 
         Raises:
-            ChildProcessError: there is none.
+            ChildProcessError: No node is ready.
         """
         owner = None if self.view is None else self.view.owner
         doomed = {FIRST_NAMES[0], None if owner is None else owner.name}
         nodes = [it for it in self._nodes.living.values() if it.endpoint.done()]
         if not nodes:
-            raise ChildProcessError("no node is left to ask")
+            raise ChildProcessError("no running node is left to query")
         return min(nodes, key=lambda it: it.name in doomed)
 
     @asynccontextmanager
     async def client(self, node: NodeProcess | None = None) -> AsyncGenerator[zhero.Client]:
-        """A client of that node, or of the one that is best asked.
+        """Open a client connected to `node`, or to a suitable node if none is given.
 
         Raises:
-            NotReached: it does not answer.
-            ChildProcessError: there is none.
+            NotReached: The node does not reply.
+            ChildProcessError: No node is ready.
         """
         endpoint = (node or self._chosen()).endpoint.result()
         runtime_dir = self._nodes.runtime_dir
@@ -169,7 +167,7 @@ class Watch:
             yield client
 
     async def look_on(self) -> None:
-        """Look, for ever."""
+        """Poll the cluster status and update the display until cancelled."""
         while True:
             try:
                 node = self._chosen()
@@ -179,28 +177,28 @@ class Watch:
                         self.looks += 1
                         self._show(self.picture())
                         await asyncio.sleep(LOOK_EVERY_S)
-            except (zhero.NotReached, ChildProcessError):  # it only begins, or has ended
+            except (zhero.NotReached, ChildProcessError):  # the node is still starting, or has exited
                 self._show(self.picture())
                 await asyncio.sleep(LOOK_EVERY_S)
 
     def picture(self) -> Picture:
-        """How it is now, as far as it is known here."""
+        """Return a snapshot built from the latest cluster status and the run log."""
         self.read()
         after_s = time.monotonic() - self._since_s
         killed = {kill.node for kill in self._nodes.kills}
         return Picture(after_s, self.view, len(self.ended), self._total, shares(self.record.entries), killed)
 
     def read(self) -> None:
-        """Take in what is new on the record."""
+        """Read the new entries of the run log and update `finished`."""
         self.ended.update(it.what for it in self.record.read() if it.kind == ENDED)
 
     def has_just_begun(self, node: str) -> bool:
-        """Whether a node has begun an analysis this very moment, so that it is in the middle of it."""
+        """Return whether a node started an analysis so recently that it is probably still running."""
         last = next((it for it in reversed(self.record.entries) if it.node == node), None)
         return last is not None and last.kind == BEGAN and time.monotonic() - last.at_s < FRESH_S
 
     async def until(self, condition: Callable[[], bool], within_s: float, every_s: float = READ_EVERY_S) -> bool:
-        """Wait for that, which may ask for `ended`. Returns: whether it came in time."""
+        """Wait until `condition` is true, reading the run log meanwhile. Return false on timeout."""
         until_s = time.monotonic() + within_s
         while not condition():
             if time.monotonic() >= until_s:
@@ -210,12 +208,12 @@ class Watch:
         return True
 
     async def until_whole(self, within_s: float) -> bool:
-        """Wait until all that live are members, somebody answers for each job, and each has its copies.
+        """Wait until every running node is a member, and every job has a primary and all its replicas.
 
-        `degraded` alone would not do: what nobody has taken over yet is not in it.
+        Checking `degraded` is not enough, because it does not count jobs that no node has taken over yet.
 
         Returns:
-            Whether it came in time.
+            False on timeout.
         """
         looks = steady = 0
 
@@ -232,7 +230,8 @@ class Watch:
         view = self.view
         if view is None or view.silent or view.degraded or view.owner is None:
             return False
-        # The view is older than the record, so at least what is open there has to be in the queues.
+        # The status is older than the run log, so the queues must hold at least the files that the log shows as
+        # unfinished.
         if sum(view.queues[name] for name in WITH_FILES) < self.accepted - len(self.ended):
             return False
         alive = sorted(it.name for it in view.members if it.standing == "alive" and analyse.name in it.tasks)
@@ -249,11 +248,11 @@ async def _watching(watch: Watch) -> AsyncGenerator[Watch]:
         await asyncio.gather(looking, return_exceptions=True)
 
 
-# --- the story ----------------------------------------------------------------------------------------------------
+# --- the script -------------------------------------------------------------------------------------------------------
 
 
 class Story:
-    """Its parts, in order."""
+    """The sequence of enqueues, kills and restarts that the demo performs."""
 
     def __init__(self, order: Order, nodes: Nodes, watch: Watch, screen: Screen) -> None:
         self._order = order
@@ -264,7 +263,7 @@ class Story:
         self._taken = Taken(kills=nodes.kills, troubles=nodes.troubles)
 
     async def tell(self) -> Taken:
-        """All of it."""
+        """Run all steps and return the outcome."""
         await self._begin()
         middle = max(1, int(len(self._order.paths) * FIRST_SHARE))
         started_s = time.monotonic()
@@ -292,11 +291,11 @@ class Story:
             async with asyncio.timeout(START_S):
                 await node.endpoint
         if not await self._watch.until_whole(START_S):
-            raise TimeoutError(f"{len(FIRST_NAMES)} nodes have made no cluster within {START_S:.0f} s")
-        self._screen.line(f"· {', '.join(FIRST_NAMES)} are a cluster; {self._owner()} owns the delayed queue")
+            raise TimeoutError(f"{len(FIRST_NAMES)} nodes did not form a cluster within {START_S:.0f} s")
+        self._screen.line(f"· {', '.join(FIRST_NAMES)} formed a cluster; {self._owner()} owns the delayed queue")
 
     async def _start(self, name: str) -> NodeProcess:
-        self._screen.line(f"· {name} is started")
+        self._screen.line(f"· starting {name}")
         return await self._nodes.start(name)
 
     async def _enqueue(self, name: str, paths: Sequence[str]) -> None:
@@ -304,30 +303,30 @@ class Story:
         self._jobs.update(jobs)
         self._taken.accepted += jobs.values()
         self._watch.accepted += len(jobs)
-        self._screen.line(f"· {name} has enqueued {len(jobs)} jobs, and they are accepted")
+        self._screen.line(f"· {name} enqueued {len(jobs)} jobs")
 
     async def _kill(self, name: str) -> None:
-        """In the middle of its work, as far as that can be seen from here."""
+        """Kill a node, preferably while it is running a job."""
         await self._watch.until(lambda: self._watch.has_just_begun(name), BUSY_S, WATCH_EVERY_S)
         await self._nodes.kill(name)
-        self._screen.line(f"! {name} is killed, after {len(self._watch.ended)} files")
+        self._screen.line(f"! killed {name} after {len(self._watch.ended)} files")
 
     async def _until_ended(self, part: float) -> None:
-        """Wait for that part of the work for as long as it goes on."""
+        """Wait until a fraction of the files has finished, or until progress stalls."""
         ended, count = self._watch.ended, part * len(self._order.paths)
         while len(ended) < count:
             before = len(ended)
             if not await self._watch.until(lambda: len(ended) > before, STALL_S):  # noqa: B023  # awaited here
-                self._trouble(f"no file has ended for {STALL_S:.0f} s: {self._watch.picture().line()}")
+                self._trouble(f"no file has finished for {STALL_S:.0f} s: {self._watch.picture().line()}")
                 return
 
     async def _mend(self, killed: str) -> None:
         since_s = time.monotonic()
         if await self._watch.until_whole(MEND_S):
             after_s = time.monotonic() - since_s
-            self._screen.line(f"· whole again after {after_s:.1f} s: 3 members, nothing degraded, {self._owner()} owns")
+            self._screen.line(f"· recovered in {after_s:.1f} s: 3 members, fully replicated, owner {self._owner()}")
         else:
-            self._trouble(f"not whole again {MEND_S:.0f} s after {killed} was killed: {self._watch.picture().line()}")
+            self._trouble(f"not recovered {MEND_S:.0f} s after {killed} was killed: {self._watch.picture().line()}")
 
     def _owner(self) -> str:
         owner = None if self._watch.view is None else self._watch.view.owner
@@ -338,7 +337,7 @@ class Story:
         self._taken.ring_at_s = time.monotonic() + RING_IN_S
         async with self._watch.client() as client:
             job = await client.enqueue(ring.name, run_in=RING_IN_S)
-        self._screen.line(f"· a delayed job is accepted, due in {RING_IN_S:.0f} s")
+        self._screen.line(f"· enqueued a delayed job, due in {RING_IN_S:.0f} s")
         return job.id
 
     async def _ask_for_results(self, ring_id: str) -> None:
@@ -361,7 +360,7 @@ class Story:
                 else:
                     taken.results[self._jobs[job]] = answer
             for it in missing[:5]:
-                self._screen.line(f"! no result of {it}")
+                self._screen.line(f"! no result for {it}")
             told = await (await client.enqueue(where_am_i.name)).outcomes(PATIENCE_S)
             taken.places = told.results()
             view = await client.status()

@@ -1,7 +1,7 @@
-"""What people see: on a terminal the live cluster and drawn tables, where rich is installed; else plain lines.
+"""The demo's output: a live display on a terminal if rich is installed, and plain lines otherwise.
 
-Plain lines have no control codes and are flushed one by one, so that a pipe or a log shows them when they are said.
-What is printed may be text of others (paths, errors): characters that a terminal would act on are shown, not sent.
+Plain lines contain no control codes and are flushed one by one, so a pipe or a log shows them immediately. Paths and
+error messages are untrusted text, so their control characters are escaped.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ Advance = Callable[[], None]
 Show = Callable[[Picture], None]
 
 PLAIN_EVERY_S = 1.0
-"""A plain line shows the cluster so often."""
+"""The interval between status lines in plain output."""
 CELL_MAX_LENGTH = 90
-"""Characters of a cell of a plain table; the rest is left out."""
+"""The maximum number of characters in a cell of a plain table. Longer text is truncated."""
 
 
 class Screen(Protocol):
-    """Where the demo says things."""
+    """The interface through which the demo prints its output."""
 
     def line(self, text: str) -> None:
-        """Say one line."""
+        """Print one line."""
         ...
 
     def bar(self, title: str, total: int) -> AbstractContextManager[Advance]:
-        """A bar that is there while it is entered; what it gives is called once per step done."""
+        """Return a context manager that shows a progress bar and yields a function that advances it by one."""
         ...
 
     def live(self) -> AbstractContextManager[Show]:
-        """The cluster as it is, while it is entered; what it gives is called with each new picture."""
+        """Return a context manager that shows the cluster live and yields a function that takes each new snapshot."""
         ...
 
     def table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        """Show rows under headers."""
+        """Print a table."""
         ...
 
 
 def choose(*, plain: bool) -> Screen:
-    """The best one that stdout can show.
+    """Return the richest screen that stdout supports.
 
     Args:
-        plain: only plain lines, whatever stdout is.
+        plain: Use plain lines even on a terminal.
     """
     if plain or not sys.stdout.isatty() or importlib.util.find_spec("rich") is None:
         return PlainScreen()
@@ -59,7 +59,7 @@ def choose(*, plain: bool) -> Screen:
 
 
 class PlainScreen:
-    """Lines of text. It has no bar."""
+    """A screen that prints plain lines and has no progress bar."""
 
     def line(self, text: str) -> None:
         print(printable(text), flush=True)
@@ -91,7 +91,7 @@ class PlainScreen:
 
 
 class RichScreen:
-    """A terminal, by rich."""
+    """A screen that draws on a terminal with the rich library."""
 
     def __init__(self) -> None:
         from rich.console import Console

@@ -1,7 +1,8 @@
-"""The tasks of the demo, one of each kind; what they do is in `analysis` and `record`.
+"""The demo's tasks: an ordinary task, a periodic task, a delayed task and a broadcast.
 
-`analyse` runs in child processes: parsing holds the interpreter's lock, so threads would share one core. It is given
-paths, not sources, as the files are where the nodes are. Results are kept until the demo is over, whoever is killed.
+`analyse` runs in child processes because parsing holds the GIL, so threads would share one core. It receives paths
+rather than file contents, because the nodes can read the files themselves. Results are kept until the demo ends, even
+if nodes are killed.
 """
 
 from __future__ import annotations
@@ -17,51 +18,47 @@ from .analysis import Counts, analyse_file
 from .record import BEGAN, ENDED, RANG, ROUND, note
 
 RESULT_TTL_S = 900.0
-"""Longer than the demo can take."""
+"""How long results are kept, which is longer than the demo can take."""
 ROUND_EVERY_MS = 1000
 
 
 class Place(TypedDict):
-    """Where a member is."""
+    """The process and platform of a member."""
 
     pid: int
     python: str
     system: str
 
 
-@zhero.task(description="count what is in one source file", executor="process", result_ttl=RESULT_TTL_S, announce=False)
+@zhero.task(description="analyze one source file", executor="process", result_ttl=RESULT_TTL_S, announce=False)
 def analyse(root: str, path: str) -> Counts:
-    """Analyse one file.
-
-    Args:
-        root: the folder that `path` is relative to.
-    """
+    """Analyze the file at `path`, which is relative to `root`, and record the run."""
     note(BEGAN, path)
     counts = analyse_file(Path(root), path)
     note(ENDED, path)
     return counts
 
 
-@zhero.task(description="be periodic", frequency=ROUND_EVERY_MS, priority=10, announce=False)
+@zhero.task(description="record each periodic occurrence", frequency=ROUND_EVERY_MS, priority=10, announce=False)
 async def make_round() -> None:
-    """Put the number of its round on record: one that is skipped or doubled would be seen there."""
+    """Record the occurrence number in the run log, where a skipped or repeated occurrence would show."""
     note(ROUND, str(zhero.current().number))
 
 
-@zhero.task(description="be delayed", priority=10, result_ttl=RESULT_TTL_S, announce=False)
+@zhero.task(description="record a delayed run", priority=10, result_ttl=RESULT_TTL_S, announce=False)
 async def ring(api: zhero.Node) -> str:
-    """Put on record that it was due.
+    """Record in the run log that the delayed job has run.
 
     Returns:
-        The node that it ran on.
+        The name of the node that ran the job.
     """
     note(RANG)
     return api.name
 
 
-@zhero.task(description="say where each member is", scope="all", announce=False)
+@zhero.task(description="report each member's process and platform", scope="all", announce=False)
 async def where_am_i() -> Place:
-    """Which process this is, on what."""
+    """Return this member's process id, Python version and operating system."""
     return {"pid": os.getpid(), "python": platform.python_version(), "system": platform.system()}
 
 

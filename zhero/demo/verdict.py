@@ -1,15 +1,10 @@
-"""What became of the jobs: counted from records, and able to say no.
+"""Evaluates a demo run by comparing the accepted jobs, the results, the run log and the plain loop.
 
-Four things are laid side by side: what was accepted, what results the cluster gave in the end, what runs are on record,
-and what the plain loop found.
-
-| word     | what                                                                                              |
-|----------|---------------------------------------------------------------------------------------------------|
-| done     | accepted, and a result came                                                                       |
-| lost     | accepted, and no result came, for whatever reason                                                 |
-| repeated | runs on record beyond the first of each file; a node that is killed may cause those that it was   |
-|          | running, or had ended so lately that nobody else knew (at least once); nothing else may           |
-| equal    | the results are those of the plain loop: of each file, none missing, none too many                |
+- *done*: Accepted jobs that returned a result.
+- *lost*: Accepted jobs that returned no result, for any reason.
+- *repeated*: Runs beyond the first for each file. Delivery is at least once, so a kill may repeat the jobs that the
+  node was running or had finished but not yet reported. No other repeat is allowed.
+- *equal*: Whether the cluster's results match those of the plain loop exactly, with none missing or extra.
 """
 
 from __future__ import annotations
@@ -23,14 +18,14 @@ from .analysis import Counts
 from .record import BEGAN, RANG, ROUND, Entry, Run, runs_of
 
 NAMED_MAX_COUNT = 5
-"""How many files a complaint names."""
+"""The maximum number of files that a problem message names."""
 DELAYED = "the delayed job"
-"""How a complaint names it among the files."""
+"""The label of the delayed job in a list of files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A node that got SIGKILL, at that instant (as in the record)."""
+    """The kill of one node with SIGKILL. `at_s` is on the same clock as the run log."""
 
     node: str
     at_s: float
@@ -38,12 +33,13 @@ class Kill:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """What a kill interrupted.
+    """The work that one kill interrupted.
 
     Attributes:
-        running: runs that the node had begun and not ended.
-        untold: runs that it had ended, and that were done again elsewhere: nobody else knew yet.
-        elsewhere_s: from the kill to the moment at which the first of these began on another node; None: none did.
+        node: The name of the killed node.
+        running: The number of runs that the node had started and not finished.
+        unreported: The number of runs that the node had finished but not reported, and that therefore ran again.
+        elsewhere_s: The time from the kill until the first of these jobs started on another node, or None if none did.
     """
 
     node: str
@@ -53,23 +49,21 @@ class Interrupted:
 
     @property
     def sentence(self) -> str:
-        """For people."""
-        after = (
-            "none began elsewhere" if self.elsewhere_s is None else f"first elsewhere after {self.elsewhere_s:.2f} s"
-        )
-        return f"{self.node} was killed with {self.running} jobs running and {self.untold} ended but not told: {after}"
+        """A one-line description for the user."""
+        after = "none ran again" if self.elsewhere_s is None else f"first rerun after {self.elsewhere_s:.2f} s"
+        return f"{self.node} was killed with {self.running} jobs running and {self.untold} unreported: {after}"
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """How it went.
+    """The counts and problems of one demo run.
 
     Attributes:
-        jobs: accepted; with the delayed one.
-        interrupted: by each kill, in order.
-        nodes: members at the end.
-        killed: nodes that got SIGKILL.
-        problems: sentences; empty if all is well.
+        jobs: The number of accepted jobs, including the delayed job.
+        interrupted: The impact of each kill, in order.
+        nodes: The number of members at the end.
+        killed: The number of killed nodes.
+        problems: A message for each problem. Empty if the run passed.
     """
 
     jobs: int
@@ -84,23 +78,26 @@ class Verdict:
 
     @property
     def is_good(self) -> bool:
-        """Whether every promise was kept."""
+        """Whether the run had no problems."""
         return not self.problems
 
     @property
     def counts(self) -> str:
-        """For scripts: the line above the last one. `running`, `untold`: by all kills, the bound of `repeated`."""
+        """The second-to-last output line, for scripts.
+
+        `running` and `untold` (unreported) are summed over all kills, and together they bound `repeated`.
+        """
         running, untold = sum(it.running for it in self.interrupted), sum(it.untold for it in self.interrupted)
         return f"jobs={self.jobs} done={self.done} repeated={self.repeated} running={running} untold={untold}"
 
     @property
     def line(self) -> str:
-        """For scripts: the last line."""
+        """The last output line, for scripts."""
         return f"lost={self.lost} equal={'yes' if self.equal else 'no'} nodes={self.nodes} killed={self.killed}"
 
 
 def interrupted_by(kill: Kill, runs: Sequence[Run]) -> Interrupted:
-    """What that kill interrupted."""
+    """Count the runs that a kill interrupted, and measure how soon they ran again."""
     here = {run.path: run for run in runs if run.node == kill.node}
     again = [run for run in runs if run.path in here and run.node != kill.node and run.began_s >= kill.at_s]
     return Interrupted(
@@ -122,16 +119,17 @@ def judge(
     nodes: int,
     troubles: Sequence[str] = (),
 ) -> Verdict:
-    """Compare what was promised with what came.
+    """Compare the cluster's results with the accepted jobs, the run log and the plain loop.
 
     Args:
-        accepted: the file of each accepted job.
-        results: file -> what its job resulted in, as the cluster says.
-        rang: whether the cluster gave the result of the delayed job.
-        entries: the record.
-        by_loop: file -> what the plain loop found.
-        nodes: members at the end.
-        troubles: what else is known to have gone wrong.
+        accepted: The file of each accepted job.
+        results: The counts that the cluster returned, keyed by file.
+        has_delayed_result: Whether the cluster returned the result of the delayed job.
+        entries: The contents of the run log.
+        reference: The counts from the plain loop, keyed by file.
+        kills: The kills, in order.
+        nodes: The number of members at the end.
+        known_problems: Messages about problems that were detected earlier.
     """
     runs = runs_of(entries)
     ran_on: defaultdict[str, list[str]] = defaultdict(list)  # file -> nodes, once per run
@@ -141,12 +139,12 @@ def judge(
     lost = [path for path in accepted if path not in results] + ([] if rang else [DELAYED])
     different = sorted(path for path in {*results, *by_loop} if results.get(path) != by_loop.get(path))
     complaints = (
-        ("jobs were accepted and gave no result", lost),
-        ("files have other figures than in the plain loop", different),
-        # Without this, a record that was never written would pass for one that shows no repetition.
-        ("results came of which no run is on record", [path for path in results if path not in ran_on]),
-        ("files were analysed for which there was no job", sorted({*ran_on} - {*accepted})),
-        ("files were analysed again though no node was killed that ran them", _unexplained(ran_on, killed)),
+        ("jobs were accepted but returned no result", lost),
+        ("files have results that differ from the plain loop", different),
+        # Without this check, a run log that was never written would look like a run without repeats.
+        ("results have no run in the run log", [path for path in results if path not in ran_on]),
+        ("files were analyzed without an accepted job", sorted({*ran_on} - {*accepted})),
+        ("files were analyzed again although their node was not killed", _unexplained(ran_on, killed)),
     )
     return Verdict(
         jobs=len(accepted) + 1,
@@ -162,12 +160,12 @@ def judge(
 
 
 def _unexplained(ran_on: Mapping[str, Sequence[str]], killed: set[str]) -> list[str]:
-    """Files that ran more often than once plus once for each of their runs on a node that was killed."""
+    """Return the files with more repeats than their runs on killed nodes can explain."""
     return [path for path, nodes in ran_on.items() if len(nodes) > 1 + sum(node in killed for node in nodes)]
 
 
 def shares(entries: Sequence[Entry]) -> dict[str, int]:
-    """Node -> runs of analyses that it began, most first."""
+    """Return the number of analyses that each node started, highest first."""
     counts: defaultdict[str, int] = defaultdict(int)
     for it in entries:
         if it.kind == BEGAN:
@@ -176,17 +174,17 @@ def shares(entries: Sequence[Entry]) -> dict[str, int]:
 
 
 def rounds(entries: Sequence[Entry]) -> str:
-    """What is on record of the periodic task, for people."""
+    """Summarize the occurrences of the periodic task in one line."""
     made = [it for it in entries if it.kind == ROUND]
     if not made:
-        return "no round of the periodic task"
+        return "the periodic task never ran"
     twice = len(made) - len({it.what for it in made})
     gap_s = max((b.at_s - a.at_s for a, b in pairwise(made)), default=0.0)
-    return f"{len(made)} rounds of the periodic task, {twice} of them twice, longest pause {gap_s:.1f} s"
+    return f"{len(made)} runs of the periodic task, {twice} repeated, longest gap {gap_s:.1f} s"
 
 
 def rang_on(entries: Sequence[Entry]) -> tuple[str, float] | None:
-    """Where and when the delayed job ran first; None: it did not."""
+    """Return the node and the time of the delayed job's first run, or None if it never ran."""
     return next(((it.node, it.at_s) for it in entries if it.kind == RANG), None)
 
 
