@@ -1,11 +1,11 @@
-"""Who attacks a live cluster, in a process of its own: `python -m tests.fuzz.attack WHAT FRAMES SEED`.
+"""The process that sends fuzzed input to a test cluster: `python -m tests.fuzz.attack ROLE FRAMES SEED`.
 
-    stranger   does not hold the secret: bytes at both ports, in ZMTP's own forms and in none
-    knower     holds it, and is no member: frames over CURVE, in the names of members and of nobody
-    madman     a real member that says, most of the time, something else than it means
+    outsider   does not have the secret, and sends ZMTP-like and random bytes to both ports
+    insider    has the secret but is not a member, and sends encrypted frames with real and invented senders
+    byzantine  is a real member, but corrupts most of its own frames
 
-Environment: `ENDPOINT` and `BEATS` of the node that is attacked; settings of the cluster as for any node. It says
-`said N` when it is through, and lives on until its stdin ends.
+The environment gives the target's `ENDPOINT` and `BEATS` (its heartbeat endpoint), and the usual cluster settings. The
+process prints `sent N` when it has finished, and exits when its stdin closes.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + by
 HELLO = b"\x04\xc8\x05HELLO\x01\x00" + bytes(72)
 PER_CONNECTION = 20
 BURST = 100
-"""Frames between two turns of the madman's own loop."""
+"""Number of frames that the faulty member sends between two iterations of its event loop."""
 SANE_SHARE = 0.3
-"""What part of its own frames a madman leaves as they are: it stays a member."""
+"""Fraction of its frames that the faulty member leaves intact, so that it remains a member."""
 MEMBERS = 3
 LINGER_MS = 30_000
 
@@ -45,17 +45,17 @@ Context = zmq.Context[zmq.Socket[bytes]]
 
 
 def strangers_bytes(rng: Random, frames: Frames) -> bytes:
-    """One thing that a stranger says."""
+    """Return one fuzzed piece of unauthenticated input."""
     data = frames.mutated()
     command = b"\x05HELLO" + rng.randbytes(194)
     match rng.randrange(8):
         case 0:
             return data
-        case 1:  # a short frame, or one that more follow
+        case 1:  # a short frame, possibly with the "more" flag
             return bytes([rng.choice((0, 1)), min(255, len(data))]) + data[:255]
         case 2:
             return bytes([rng.choice((2, 3))]) + len(data).to_bytes(8) + data
-        case 3:  # a frame as long as no memory
+        case 3:  # a frame that claims to be larger than any memory
             return b"\x02" + rng.choice((2**31, 2**62, 2**64 - 1)).to_bytes(8) + data
         case 4:
             return b"\x04" + bytes([len(command)]) + command
@@ -68,12 +68,12 @@ def strangers_bytes(rng: Random, frames: Frames) -> bytes:
 
 
 def be_a_stranger(count: int, seed: int) -> int:
-    """Say so many things at both ports, over many connections. What is refused is said again elsewhere."""
+    """Send `count` fuzzed inputs to both ports over many connections, and return the number sent."""
     rng, frames, said = Random(seed), Frames(seed), 0
     places = [address_of(os.environ[name]) or ("", 0) for name in ("ENDPOINT", "BEATS")]
     while said < count:
         with contextlib.suppress(OSError), socket.create_connection(rng.choice(places), timeout=10) as it:
-            it.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # leaves no port behind
+            it.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # avoid TIME_WAIT
             it.settimeout(0.2)
             if rng.random() < 0.8:
                 greeting = bytearray(GREETING)
@@ -89,7 +89,7 @@ def be_a_stranger(count: int, seed: int) -> int:
 
 
 async def lives() -> list[Life]:
-    """Those of the members, as anybody who holds the secret can ask for them."""
+    """Return the incarnations of all members, which any holder of the secret can request."""
     async with zhero.Client(join=os.environ["ENDPOINT"]) as client:
         answer = await client.ask(AskStatus())
         assert isinstance(answer, ClusterStatus)
@@ -97,7 +97,7 @@ async def lives() -> list[Life]:
 
 
 def connected(kind: int, place: str, context: Context) -> zmq.Socket[bytes]:
-    """A socket with the right keys."""
+    """Return a socket with valid keys, connected to the endpoint in the given environment variable."""
     made = context.socket(kind)
     made.setsockopt(zmq.SNDHWM, 1_000)
     keys = keys_of(os.environ["ZHERO_SECRET"], os.environ["ZHERO_CLUSTER"])
@@ -107,7 +107,7 @@ def connected(kind: int, place: str, context: Context) -> zmq.Socket[bytes]:
 
 
 def be_a_knower(count: int, seed: int) -> int:
-    """Say so many frames over CURVE, some in the names of members, some as a subscriber of beats."""
+    """Send `count` fuzzed frames over CURVE, some in the name of members and some as heartbeat subscriptions."""
     rng = Random(seed)
     known = asyncio.run(lives())
     rows: list[list[Any]] = [unpackb(data[len(HEADER) :]) for data in golden()]
@@ -134,7 +134,7 @@ def be_a_knower(count: int, seed: int) -> int:
 
 
 async def be_a_madman(count: int, seed: int) -> int:
-    """Join, and say so many things that make no sense among those that do."""
+    """Join the cluster, and send `count` corrupted frames among valid ones."""
     rng, said, is_mad = Random(seed), 0, False
     sane, me = wire.encode, None
 
@@ -147,7 +147,7 @@ async def be_a_madman(count: int, seed: int) -> int:
         return Frames(rng.randrange(2**32), cluster, [data]).mutated()
 
     wire.encode = encode
-    async with zhero.Node([], name="mad", profile="fast", workers=0, data_dir="none") as node:
+    async with zhero.Node([], name="faulty", profile="fast", workers=0, data_dir="none") as node:
         while sum(it.standing == "alive" for it in node.members()) < MEMBERS:
             await asyncio.sleep(0.02)
         known = await lives()
@@ -160,7 +160,7 @@ async def be_a_madman(count: int, seed: int) -> int:
                 said += 1
                 try:
                     messages = wire.decode(frames.mutated(), tag).messages
-                    # Well-formed, in its own name, and wrong.
+                    # A well-formed frame from this member, with false contents.
                     data = sane(Frame(me or known[0], rng.choice((None, *known)), messages), tag)
                 except wire.WireError:
                     data = frames.mutated()
@@ -169,18 +169,18 @@ async def be_a_madman(count: int, seed: int) -> int:
             await asyncio.sleep(0.01)
         dealer.close(LINGER_MS)
         context.term()
-        print(f"said {said}", flush=True)
+        print(f"sent {said}", flush=True)
         await asyncio.to_thread(sys.stdin.read)
     return said
 
 
 def main() -> None:
     what, count, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    if what == "madman":
+    if what == "byzantine":
         asyncio.run(be_a_madman(count, seed))
         return
-    said = be_a_stranger(count, seed) if what == "stranger" else be_a_knower(count, seed)
-    print(f"said {said}", flush=True)
+    said = be_a_stranger(count, seed) if what == "outsider" else be_a_knower(count, seed)
+    print(f"sent {said}", flush=True)
     sys.stdin.read()
 
 

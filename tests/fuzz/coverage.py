@@ -1,4 +1,7 @@
-"""The codecs under atheris: `python -m tests.fuzz.coverage -runs=100000 CORPUS`, with the options of libFuzzer."""
+"""Coverage-guided fuzzing of the codecs with atheris.
+
+Run `python -m tests.fuzz.coverage -runs=100000 CORPUS`. It accepts the options of libFuzzer.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ TAG = wire.cluster_tag("garden")
 
 
 def offer(data: bytes) -> None:
-    """As `decoding.offer`, which imports the codecs before they are instrumented."""
+    """Decode the bytes as `decoding.try_decode` does. That module would import the codecs before instrumentation."""
     try:
         codec.decode(data)
     except ParamsInvalid:

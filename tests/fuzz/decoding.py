@@ -1,11 +1,10 @@
-"""Fuzzed bytes at the codecs, where every frame and every param passes: what comes out is a value, or the one error.
+"""Fuzzing of the codecs, through which every frame and every job argument passes.
 
-`wire.decode` may raise a `WireError` and nothing else, `codec.decode` a `ParamsInvalid` and nothing else, whatever the
-bytes. What is taken can be said again, and is the same. Nothing may cost much: the longest decode and the growth of the
-process are part of the answer.
+For any input, `wire.decode` may raise only `WireError`, and `codec.decode` only `ParamsInvalid`. An accepted frame must
+survive another round trip unchanged. The longest decode time and the memory growth are measured too.
 
-Three sources: `Frames` (by chance, from a seed), hypothesis (the types themselves, and what lies beside them), and
-atheris (bytes that reach lines which none before them has reached), where it is installed.
+Input comes from three generators: `FrameMutator` (random, from a seed), hypothesis (from the message types), and
+atheris (guided by coverage), if it is installed.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ from zhero.errors import ParamsInvalid
 
 SEED = 20_261_124
 ROUND = 10_000
-"""Frames between two looks at the memory."""
+"""Number of frames between two measurements of memory."""
 
 
 @dataclass(slots=True)
 class Found:
-    """What a run has seen. Spans in ms, memory in MiB."""
+    """The measurements of one fuzzing run."""
 
     frames: int = 0
     taken: int = 0
@@ -46,17 +45,17 @@ class Found:
 
     def __str__(self) -> str:
         return (
-            f"{self.frames:,} frames in {self.seconds:.0f} s, {self.taken:,} of them taken, the longest "
+            f"{self.frames:,} frames in {self.seconds:.0f} s, {self.taken:,} accepted, slowest decode "
             f"{self.longest_ms:.1f} ms, memory +{self.grown_mib:.1f} MiB"
         )
 
 
 def offer(data: bytes, tag: bytes = TAG) -> bool:
-    """Decode bytes as a frame and as params; whether they are a frame.
+    """Decode bytes as job arguments and as a frame, and return whether they are a valid frame.
 
     Raises:
-        AssertionError: what was taken is not the same when it is said again.
-        Exception: anything that is no refusal.
+        AssertionError: An accepted frame changed in a round trip.
+        Exception: A codec raised an error other than its documented one.
     """
     try:
         codec.decode(data)
@@ -72,10 +71,10 @@ def offer(data: bytes, tag: bytes = TAG) -> bool:
 
 
 def by_chance(count: int, seed: int = SEED) -> Found:
-    """So many frames from `Frames`."""
+    """Decode `count` frames from `FrameMutator`."""
     frames, found = Frames(seed), Found()
     began = time.monotonic()
-    for _ in range(ROUND // 10):  # tables and caches are made
+    for _ in range(ROUND // 10):  # warm up tables and caches
         offer(frames.mutated())
     before = resident_mib()
     for number in range(count):
@@ -94,7 +93,7 @@ def by_chance(count: int, seed: int = SEED) -> Found:
 
 
 def by_hypothesis(count: int) -> Found:
-    """So many frames from the types of messages, damaged or with one field replaced by anything."""
+    """Decode frames that hypothesis generates: intact, truncated, overwritten, and with one field replaced."""
     found = Found()
     began = time.monotonic()
     before = resident_mib()
@@ -133,15 +132,15 @@ def _with(data: bytes, place: int, put: bytes) -> bytes:
 
 
 def has_atheris() -> bool:
-    """Whether coverage can lead the way here; it is built for Linux and some versions of Python."""
+    """Return whether atheris is installed. It is available only for Linux and some Python versions."""
     return importlib.util.find_spec("atheris") is not None
 
 
 def by_coverage(count: int) -> str:
-    """So many frames of atheris, in a process of its own, as it ends the process; returns its last line.
+    """Run atheris for `count` frames and return its summary. It runs in a subprocess, because it exits when done.
 
     Raises:
-        AssertionError: it has found bytes that break a codec; with what it said.
+        AssertionError: Some input breaks a codec. The message contains the output of atheris.
     """
     with tempfile.TemporaryDirectory(prefix="zhero-fuzz-") as folder:
         corpus = Path(folder, "corpus")
@@ -160,7 +159,7 @@ def by_coverage(count: int) -> str:
 
 
 def resident_mib() -> float:
-    """Memory of this process now; where the system does not tell, the most that it has had."""
+    """Return the current resident memory of this process, or its peak if the system does not report that."""
     try:
         pages = int(Path("/proc/self/statm").read_text().split()[1])
     except OSError:

@@ -1,14 +1,14 @@
-"""Bytes that a peer might say and should not: made of the golden frames, from a seed.
+"""Malformed frames, made from the golden frames and a random seed.
 
-| way         | what it is                                                                                  |
-|-------------|---------------------------------------------------------------------------------------------|
-| random      | bytes by chance, half of them behind a right header                                         |
-| truncated   | a frame that ends early, or goes on after its end                                           |
-| flipped     | a frame with 1 to 8 bits, bytes or runs of bytes changed                                    |
-| structured  | well-formed msgpack of a wrong shape: fields replaced, left out, moved, nested, of wrong size |
-| liar        | lengths that promise more than follows, nesting beyond every limit, foreign extension types |
+| mutation     | result                                                                        |
+|--------------|-------------------------------------------------------------------------------|
+| random       | random bytes, half of the time after a valid header                           |
+| truncated    | a frame that ends early or has extra bytes                                    |
+| flipped      | a frame with 1 to 8 changed bits, bytes or runs of bytes                      |
+| structured   | valid msgpack of the wrong shape: fields replaced, removed, moved or nested   |
+| false length | lengths that exceed the data, very deep nesting, and unknown extension types  |
 
-Each is as likely as the others. `mutated` has them all; the same seed makes the same bytes.
+All mutations are equally likely. The same seed always gives the same bytes.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from zhero.codec import frames as wire
 
 GOLDEN = Path(__file__).parents[1] / "unit" / "golden"
 TAG = wire.cluster_tag("garden")
-"""That of the golden frames."""
+"""The cluster tag of the golden frames."""
 HEADER = b"zh\x01"
 RANDOM_MAX_BYTES = 300
 DEEP = 3_000
-"""Levels of nesting, beyond what msgpack takes."""
+"""A nesting depth that exceeds msgpack's limit."""
 
 
 def golden() -> list[bytes]:
-    """One frame of each kind, in the order of their names."""
+    """Return one golden frame of each message type, sorted by file name."""
     return [path.read_bytes() for path in sorted(GOLDEN.glob("*.bin"))]
 
 
 class Frames:
-    """Bytes by chance, for ever.
+    """An endless source of mutated frames.
 
     Args:
-        tag: of the cluster that they are for.
-        seeds: what frames they are made of; default: the golden ones.
+        tag: The tag of the target cluster.
+        seeds: The frames to mutate. The default is the golden frames.
     """
 
     def __init__(self, seed: int, tag: bytes = TAG, seeds: list[bytes] | None = None) -> None:
@@ -57,7 +57,7 @@ class Frames:
         ]
 
     def mutated(self) -> bytes:
-        """The next one."""
+        """Return the next mutated frame."""
         return self._rng.choice(self._ways)()
 
     def _random(self) -> bytes:
@@ -80,7 +80,7 @@ class Frames:
                 case 1:
                     data[place] = rng.randrange(256)
                 case 2:
-                    data[place] = rng.randrange(0xC0, 0xE0)  # a type of msgpack
+                    data[place] = rng.randrange(0xC0, 0xE0)  # a msgpack type marker
                 case _:
                     end = min(len(data), place + rng.randint(1, 8))
                     data[place:end] = rng.randbytes(rng.randrange(8))
@@ -112,7 +112,7 @@ class Frames:
         return HEADER + packb(row)
 
     def _place(self, row: list[Any]) -> tuple[list[Any], int]:
-        """A field somewhere below, and the array that it is in."""
+        """Choose a random field at any depth, and return its array and its index."""
         inner = row
         while True:
             place = self._rng.randrange(len(inner))

@@ -1,11 +1,11 @@
-"""A member that says well-formed things which are not so, in one process with those that it says them to.
+"""A faulty (Byzantine) member that sends well-formed but false messages, in an in-process cluster.
 
-What a port takes in (`port.py`) is cut short by ids that nobody knows. Here a real member of a cluster of engines posts
-over its links, in the right order and with the ids of that moment: lives, streams and jobs that were just spoken of,
-and whole numbers at the ends of what they can be. Each message goes through the codec, so that it could have come.
+Most input from `port.py` is dropped early because its ids are unknown. Here a real member sends messages over its
+links, in sequence, with the incarnations, shards and jobs of recent traffic and with extreme numbers. Each message
+passes through the codec, so it could have come from the network.
 
-What holds: no engine of another member raises, its invariants hold, what it says itself could go over a wire, and when
-the mad one is gone it answers. What a member may talk others into is named in SECURITY.md.
+The other engines must not raise or break an invariant. Their own messages must remain encodable, and they must answer
+requests after the faulty member is gone. SECURITY.md lists what a faulty member can still do to a cluster.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from zhero.core.schema.values import NO_PARAMS, Life, ShardId
 NUMBERS = (-(2**63), -1, 0, 1, 2, 2**31, 2**48 - 1, 2**48, 2**63 - 1, 2**64 - 1)
 TEXTS = ("", "t", "tick", "all", "x" * 500, "two\nlines", "\x1b[2J")
 REMEMBERED = 400
-"""So many of the messages that were said last are changed and said again."""
+"""Number of recent messages that are kept for mutation."""
 ROUND_MS = 50
 AT_ONCE = 4
 HEAL_MS = 40_000
 END_MS = 30_000
-"""How long an answer may take when the mad one is gone."""
+"""Time limit for an answer after the faulty member is gone."""
 
 
 class Lies:
-    """Messages like those that are said, with something in them that is not so."""
+    """Generates messages that resemble real traffic but contain false values."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -45,7 +45,7 @@ class Lies:
         self._golden = [it for data in golden() for it in _messages(wire.decode(data, TAG))]
 
     def hear(self, frame: Frame) -> None:
-        """Remember what was said, and of whom and what."""
+        """Remember the messages in a frame, and the ids that they contain."""
         for message in _messages(frame):
             self._note(message)
             self._remember(Message, message)
@@ -70,7 +70,7 @@ class Lies:
         return self._rng.choice(known) if known else default
 
     def next(self) -> Message:
-        """One that the codec takes."""
+        """Return a mutated message that the codec accepts."""
         while True:
             made = self._rng.choice(self._golden) if self._rng.random() < 0.3 else self._any(Message, self._golden[0])
             share = self._rng.choice((0.0, 0.02, 0.1, 0.3))
@@ -81,7 +81,7 @@ class Lies:
                 continue
 
     def _changed(self, value: Any, share: float) -> Any:
-        """The same, with about that share of what is in it replaced; ids are of this cluster most of the time."""
+        """Return a copy of the value with about `share` of its parts replaced. Most ids come from the real cluster."""
         rng = self._rng
         hit = rng.random() < share
         if isinstance(value, Life | ShardId):
@@ -119,7 +119,7 @@ def _messages(frame: Frame) -> list[Message]:
 
 
 class Ward:
-    """Two engines that work, and a third that has gone mad."""
+    """A cluster of two correct engines and one faulty engine."""
 
     def __init__(self, seed: int, *, disks: bool = False) -> None:
         self._rng = Random(seed)
@@ -133,7 +133,7 @@ class Ward:
         self._heard = self._checked = 0
 
     def rave(self, rounds: int) -> None:
-        """Let it say things, while all work."""
+        """Let the faulty member send false messages while all three members enqueue and run jobs."""
         for _ in range(rounds):
             self._listen()
             for peer in (*self.sane, self.mad):
@@ -160,7 +160,7 @@ class Ward:
         return self.mad.engine.tick(now_ms)
 
     def _fitting(self, lie: Message) -> Message:
-        """Entries are of its own slice most of the time, and come next: else they would cost the copy and no more."""
+        """Give most replication messages the member's real shard and next index, so that they are applied."""
         if isinstance(lie, Entries | Copied) and self._rng.random() < 0.9:
             log = self.mad.engine.shards.own
             lie = dataclasses.replace(lie, shard_id=log.id)
@@ -169,10 +169,10 @@ class Ward:
         return lie
 
     def heal(self) -> None:
-        """The mad one is gone: the others see one another, and answer whoever asks.
+        """Kill the faulty member, and check that the others see each other and answer requests.
 
         Raises:
-            AssertionError: they do not.
+            AssertionError: The correct members did not recover.
         """
         self._say_all()
         self.cluster.kill("m")
@@ -185,7 +185,7 @@ class Ward:
         self._say_all()
 
     def _say_all(self) -> None:
-        """What the sane ones said could go over a wire: nothing that was said to them made it too large for that."""
+        """Check that all new frames of the correct members can be encoded, despite the input that they received."""
         names = {peer.life.node for peer in self.sane}
         for frame in self.cluster.frames[self._checked :]:
             if frame.sender.node in names:
@@ -194,10 +194,10 @@ class Ward:
 
 
 def gone_mad(seed: int, rounds: int) -> int:
-    """Have one go mad among others for so many rounds, and be gone. Returns: how much it said.
+    """Run a cluster with a faulty member for some rounds, kill it, and return the number of its false messages.
 
     Raises:
-        Exception: whatever another member raised; the same seed does it again.
+        Exception: A correct member raised an error. The same seed reproduces it.
     """
     ward = Ward(seed, disks=seed % 3 == 0)
     ward.rave(rounds)

@@ -1,13 +1,13 @@
-"""Fuzzed bytes at the ports of a live cluster that works meanwhile: two nodes here, who attacks in another process.
+"""Fuzzing of the ports of a live cluster that is running jobs.
 
-What holds, whoever says whatever:
+Two nodes run in this process, and `attack.py` sends the input from another. For any input:
 
-- no exception comes out of the loop or a thread, and no line of the log speaks of a bug;
-- every job that is enqueued while it lasts ends, with the right result;
-- the memory and the descriptors of the process stay within a bound, and afterwards the two know one another.
+- No exception escapes from the event loop or a thread, and no log line reports a bug.
+- Every job that is enqueued during the run finishes with the right result.
+- Memory and file descriptors stay within limits, and afterwards the two nodes still see each other.
 
-The madman is a real member. What a member may do to a cluster by saying well-formed things is named in SECURITY.md;
-what is tried here is that nothing it says breaks a node.
+The "byzantine" role is a real member. SECURITY.md lists what a member can do with well-formed messages; this test
+checks only that no message breaks a node.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def triple(number: int) -> int:
 
 
 class Wrongs(logging.Handler):
-    """What must not be: exceptions of the loop, lines that speak of one."""
+    """Collects exceptions from the event loop, and log records that report an exception or a bug."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +65,7 @@ class Wrongs(logging.Handler):
 
 @dataclass(slots=True)
 class Seen:
-    """What an attack has come to. Memory in MiB, spans in s."""
+    """The measurements of one fuzzing run against a live cluster."""
 
     who: str
     said: int = 0
@@ -79,7 +79,7 @@ class Seen:
     def __str__(self) -> str:
         dropped = ", ".join(f"{why} {count:,}" for why, count in sorted(self.dropped.items()))
         return (
-            f"{self.who}: {self.said:,} frames in {self.seconds:.0f} s; {self.jobs:,} jobs ended well, the slowest "
+            f"{self.who}: {self.said:,} frames in {self.seconds:.0f} s; {self.jobs:,} jobs succeeded, the slowest "
             f"after {self.longest_s:.2f} s; memory +{self.grown_mib:.1f} MiB, at most {self.descriptors} descriptors; "
             f"{dropped}"
         )
@@ -104,10 +104,10 @@ async def attacker(
 
 
 async def attacked(who: str, count: int, seed: int = 1) -> Seen:
-    """Let somebody say so much to a working cluster.
+    """Send `count` fuzzed frames to a working cluster in the given role, and return the measurements.
 
     Raises:
-        AssertionError: something that has to hold does not.
+        AssertionError: One of the conditions in the module docstring does not hold.
     """
     seen, wrongs, secret = Seen(who), Wrongs(), generate()
     asyncio.get_running_loop().set_exception_handler(wrongs.of_loop)
@@ -122,7 +122,7 @@ async def attacked(who: str, count: int, seed: int = 1) -> Seen:
                 zhero.Node([double, triple], name="one", bind="tcp://127.0.0.1:0", **common) as one,
                 zhero.Node([double, triple], name="two", **common) as two,
             ):
-                await until(lambda: alive(one, "two") and alive(two, "one"), "two nodes do not meet")
+                await until(lambda: alive(one, "two") and alive(two, "one"), "the two nodes did not find each other")
                 me = next(it for it in one.members() if it.is_me)
                 environment = {
                     "ENDPOINT": me.endpoint,
@@ -142,10 +142,10 @@ async def attacked(who: str, count: int, seed: int = 1) -> Seen:
                         seen.descriptors = max(seen.descriptors, len(os.listdir("/dev/fd")))
                         assert not wrongs.found, wrongs.found
                     told = (await saying).decode()
-                    assert told.startswith("said "), f"the attacker ended: {told!r}"
+                    assert told.startswith("sent "), f"the fuzzing process ended early: {told!r}"
                     seen.said = int(told.split()[1])
                 seen.seconds = time.monotonic() - began
-                await until(lambda: alive(one, "two") and alive(two, "one"), "two nodes have lost one another")
+                await until(lambda: alive(one, "two") and alive(two, "one"), "the two nodes no longer see each other")
                 await work(one, two, seen)
                 seen.dropped = dict((await one.stats()).dropped)
     finally:
@@ -159,7 +159,7 @@ async def attacked(who: str, count: int, seed: int = 1) -> Seen:
 
 
 async def work(one: zhero.Node, two: zhero.Node, seen: Seen) -> None:
-    """Some jobs of all kinds, until they have ended."""
+    """Run a batch of async and sync jobs on each node, and check their results."""
     began = time.monotonic()
     async with asyncio.timeout(PATIENCE_S):
         for node, task, times in ((one, double, 2), (two, double, 2), (one, triple, 3), (two, triple, 3)):
@@ -184,7 +184,7 @@ def alive(node: zhero.Node, name: str) -> bool:
 
 
 async def beats_of(node: zhero.Node) -> str:
-    """Where a node publishes."""
+    """Return the node's heartbeat endpoint."""
     answer = await node.ask(AskStatus())
     assert isinstance(answer, ClusterStatus)
     return next(it.member.beats for it in answer.members if it.member.name == node.name)

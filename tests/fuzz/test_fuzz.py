@@ -1,4 +1,4 @@
-"""The short version of `make fuzz`: another seed each day would find more, and could not be repeated."""
+"""A short version of `make fuzz`, with fixed seeds so that failures can be reproduced."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ PORT_COUNT = 1_000
 ROUNDS = 40
 
 
-def test_whatever_the_bytes_the_codecs_give_a_value_or_the_one_error() -> None:
+def test_codecs_raise_only_documented_errors_on_random_input() -> None:
     found = decoding.by_chance(CODEC_COUNT)
     assert 0 < found.taken < CODEC_COUNT
     assert found.grown_mib < 64
 
 
-def test_and_so_do_frames_made_of_the_types_themselves() -> None:
+def test_codecs_raise_only_documented_errors_on_generated_frames() -> None:
     assert decoding.by_hypothesis(HYPOTHESIS_COUNT).taken
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_a_member_makes_up_of_real_ids_and_extreme_numbers_raises_nowhere(seed: int) -> None:
+def test_false_messages_from_member_crash_no_engine(seed: int) -> None:
     assert mad.gone_mad(seed, ROUNDS) > ROUNDS
 
 
-@pytest.mark.parametrize("who", ["stranger", "knower", "madman"])
-def test_a_cluster_under_fire_does_its_work_and_nothing_is_raised(who: str) -> None:
+@pytest.mark.parametrize("who", ["outsider", "insider", "byzantine"])
+def test_cluster_keeps_running_jobs_while_ports_are_fuzzed(who: str) -> None:
     seen = asyncio.run(port.attacked(who, PORT_COUNT))
     assert seen.dropped

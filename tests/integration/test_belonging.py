@@ -1,4 +1,4 @@
-"""Who belongs together, as real processes have it: over releases, shells, test runs and versions of zhero."""
+"""Which real processes form one cluster: across deploys, shells, test runs and versions of zhero."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ async def remind(who: str) -> None:
 
 
 def until(condition: Callable[[], Any], what: str) -> Any:
-    """Wait for a condition, for a bounded time; returns what it found."""
+    """Wait until the condition returns a true value and return it, or fail after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:
         if found := condition():
             return found
         time.sleep(0.1)
-    raise AssertionError(f"not in {PATIENCE_S} s: {what}")
+    raise AssertionError(f"timed out after {PATIENCE_S} s waiting for: {what}")
 
 
 class Deployment:
-    """A program whose releases lie side by side, as deploy tools have it."""
+    """An application with one folder per release and a `current` symlink, as deploy tools create it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -49,7 +49,7 @@ class Deployment:
         self.log = folder / "log"
 
     def release(self, name: str) -> Path:
-        """Unpack one, and let the link point at it."""
+        """Create a release, and point the `current` symlink at it."""
         made = self.folder / "releases" / name
         (made / "tasks").mkdir(parents=True)
         (made / "tasks" / "remind.py").write_text(TASKS)
@@ -59,14 +59,14 @@ class Deployment:
         return made
 
     def options(self, variables: dict[str, str]) -> dict[str, Any]:
-        """What its processes are started with."""
+        """Return the `subprocess` options for the application's processes."""
         environment = {**os.environ, "REMINDED": str(self.reminded), **variables}
         del environment["ZHERO_DATA_DIR"]
         return {"cwd": self.folder / "current", "env": environment}
 
     @contextmanager
     def node(self, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
-        """`zhero run` in the current release."""
+        """Run `zhero run` in the current release for the duration of the block."""
         with self.log.open("a") as log:
             process = subprocess.Popen([*ZHERO, "run", "--drain-timeout", "5"], stderr=log, **self.options(variables))
         try:
@@ -76,18 +76,18 @@ class Deployment:
             process.wait()
 
     def ask(self, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-        """One command, in the current release."""
+        """Run a `zhero` command in the current release."""
         return subprocess.run([*ZHERO, *words], capture_output=True, text=True, **self.options(variables))
 
     def members(self, **variables: str) -> int:
-        """So many as a client is told of; 0: it reaches none."""
+        """Return the number of members that a client sees, or 0 if it reaches no node."""
         told = self.ask("members", "--json", **variables)
         return 0 if told.returncode else len(json.loads(told.stdout))
 
     def enqueue(self, seconds: int, **variables: str) -> None:
-        """A reminder for later."""
+        """Enqueue a delayed reminder."""
         words = ("enqueue", "remind", "-p", "who=ann", "--in", str(seconds))
-        until(lambda: self.ask(*words, **variables).returncode == 0, "a node takes a job")
+        until(lambda: self.ask(*words, **variables).returncode == 0, "a node accepts the job")
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def shop(tmp_path: Path) -> Deployment:
     return Deployment(tmp_path / "shop")
 
 
-def test_a_new_release_goes_on_with_what_the_old_one_left(shop: Deployment) -> None:
+def test_new_deploy_runs_jobs_left_by_previous_deploy(shop: Deployment) -> None:
     shop.release("1")
     with shop.node() as old:
         shop.enqueue(3)
@@ -103,19 +103,19 @@ def test_a_new_release_goes_on_with_what_the_old_one_left(shop: Deployment) -> N
         assert old.wait(PATIENCE_S) == 0
     shop.release("2")
     with shop.node():
-        assert until(lambda: shop.reminded.exists() and shop.reminded.read_text(), "the job of the old one") == "ann"
+        assert until(lambda: shop.reminded.exists() and shop.reminded.read_text(), "the old deploy's job") == "ann"
 
 
-def test_two_releases_that_overlap_are_one_cluster(shop: Deployment) -> None:
+def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
     shop.release("1")
     with shop.node():
-        until(lambda: shop.members() == 1, "the old one works")
+        until(lambda: shop.members() == 1, "the old node has started")
         shop.release("2")
         with shop.node():
-            until(lambda: shop.members() == 2, "the new one is a member of the same cluster")
+            until(lambda: shop.members() == 2, "the new node has joined the same cluster")
 
 
-def test_nodes_of_the_released_version_are_found_and_joined(shop: Deployment, tmp_path: Path) -> None:
+def test_nodes_of_released_zhero_are_found_and_joined(shop: Deployment, tmp_path: Path) -> None:
     before = released_zhero(tmp_path / "released")
     shop.release("1")
     with ExitStack() as nodes:
@@ -127,12 +127,12 @@ def test_nodes_of_the_released_version_are_found_and_joined(shop: Deployment, tm
             until(lambda count=count: shop.members() == count, f"{count} members")
         old.terminate()
         old.wait(PATIENCE_S)
-        nodes.enter_context(shop.node())  # it finds those that joined the old one
-        until(lambda: shop.members() == 3, "the last one is a member, too")
-        until(shop.reminded.exists, "the job that the old one had accepted")
+        nodes.enter_context(shop.node())  # it finds the nodes that joined the old node
+        until(lambda: shop.members() == 3, "the last node has joined")
+        until(shop.reminded.exists, "the job that the old node had accepted")
 
 
-def test_a_journal_of_the_released_version_is_found_and_taken_over(shop: Deployment, tmp_path: Path) -> None:
+def test_journal_of_released_zhero_is_found_and_adopted(shop: Deployment, tmp_path: Path) -> None:
     before = released_zhero(tmp_path / "released")
     old_release = shop.release("1")
     with shop.node(**before) as old:
@@ -146,10 +146,10 @@ def test_a_journal_of_the_released_version_is_found_and_taken_over(shop: Deploym
     assert not list(old_release.glob(".zhero/*/0"))  # a deploy tool may remove it now
 
 
-def test_a_service_and_a_shell_are_one_cluster(
+def test_service_and_login_shell_form_one_cluster(
     shop: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The one has no XDG_RUNTIME_DIR, and the other has one until its user logs out."""
+    """A service has no XDG_RUNTIME_DIR, and a shell has one until its user logs out."""
     session, temporary = tmp_path / "session", tmp_path / "temporary"
     session.mkdir()
     temporary.mkdir()
@@ -180,12 +180,12 @@ def test_it():
 """
 
 
-def test_a_test_run_is_alone_and_keeps_nothing(shop: Deployment) -> None:
+def test_node_under_pytest_is_isolated_and_writes_no_journal(shop: Deployment) -> None:
     release = shop.release("1")
     (release / "zhero.toml").write_text('cluster = "shop"\ndata_dir = "auto"\n')
     (release / "test_it.py").write_text(TEST)
     with shop.node():
-        until(lambda: shop.members() == 1, "the application works")
+        until(lambda: shop.members() == 1, "the application has started")
         before = {str(it) for it in shop.folder.rglob(".zhero/*/*")}
         command = [sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider", "test_it.py"]
         ran = subprocess.run(command, capture_output=True, text=True, **shop.options({}))

@@ -1,4 +1,4 @@
-"""Nodes with keys of their own: who is not in the list stays out, and who is can't speak in another's name."""
+"""Per-node keys: a key that is not on the allow list is denied, and an allowed one cannot impersonate another."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from zhero.errors import NotReached
 
 CLUSTER = "identity-test"
 PATIENCE_S = 20.0
-NAMES = ("one", "two", "three", "client", "mad")
+NAMES = ("one", "two", "three", "client", "impostor")
 
 
 @zhero.task
@@ -35,9 +35,9 @@ async def double(number: int) -> int:
 
 @pytest.fixture
 def keys(tmp_path: Path) -> Path:
-    """A folder with a key file by name for each of `NAMES` and for a stranger, and the list of all but that one."""
+    """A folder with a key file for each of `NAMES` and for an outsider, and an allow list without the outsider."""
     publics = [make_key_file(tmp_path / name) for name in NAMES]
-    make_key_file(tmp_path / "stranger")
+    make_key_file(tmp_path / "outsider")
     (tmp_path / "allow").write_text("\n".join(publics))
     return tmp_path
 
@@ -51,7 +51,7 @@ def node(keys: Path, name: str, **given: Any) -> zhero.Node:
 
 
 def ring(keys: Path, name: str) -> Keyring:
-    """What a socket of that name speaks with."""
+    """Return the keyring of the key file with this name."""
     return read_identity(keys / name, (str(keys / "allow"),)).keyring()
 
 
@@ -77,12 +77,12 @@ async def member(it: zhero.Node, name: str) -> Member:
     return next(found.member for found in answer.members if found.member.name == name)
 
 
-def test_nodes_and_clients_of_the_list_work_together(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_allowed_nodes_and_clients_work_together(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async def work() -> None:
         async with node(keys, "one", workers=0) as one, node(keys, "two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             seed = (await member(one, "one")).endpoint
-            # Told only an address, it tries all keys.
+            # Given only an address, the node tries all keys.
             async with node(keys, "three", join=[seed]) as three:
                 await until(lambda: len(three.members()) == 3)
                 for number in range(50):
@@ -106,10 +106,10 @@ def test_nodes_and_clients_of_the_list_work_together(keys: Path, capsys: pytest.
     go(work())
 
 
-def test_a_key_that_is_not_in_the_list_opens_nothing(keys: Path) -> None:
+def test_key_missing_from_allow_list_is_denied(keys: Path) -> None:
     async def work() -> None:
-        public = (keys / "stranger").read_text().split("allow`: ")[1].split()[0]
-        stranger: dict[str, Any] = {"key_file": keys / "stranger", "allow": [str(keys / "allow"), public]}
+        public = (keys / "outsider").read_text().split("allow`: ")[1].split()[0]
+        stranger: dict[str, Any] = {"key_file": keys / "outsider", "allow": [str(keys / "allow"), public]}
         async with node(keys, "one") as one:
             seed = (await member(one, "one")).endpoint
             with pytest.raises(NotReached):
@@ -123,14 +123,14 @@ def test_a_key_that_is_not_in_the_list_opens_nothing(keys: Path) -> None:
     go(work())
 
 
-def test_nobody_speaks_in_anothers_name_at_the_inbox(keys: Path) -> None:
-    """One with a key of the list says what another member might say; the same in its own name is answered."""
+def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
+    """An allowed peer's frame is dropped if it names another member as its sender, and answered otherwise."""
 
     async def work() -> None:
         async with node(keys, "one") as one, node(keys, "two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             target, victim = await member(one, "one"), await member(one, "two")
-            mad, tag = ring(keys, "mad"), wire.cluster_tag(CLUSTER)
+            mad, tag = ring(keys, "impostor"), wire.cluster_tag(CLUSTER)
             mine = Life(NodeId(bytes.fromhex(mad.mark) + bytes(6)), 1, 0)
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             try:
@@ -165,7 +165,7 @@ wire.encode = encode
 
 async def main():
     global victim
-    async with zhero.Node([], name="mad", cluster="identity-test", profile="fast", workers=0) as node:
+    async with zhero.Node([], name="impostor", cluster="identity-test", profile="fast", workers=0) as node:
         while len(node.members()) < 3:
             await asyncio.sleep(0.02)
         members = (await node.ask(AskStatus())).members
@@ -176,13 +176,12 @@ asyncio.run(main())
 """
 
 
-def test_nor_do_beats(keys: Path) -> None:
-    """A member that publishes what it says in the name of another is not heard."""
+def test_heartbeat_with_forged_sender_is_dropped(keys: Path) -> None:
 
     async def work() -> None:
         async with node(keys, "one") as one, node(keys, "two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
-            said = {"ZHERO_KEY_FILE": str(keys / "mad"), "ZHERO_ALLOW": str(keys / "allow")}
+            said = {"ZHERO_KEY_FILE": str(keys / "impostor"), "ZHERO_ALLOW": str(keys / "allow")}
             with subprocess.Popen([sys.executable, "-c", LIAR], env={**os.environ, **said}) as child:
                 try:
                     await counted(one, "denied: another's name")

@@ -1,4 +1,4 @@
-"""Processes that become members: real sockets, real processes, real kills."""
+"""Membership with real sockets, real processes and real kills."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def block(how: str, seconds: float) -> None:
     until = time.monotonic() + seconds
     if how == "sleep":
         time.sleep(seconds)
-    if how == "hold":  # in C, with the interpreter's lock: no thread of Python runs meanwhile
+    if how == "hold":  # sleep in C while holding the GIL, so that no Python thread runs
         ctypes.PyDLL(None).sleep(int(seconds))
     while time.monotonic() < until:
         pass
@@ -50,7 +50,7 @@ async def main():
 
 asyncio.run(main())
 """
-"""A node that stops, or blocks its loop for a while, when it is told so."""
+"""A program that runs a node, and stops it or blocks its event loop on commands from stdin."""
 
 NURSERY = """
 import asyncio, json, os, signal, sys
@@ -74,7 +74,7 @@ if pid:
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
 """
-"""Kills its node and starts it again with each line, without the cost of a new interpreter."""
+"""A program that kills its node and forks a new one for each input line, which avoids starting an interpreter."""
 
 
 @zhero.task
@@ -83,7 +83,7 @@ async def add(a: int, b: int) -> int:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until the condition holds, or fail after a timeout."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.01)
@@ -94,13 +94,13 @@ def alive(node: zhero.Node) -> set[str]:
 
 
 async def joined(*nodes: zhero.Node, others: tuple[str, ...] = ()) -> None:
-    """Until these know one another, and those others."""
+    """Wait until each node sees exactly these nodes and the named others as alive."""
     names = {node.name for node in nodes} | set(others)
     await until(lambda: all(alive(node) == names for node in nodes))
 
 
 async def beats_of(name: str, *nodes: zhero.Node) -> None:
-    """Until these have heard several beats of that member: before, there is no connection that could be lost."""
+    """Wait until the nodes have received several heartbeats from the member, so that a connection exists to lose."""
     for node in nodes:
         for _ in range(3):
             silent_ms = 0
@@ -114,7 +114,7 @@ async def beats_of(name: str, *nodes: zhero.Node) -> None:
 
 
 async def next_event(events: zhero.Events, *kinds: str) -> Any:
-    """The next event about a member that is of one of these kinds."""
+    """Return the next member event of one of the given kinds."""
     async with asyncio.timeout(PATIENCE_S):
         async for event in events:
             if isinstance(event, zhero.MemberEvent) and event.kind in kinds:
@@ -124,7 +124,7 @@ async def next_event(events: zhero.Events, *kinds: str) -> Any:
 
 @contextlib.asynccontextmanager
 async def child(name: str, **given: Any) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """A node in a process of its own; gone in the end, whatever happens."""
+    """Run a node in a child process, and kill the process on exit."""
     settings = json.dumps({**QUICK, "name": name, **given})
     process = subprocess.Popen([sys.executable, "-c", CHILD, settings], stdin=subprocess.PIPE)
     try:
@@ -143,7 +143,7 @@ def tell(process: subprocess.Popen[bytes], command: str) -> None:
 
 
 def two_free_ports() -> int:
-    """A port that is free, as the one above it is."""
+    """Return a free port whose successor is free too."""
     while True:
         with socket.socket() as first, socket.socket() as second:
             first.bind(("127.0.0.1", 0))
@@ -155,10 +155,10 @@ def two_free_ports() -> int:
             return port
 
 
-# --- finding one another ------------------------------------------------------------------------------------------
+# --- discovery --------------------------------------------------------------------------------------------------------
 
 
-def test_nodes_of_one_user_find_one_another_with_no_settings() -> None:
+def test_local_nodes_find_each_other_without_settings() -> None:
     async def main() -> None:
         async with (
             zhero.Node([add], name="one", **QUICK) as one,
@@ -189,27 +189,25 @@ def test_nodes_that_start_at_once_become_one_cluster() -> None:
     asyncio.run(main())
 
 
-def test_nodes_in_two_processes_and_in_two_clusters() -> None:
+def test_only_nodes_with_same_cluster_name_join() -> None:
     async def main() -> None:
         async with (
             zhero.Node([add], name="one", **QUICK) as one,
-            zhero.Node([add], name="stranger", **QUICK | {"cluster": "another"}) as stranger,
+            zhero.Node([add], name="outsider", **QUICK | {"cluster": "another"}) as stranger,
             child("two") as process,
         ):
             await joined(one, others=("two",))
             assert {it.name: it.pid for it in one.members()}["two"] == process.pid
-            assert alive(stranger) == {"stranger"}
+            assert alive(stranger) == {"outsider"}
 
     asyncio.run(main())
 
 
-def test_a_node_joins_by_address_and_by_name_and_not_only_at_its_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_joins_seed_by_name_or_address_even_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setenv("ZHERO_SECRET", "one passphrase for all")
         port = two_free_ports()
-        late = {"runtime_dir": tmp_path / "elsewhere"}  # where nobody sees it
+        late = {"runtime_dir": tmp_path / "elsewhere"}  # prevents local discovery
         third = {"runtime_dir": tmp_path / "a third", "join": ["tcp://127.0.0.1:1", f"tcp://127.0.0.1:{port}"]}
         async with (
             zhero.Node([], name="early", join=f"tcp://localhost:{port}", **QUICK) as early,
@@ -222,8 +220,8 @@ def test_a_node_joins_by_address_and_by_name_and_not_only_at_its_start(
     asyncio.run(main())
 
 
-def test_workers_of_two_hosts_share_one_port_for_each_host_and_a_late_one_finds_them_by_it(tmp_path: Path) -> None:
-    """As web servers with three workers each do, which all read the same file."""
+def test_workers_on_two_hosts_share_one_port_per_host(tmp_path: Path) -> None:
+    """Two web servers with three workers each read the same settings, and a late worker still joins."""
 
     async def main() -> None:
         port = two_free_ports()
@@ -249,7 +247,7 @@ def test_workers_of_two_hosts_share_one_port_for_each_host_and_a_late_one_finds_
     asyncio.run(main())
 
 
-def test_what_a_kill_left_behind_in_the_directory_is_removed_and_holds_nobody_up(own_runtime_dir: Path) -> None:
+def test_runtime_entry_of_killed_node_is_removed(own_runtime_dir: Path) -> None:
     async def main() -> None:
         async with child("gone") as process:
             await until(lambda: list(own_runtime_dir.glob("*/*.json")))
@@ -264,7 +262,7 @@ def test_what_a_kill_left_behind_in_the_directory_is_removed_and_holds_nobody_up
     asyncio.run(main())
 
 
-def test_a_node_whose_file_was_tidied_away_shows_itself_again(own_runtime_dir: Path) -> None:
+def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK):
             (file,) = own_runtime_dir.glob("*/*.json")
@@ -275,7 +273,7 @@ def test_a_node_whose_file_was_tidied_away_shows_itself_again(own_runtime_dir: P
     asyncio.run(main())
 
 
-def test_a_neighbour_of_another_kind_is_no_obstacle(own_runtime_dir: Path) -> None:
+def test_silent_process_in_runtime_dir_does_not_block_cluster(own_runtime_dir: Path) -> None:
     async def main() -> None:
         with socket.socket() as mute:
             mute.bind(("127.0.0.1", 0))
@@ -289,7 +287,7 @@ def test_a_neighbour_of_another_kind_is_no_obstacle(own_runtime_dir: Path) -> No
     asyncio.run(main())
 
 
-def test_what_is_advertised_is_what_others_dial() -> None:
+def test_members_connect_to_advertised_endpoint() -> None:
     async def main() -> None:
         port = two_free_ports()
         where = {"bind": f"tcp://127.0.0.1:{port}", "advertise": f"tcp://localhost:{port}"}
@@ -301,23 +299,23 @@ def test_what_is_advertised_is_what_others_dial() -> None:
     asyncio.run(main())
 
 
-def test_the_port_for_beats_is_the_one_above_and_its_absence_is_told() -> None:
+def test_unavailable_heartbeat_port_raises_clear_error() -> None:
     async def main() -> None:
         port = two_free_ports()
         with socket.socket() as other:
             other.bind(("127.0.0.1", port + 1))
             other.listen()
-            with pytest.raises(zhero.BindFailed, match=f"beats.*one above.*{port + 1}.*choose another port"):
+            with pytest.raises(zhero.BindFailed, match=f"heartbeats.*the next one.*{port + 1}.*choose another port"):
                 await zhero.Node([], bind=f"tcp://127.0.0.1:{port}", **QUICK).__aenter__()
-        with pytest.raises(zhero.BindFailed, match="the port above"):
+        with pytest.raises(zhero.BindFailed, match="the next port"):
             await zhero.Node([], bind="tcp://127.0.0.1:65535", **QUICK).__aenter__()
-        async with zhero.Node([], bind=f"tcp://127.0.0.1:{port}", **QUICK):  # nothing was left behind
+        async with zhero.Node([], bind=f"tcp://127.0.0.1:{port}", **QUICK):  # the failed starts released the port
             pass
 
     asyncio.run(main())
 
 
-def test_zhero_run_twice_is_a_cluster_of_two(tmp_path: Path) -> None:
+def test_two_zhero_run_commands_join_one_cluster(tmp_path: Path) -> None:
     (tmp_path / "zhero.toml").write_text(f'cluster = "{CLUSTER}"\nprofile = "fast"\n')
     (tmp_path / "tasks").mkdir()
 
@@ -342,10 +340,10 @@ def test_zhero_run_twice_is_a_cluster_of_two(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-# --- the end of a member ------------------------------------------------------------------------------------------
+# --- members that die or leave ----------------------------------------------------------------------------------------
 
 
-def test_a_killed_process_is_dead_to_all_others() -> None:
+def test_all_members_detect_killed_process() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
             events = one.events(), two.events()
@@ -357,13 +355,13 @@ def test_a_killed_process_is_dead_to_all_others() -> None:
                     for its in events:
                         died = await next_event(its, "died", "left", "suspected")
                         assert (died.kind, died.name) == ("died", "three")
-                        assert died.detail in ("refused", "told")  # of the two, not "silent": that takes seconds
+                        assert died.detail in ("refused", "told")  # not "silent", which takes seconds
                     assert "three" not in alive(one) | alive(two)
 
     asyncio.run(main())
 
 
-def test_a_death_is_noticed_with_two_nodes_and_by_the_refused_connect() -> None:
+def test_single_survivor_detects_kill_by_refused_connect() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             events = one.events()
@@ -376,7 +374,7 @@ def test_a_death_is_noticed_with_two_nodes_and_by_the_refused_connect() -> None:
     asyncio.run(main())
 
 
-def test_a_process_that_starts_again_on_the_same_port_is_another_member() -> None:
+def test_restart_on_same_port_is_a_new_member() -> None:
     async def main() -> None:
         port = two_free_ports()
         bind = f"tcp://127.0.0.1:{port}"
@@ -398,7 +396,7 @@ def test_a_process_that_starts_again_on_the_same_port_is_another_member() -> Non
     asyncio.run(main())
 
 
-def test_a_process_that_is_stopped_and_goes_on_is_a_member_again() -> None:
+def test_stopped_process_rejoins_after_sigcont() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             await joined(one, others=("two",))
@@ -414,7 +412,7 @@ def test_a_process_that_is_stopped_and_goes_on_is_a_member_again() -> None:
     asyncio.run(main())
 
 
-def test_every_answer_about_the_cluster_names_who_did_not_answer() -> None:
+def test_every_cluster_query_names_unresponsive_members() -> None:
     async def ask(hub: zhero.Node | zhero.Client) -> list[tuple[str, ...]]:
         async with asyncio.TaskGroup() as group:
             asked = [
@@ -424,7 +422,7 @@ def test_every_answer_about_the_cluster_names_who_did_not_answer() -> None:
         return [it.result().silent for it in asked]
 
     async def main() -> None:
-        settings = QUICK | {"profile": "wan"}  # so that who is stopped is not dead before it could have answered
+        settings = QUICK | {"profile": "wan"}  # so that the stopped node is not declared dead during the queries
         async with (
             zhero.Node([], name="one", **settings) as one,
             child("two", profile="wan") as process,
@@ -442,7 +440,7 @@ def test_every_answer_about_the_cluster_names_who_did_not_answer() -> None:
     asyncio.run(main())
 
 
-def test_a_node_that_stops_has_left() -> None:
+def test_graceful_stop_is_reported_as_left() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one:
             events = one.events()
@@ -452,7 +450,7 @@ def test_a_node_that_stops_has_left() -> None:
             assert (left.kind, left.name) == ("left", "two")
             async with child("three") as process:
                 await joined(one, others=("three",))
-                await beats_of("three", one)  # one that stops before it has heard that it is taken in says no farewell
+                await beats_of("three", one)  # make sure that it has finished joining before it stops
                 tell(process, "stop")
                 left = await next_event(events, "left", "died")
                 assert (left.kind, left.name) == ("left", "three")
@@ -461,9 +459,7 @@ def test_a_node_that_stops_has_left() -> None:
     asyncio.run(main())
 
 
-def test_of_two_processes_with_one_identity_one_stops_by_itself(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr("zhero.runtime.driver.new_id", lambda prefix: NodeId(bytes(range(16))))
         monkeypatch.setenv("ZHERO_SECRET", "one passphrase for both")
@@ -482,11 +478,11 @@ def test_of_two_processes_with_one_identity_one_stops_by_itself(
     asyncio.run(main())
 
 
-# --- members that are busy ----------------------------------------------------------------------------------------
+# --- blocked members --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["sleep", "spin"])
-def test_a_blocked_loop_is_lagging_and_not_dead(how: str) -> None:
+def test_node_with_blocked_loop_is_lagging_not_dead(how: str) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
             await joined(one, others=("two",))
@@ -501,7 +497,7 @@ def test_a_blocked_loop_is_lagging_and_not_dead(how: str) -> None:
     asyncio.run(main())
 
 
-def test_a_process_whose_interpreter_is_held_for_three_seconds_is_not_dead() -> None:
+def test_holding_gil_for_three_seconds_causes_no_failover() -> None:
     async def main() -> None:
         lan = QUICK | {"profile": "lan"}
         async with zhero.Node([], name="one", **lan) as one, child("two", profile="lan") as process:
@@ -509,7 +505,8 @@ def test_a_process_whose_interpreter_is_held_for_three_seconds_is_not_dead() -> 
             await beats_of("two", one)
             events = one.events()
             tell(process, "hold 3")
-            await until(lambda: max(it.silent_ms for it in one.members()) > 1_500)  # not even its heart beats
+            # the heartbeat thread is blocked too
+            await until(lambda: max(it.silent_ms for it in one.members()) > 1_500)
             await beats_of("two", one)
             tell(process, "stop")
             assert (await next_event(events, "died", "left")).kind == "left"
@@ -517,7 +514,7 @@ def test_a_process_whose_interpreter_is_held_for_three_seconds_is_not_dead() -> 
     asyncio.run(main())
 
 
-def test_a_loop_that_is_stuck_for_longer_than_it_may_is_given_up_and_comes_back() -> None:
+def test_stuck_loop_is_declared_dead_and_then_rejoins() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two", stuck_after=2) as process:
             await joined(one, others=("two",))
@@ -530,10 +527,10 @@ def test_a_loop_that_is_stuck_for_longer_than_it_may_is_given_up_and_comes_back(
     asyncio.run(main())
 
 
-# --- what is asked and told ---------------------------------------------------------------------------------------
+# --- queries and events -----------------------------------------------------------------------------------------------
 
 
-def test_members_and_owner_can_be_asked_for_from_any_thread() -> None:
+def test_members_and_owner_are_readable_from_another_thread() -> None:
     node = zhero.Node([add], name="one", **QUICK)
     with pytest.raises(zhero.NotRunning):
         node.members()
@@ -549,7 +546,9 @@ def test_members_and_owner_can_be_asked_for_from_any_thread() -> None:
         node.members()
 
 
-def test_events_tell_of_jobs_and_end_with_the_node_and_a_slow_reader_is_told_what_it_missed() -> None:
+def test_event_stream_reports_jobs_and_counts_dropped_events() -> None:
+    """The stream ends when the node stops, and a slow reader learns how many events it has missed."""
+
     async def main() -> None:
         async with zhero.Node([add], name="one", **QUICK) as one:
             events, slow = one.events(), one.events(buffer=2)
@@ -585,10 +584,10 @@ def test_events_reach_a_reader_on_another_loop() -> None:
         node.stop()
 
 
-# --- nothing is left ----------------------------------------------------------------------------------------------
+# --- leaks ------------------------------------------------------------------------------------------------------------
 
 
-def test_thirty_lives_among_others_leave_no_descriptor_and_no_row() -> None:
+def test_thirty_joins_and_leaves_leak_no_descriptors() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
             await joined(one, two)
@@ -604,8 +603,8 @@ def test_thirty_lives_among_others_leave_no_descriptor_and_no_row() -> None:
     asyncio.run(main())
 
 
-def test_fifty_kills_and_restarts_of_a_process_leave_nothing_behind_in_another() -> None:
-    """Every other time the next one starts before the death was noticed, and takes the place of the last one."""
+def test_fifty_peer_kills_leak_no_descriptors_or_threads() -> None:
+    """Every second restart happens before the death is detected, so the new process replaces the old member."""
 
     async def main() -> None:
         settings = {**QUICK, "name": "other", "bind": f"tcp://127.0.0.1:{two_free_ports()}"}
@@ -615,14 +614,14 @@ def test_fifty_kills_and_restarts_of_a_process_leave_nothing_behind_in_another()
         ):
 
             async def begun() -> int:
-                pid = await begin()  # its slots are known from its first beat
+                pid = await begin()  # its slots are known after its first heartbeat
                 await until(lambda: [it.pid for it in one.members() if it.slots and not it.is_me] == [pid])
                 return pid
 
             before = Counter[str]()
             for number in range(50):
                 pid = await begun()
-                if 4 <= number < 10:  # now and then one of the connections is not up yet
+                if 4 <= number < 10:  # sample several times, because a connection may not be up yet
                     before |= what_is_held()
                 if number % 2:
                     os.kill(pid, signal.SIGKILL)
@@ -635,7 +634,7 @@ def test_fifty_kills_and_restarts_of_a_process_leave_nothing_behind_in_another()
 
 @contextlib.asynccontextmanager
 async def nursery(settings: dict[str, Any]) -> AsyncIterator[Callable[[], Awaitable[int]]]:
-    """What starts a node again, and returns its process id."""
+    """Provide a function that restarts a node in a child process and returns its process id."""
     process = subprocess.Popen(
         [sys.executable, "-c", NURSERY, json.dumps(settings)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -658,10 +657,10 @@ async def nursery(settings: dict[str, Any]) -> AsyncIterator[Callable[[], Awaita
 
 
 def what_is_held() -> Counter[str]:
-    """Descriptors and threads of this process, those of libraries too, by their kinds."""
+    """Count the descriptors, sockets and threads of this process, including those of libraries."""
     held = Counter({"threads": len(os.listdir("/proc/self/task")), "descriptors": 0, "sockets": 0})
     for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # the one that lists them
+        with contextlib.suppress(FileNotFoundError):  # the descriptor used for the listing
             held["descriptors"] += 1
             held["sockets"] += os.readlink(f"/proc/self/fd/{name}").startswith("socket:")
     return held

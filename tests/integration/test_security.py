@@ -1,4 +1,4 @@
-"""Strangers at the ports of a live cluster: nobody gets in, nothing breaks, and each attempt is counted and named."""
+"""Unauthenticated peers cannot enter or break a live cluster, and each attempt is counted with its reason."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PATIENCE_S = 20.0
 HALF_OPEN_COUNT = 300
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01"
 SAID = b"", GREETING, GREETING + b"CURVE".ljust(52, b"\0"), b"GET / HTTP/1.1\r\n\r\n" * 9
-"""Nothing, a greeting that stops, one that says CURVE and no more, and another protocol."""
+"""No data, an incomplete greeting, a greeting that announces CURVE and stops, and another protocol."""
 
 
 @zhero.task
@@ -61,7 +61,7 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 async def counted(it: zhero.Node, why: str, count: int = 1) -> None:
-    """Until `stats` says so; `why`: how the reasons begin."""
+    """Wait until `stats` shows at least `count` drops whose reason starts with the given text."""
     async with asyncio.timeout(PATIENCE_S):
         while sum(n for name, n in (await it.stats()).dropped.items() if name.startswith(why)) < count:
             await asyncio.sleep(0.05)
@@ -76,7 +76,7 @@ def place_of(it: zhero.Node) -> tuple[str, int]:
 
 
 def free_pair() -> int:
-    """A port that is free, as is the one above it, where beats are."""
+    """Return a free port whose successor, which heartbeats use, is free too."""
     while True:
         with socket.create_server(("127.0.0.1", 0)) as lower:
             port: int = lower.getsockname()[1]
@@ -100,7 +100,7 @@ def curve(ring: Keyring) -> Callable[[zmq.Socket[bytes]], None]:
 
 
 def wrong_client(right: str) -> Callable[[zmq.Socket[bytes]], None]:
-    """It knows whom it speaks to, as one that has listened may, and has no key that is let in."""
+    """Return a function that gives a socket the right server key, but a client key that is not allowed."""
 
     def protect(made: zmq.Socket[bytes]) -> None:
         public, secret = zmq.curve_keypair()
@@ -125,7 +125,7 @@ def plain_mechanism(made: zmq.Socket[bytes]) -> None:
         ("wrong client key", "denied: wrong secret"),
     ],
 )
-def test_a_stranger_is_answered_nothing_hears_nothing_and_is_counted(
+def test_unauthenticated_peer_receives_nothing_and_is_counted(
     how: str, why: str, own_runtime_dir: Path, stranger: zmq.Context[zmq.Socket[bytes]]
 ) -> None:
     async def work() -> None:
@@ -148,7 +148,7 @@ def test_a_stranger_is_answered_nothing_hears_nothing_and_is_counted(
                 job = Enqueue("double", [(JobId(1), codec.encode({"number": 1}, "params"))])
                 for said in (Hello(), Request(1, job), Request(2, Leave(0))):
                     dealer.send(wire.encode(Frame(me, None, [said]), wire.cluster_tag(CLUSTER)))
-                # Which of the two sides finds the other out first is open, and so what the second one is called.
+                # The reason depends on which side notices the mismatch first.
                 await counted(one, "denied: ", 2)
                 if "secret" in why:
                     await counted(one, why)
@@ -162,17 +162,17 @@ def test_a_stranger_is_answered_nothing_hears_nothing_and_is_counted(
 
 
 @pytest.mark.parametrize("mechanism", [b"NULL", b"PLAIN"])
-def test_who_greets_without_encryption_is_named_so(mechanism: bytes) -> None:
+def test_unencrypted_greeting_is_counted_as_not_encrypted(mechanism: bytes) -> None:
     async def work() -> None:
         async with node() as one:
-            with socket.create_connection(place_of(one)) as stranger:  # libzmq's own would hang up first, maybe
+            with socket.create_connection(place_of(one)) as stranger:  # a libzmq socket might disconnect first
                 stranger.sendall(GREETING[:-1] + b"\0" + mechanism.ljust(20, b"\0") + bytes(32))
                 await counted(one, "denied: not encrypted")
 
     go(work())
 
 
-def test_where_nobody_answers_at_the_door_nobody_gets_in(stranger: zmq.Context[zmq.Socket[bytes]]) -> None:
+def test_no_peer_is_admitted_without_a_running_gate(stranger: zmq.Context[zmq.Socket[bytes]]) -> None:
     ring = Keyring((keys_of(generate(), CLUSTER),))
     context = new_context()
     with stranger.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as inbox:
@@ -190,8 +190,8 @@ def test_where_nobody_answers_at_the_door_nobody_gets_in(stranger: zmq.Context[z
     context.destroy(0)
 
 
-def test_an_application_that_answers_at_a_door_of_its_own_lets_nobody_into_the_node() -> None:
-    """ZAP has one address in each context; the node's is another one than the application's."""
+def test_application_zap_handler_does_not_admit_peers_to_node() -> None:
+    """Each ZeroMQ context has one ZAP handler, and the node does not use the application's context."""
 
     async def work() -> None:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context.instance()
@@ -211,7 +211,7 @@ def test_an_application_that_answers_at_a_door_of_its_own_lets_nobody_into_the_n
     go(work())
 
 
-def test_a_client_with_another_secret_is_told_so_at_once() -> None:
+def test_client_with_wrong_secret_fails_fast() -> None:
     async def work() -> None:
         async with node(secret=generate()) as one:
             for given in ({"secret": generate()}, {"insecure": True}, {}):
@@ -224,14 +224,14 @@ def test_a_client_with_another_secret_is_told_so_at_once() -> None:
     go(work())
 
 
-def test_nodes_with_one_secret_meet_and_one_with_another_stays_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_nodes_with_the_same_secret_join(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         secret = generate()
         async with node(name="one", secret=secret) as one, node(name="two", secret=secret) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             async with node(name="three", secret=generate(), join=[endpoint_of(one)], solo_after=0.5) as three:
                 await counted(one, "denied: wrong secret")
-                await until(lambda: "another secret" in caplog.text)
+                await until(lambda: "different secret" in caplog.text)
                 assert len(three.members()) == 1
             assert len(one.members()) == 2
             for number in range(100):
@@ -240,7 +240,7 @@ def test_nodes_with_one_secret_meet_and_one_with_another_stays_out(caplog: pytes
     go(work())
 
 
-def test_a_blocked_loop_fails_no_handshake() -> None:
+def test_handshake_succeeds_while_event_loop_is_blocked() -> None:
     async def work() -> None:
         secret = generate()
         async with node(name="one", secret=secret) as one:
@@ -261,14 +261,14 @@ def test_a_blocked_loop_fails_no_handshake() -> None:
 
             thread = threading.Thread(target=shake_hands)
             thread.start()
-            assert greeted.wait(PATIENCE_S)  # the loop does not turn meanwhile
+            assert greeted.wait(PATIENCE_S)  # this blocks the event loop
             thread.join()
 
     go(work())
 
 
-def test_what_was_recorded_opens_nothing(own_runtime_dir: Path) -> None:
-    """A proxy writes down all that a client says to a node; said again, to the same and to the next run of it."""
+def test_replayed_client_traffic_is_denied(own_runtime_dir: Path) -> None:
+    """A proxy records a client's traffic, which is then replayed to the same node and to its next process."""
 
     async def work() -> None:
         said: list[bytes] = []
@@ -317,7 +317,7 @@ def test_what_was_recorded_opens_nothing(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_half_open_connections_and_garbage_are_given_up_and_members_are_unaffected() -> None:
+def test_half_open_connections_time_out_without_affecting_members() -> None:
     async def work() -> None:
         async with node(name="one") as one, node(name="two") as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
@@ -325,7 +325,7 @@ def test_half_open_connections_and_garbage_are_given_up_and_members_are_unaffect
             strangers = [socket.create_connection(place_of(one)) for _ in range(HALF_OPEN_COUNT)]
             try:
                 for place, it in enumerate(strangers):
-                    # Nothing, a greeting that stops, one that says CURVE and no more, and other protocols.
+                    # No data, an incomplete greeting, a greeting that announces CURVE and stops, and another protocol.
                     it.sendall(
                         (b"", GREETING, GREETING + b"CURVE".ljust(52, b"\0"), b"GET / HTTP/1.1\r\n\r\n" * 9)[place % 4]
                     )
@@ -342,8 +342,8 @@ def test_half_open_connections_and_garbage_are_given_up_and_members_are_unaffect
     go(work())
 
 
-def test_a_member_gone_mad_breaks_nothing(own_runtime_dir: Path) -> None:
-    """It holds the secret, and says what makes no sense: many parts, too large a frame, random and cut frames."""
+def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) -> None:
+    """The peer has the secret, and sends extra parts, an oversized frame, and random or truncated frames."""
 
     async def work() -> None:
         async with node(name="one") as one:
@@ -378,8 +378,8 @@ def test_a_member_gone_mad_breaks_nothing(own_runtime_dir: Path) -> None:
     go(work())
 
 
-def test_the_secret_is_changed_on_live_nodes_under_load_and_nothing_is_lost_or_repeated() -> None:
-    """The documented way: first all accept the new one too, then all listen with it, then nobody knows the old one."""
+def test_secret_rotation_under_load_loses_and_repeats_nothing() -> None:
+    """The documented procedure: accept the new secret too, then listen with it, then remove the old one."""
 
     async def work() -> None:
         old, new = generate(), generate()

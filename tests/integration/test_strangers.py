@@ -1,4 +1,4 @@
-"""What strangers do to a port to use it up: very many connections, slow ones, endless and oversize messages."""
+"""Resource exhaustion at a node's ports: floods of connections, slow peers, and endless or oversized messages."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ CLUSTER = "strangers-test"
 PATIENCE_S = 30.0
 KNOCKS_COUNT = 5_000
 CALM_COUNT = 200
-"""Descriptors of two nodes and a test, generously."""
+"""A generous upper bound on the descriptors of two idle nodes and the test."""
 GROWTH_MAX_BYTES = 128 * 1024 * 1024
 SENT_MAX_BYTES = 64 * 1024 * 1024
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
 POURED_BYTES = 160 * 1024 * 1024
 POUR_S = 100.0
-"""To send that byte by byte takes a core for a while, and others may have it too."""
+"""Time limit for sending `FLOOD_BYTES` in one-byte parts, which is slow on a busy machine."""
 POUR = """
 import sys, zmq
 
@@ -51,7 +51,7 @@ for _ in range(count - 1):
 made.send(part)
 sys.stdin.read()
 """
-"""One message of so many parts, by somebody who holds the secret."""
+"""A program that has the secret and sends one message with a given number of parts."""
 SUBSCRIBE = (
     POUR.split("part = ")[0].replace("DEALER", "XSUB")
     + """
@@ -85,7 +85,7 @@ for number in range(count):
             other.send(what)
         except OSError:
             pass
-print("knocked", flush=True)
+print("connected", flush=True)
 sys.stdin.read()
 """
 
@@ -120,7 +120,7 @@ def resident_bytes() -> int:
 
 @contextlib.contextmanager
 def running(program: str, *arguments: str) -> Generator[None]:
-    """While another process runs it."""
+    """Run a program in a child process for the duration of the block."""
     with subprocess.Popen([sys.executable, "-c", program, *arguments], stdin=subprocess.PIPE) as it:
         try:
             yield
@@ -129,7 +129,7 @@ def running(program: str, *arguments: str) -> Generator[None]:
 
 
 async def places(it: zhero.Node) -> list[tuple[str, int]]:
-    """Where it listens and publishes."""
+    """Return the addresses of the node's inbox and heartbeat socket."""
     answer = await it.ask(AskStatus())
     assert isinstance(answer, ClusterStatus)
     member = next(found.member for found in answer.members if found.member.name == "one")
@@ -137,8 +137,8 @@ async def places(it: zhero.Node) -> list[tuple[str, int]]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="descriptors are counted, and listeners paused, on Linux")
-@pytest.mark.parametrize("which", [0, 1], ids=["inbox", "beats"])
-def test_five_thousand_half_open_connections_take_few_descriptors_and_members_notice_nothing(which: int) -> None:
+@pytest.mark.parametrize("which", [0, 1], ids=["inbox", "heartbeats"])
+def test_connection_flood_uses_few_descriptors_and_spares_members(which: int) -> None:
     async def work() -> None:
         async with node("one") as one, node("two", workers=0) as two:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
@@ -156,7 +156,7 @@ def test_five_thousand_half_open_connections_take_few_descriptors_and_members_no
                             await runs(two)
                             most = max(most, len(os.listdir("/proc/self/fd")))
                             grown = max(grown, resident_bytes() - before)
-                    assert await knocked == "knocked\n"
+                    assert await knocked == "connected\n"
                     assert most < allowed + BACKLOG + CALM_COUNT
                     assert grown < GROWTH_MAX_BYTES
                     assert [it.standing for it in (*one.members(), *two.members())] == ["alive"] * 4
@@ -170,12 +170,11 @@ def test_five_thousand_half_open_connections_take_few_descriptors_and_members_no
 
 
 @pytest.mark.parametrize("how", ["endless multipart", "endless handshake", "oversize", "slow"])
-def test_who_does_not_end_what_it_says_is_cut_off(how: str) -> None:
-    """Behind a greeting as it has to be: parts that more follow, commands without end, a frame of an exabyte, a byte
-    now and then."""
+def test_unfinished_message_closes_connection(how: str) -> None:
+    """After a valid greeting, the peer sends endless parts or commands, a huge frame, or one byte at a time."""
 
     def insist(place: tuple[str, int]) -> int:
-        """Say it until nobody listens; returns how many bytes that took."""
+        """Keep sending until the node closes the connection, and return the number of bytes sent."""
         part = bytes(200)
         more = {
             "endless multipart": b"\x01" + bytes([len(part)]) + part,
@@ -198,7 +197,7 @@ def test_who_does_not_end_what_it_says_is_cut_off(how: str) -> None:
                     continue
                 except OSError:
                     return sent
-        raise AssertionError("it is listened to for ever")
+        raise AssertionError("the node never closed the connection")
 
     async def work() -> None:
         async with node("one") as one, node("two", workers=0) as two:
@@ -220,10 +219,10 @@ def test_who_does_not_end_what_it_says_is_cut_off(how: str) -> None:
     go(work())
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much a connection has brought")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
 @pytest.mark.parametrize("size", [1, 300, 100_000])
-def test_a_members_message_of_endless_parts_is_cut_off_and_fills_no_memory(size: int) -> None:
-    """It has a sealed envelope around each part, so that one of a byte comes as 36."""
+def test_endless_authenticated_message_is_cut_off_with_bounded_memory(size: int) -> None:
+    """Encryption wraps each part, so a part of one byte takes 36 bytes on the wire."""
 
     async def work() -> None:
         secret = generate()
@@ -246,8 +245,8 @@ def test_a_members_message_of_endless_parts_is_cut_off_and_fills_no_memory(size:
     go(work())
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much a connection has brought")
-def test_a_subscriber_that_subscribes_to_ever_more_is_cut_off() -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
+def test_subscriber_with_endless_subscriptions_is_disconnected() -> None:
     async def work() -> None:
         secret = generate()
         async with node("one", secret=secret) as one, node("two", workers=0, secret=secret) as two:

@@ -1,7 +1,8 @@
-"""Nodes in processes of their own, driven and watched by a program that is no member.
+"""A cluster of nodes in separate processes, controlled and observed by a test that is not a member.
 
-Each ends when the pipe to its stdin closes, so also when whoever drives it is killed; what they tell is gathered in a
-`Told`, for the judge. The same cluster stands on one host or in a `Lab`, where its nodes can be cut from one another.
+Each node exits when its stdin closes, so it also exits if the test is killed. The nodes' reports are collected in
+`Observations` for the checker. The cluster runs either on the host's network or in a `Lab`, where it can be
+partitioned.
 """
 
 from __future__ import annotations
@@ -26,20 +27,20 @@ READY_S = 30.0
 END_S = 10.0
 LOOK_EVERY_S = 0.05
 LOOK_MAX_S = 0.1
-"""What is above that, from one look to the next, a busy machine has taken."""
+"""Longest expected time between two polls. Any excess is attributed to a busy machine."""
 LINE_MAX_BYTES = 1 << 20
 NUMBERS = 1_000_000
-"""Each node numbers what it asks for from a multiple of this on."""
+"""Each node numbers its enqueue calls from its own multiple of this value."""
 
 
 class Member:
-    """A node, from outside."""
+    """A handle for one node process."""
 
     def __init__(self, name: str, process: asyncio.subprocess.Process) -> None:
         self.name = name
         self.process = process
         self.ready = asyncio.Event()
-        self.ended = False  # it was told to end, or killed
+        self.ended = False  # it was asked to stop, or killed
         self.listening: list[asyncio.Task[None]] = []
         self.looks: asyncio.Future[dict[str, Any]] | None = None
 
@@ -48,22 +49,22 @@ class Member:
         self.process.stdin.write(json.dumps(values).encode() + b"\n")
 
     async def look(self) -> dict[str, Any]:
-        """How things look from there."""
+        """Request and return the node's view of the cluster."""
         if self.looks is None or self.looks.done():
             self.looks = asyncio.get_running_loop().create_future()
-            self.say("look")
+            self.say("status")
         return await asyncio.wait_for(asyncio.shield(self.looks), READY_S)
 
 
 class Cluster:
-    """The processes, by name. Use it as a context manager: all are gone in the end, whatever happens.
+    """The node processes, by name. Use it as a context manager, which ends all of them on exit.
+
+    If the block raises, the nodes' reports and output are saved in the folder.
 
     Args:
-        folder: where the record and the runtime directory are.
-        lab: the network in which they are; None: this host's own.
-        settings: of each node, besides its name and addresses.
-
-    Whatever goes wrong inside, what they told is in the folder then.
+        folder: The location of the run log and the runtime directory.
+        lab: The network for the nodes, or None for the host's network.
+        settings: Settings for every node, in addition to its name and addresses.
     """
 
     def __init__(self, folder: Path, lab: Lab | None = None, **settings: Any) -> None:
@@ -101,8 +102,8 @@ class Cluster:
             for member in members:
                 await self._end(member)
             if error is not None:
-                (self._folder / "told").write_text(pformat(self.told, width=200))
-                (self._folder / "said").write_text("\n".join(self.said))
+                (self._folder / "observations").write_text(pformat(self.told, width=200))
+                (self._folder / "output").write_text("\n".join(self.said))
 
     async def _end(self, member: Member) -> None:
         if member.process.returncode is None:
@@ -113,7 +114,7 @@ class Cluster:
     # --- starting and killing -------------------------------------------------------------------------------------
 
     async def start(self, *names: str) -> None:
-        """Start some at once, and wait until they have begun."""
+        """Start nodes concurrently, and wait until they are ready."""
         await asyncio.gather(*(self._start(name) for name in names))
 
     async def _start(self, name: str) -> None:
@@ -143,13 +144,13 @@ class Cluster:
             raise ChildProcessError(self.troubles[0])
 
     async def kill(self, name: str) -> None:
-        """SIGKILL, and nothing else."""
+        """Kill a node with SIGKILL."""
         member = self.members.pop(name)
         member.ended = True
         self.told.kills[name] = time.monotonic()
         await self._end(member)
 
-    # --- what they tell -------------------------------------------------------------------------------------------
+    # --- reports from the nodes ---------------------------------------------------------------------------------------
 
     async def _listen(self, member: Member) -> None:
         assert member.process.stdout is not None
@@ -162,7 +163,7 @@ class Cluster:
             self._hear(member, what, told)
         code = await member.process.wait()
         if not member.ended:
-            self.troubles.append(f"{member.name} ended by itself, with exit code {code}: {self.said[-3:]}")
+            self.troubles.append(f"{member.name} exited unexpectedly with exit code {code}: {self.said[-3:]}")
         member.ready.set()
         if member.looks is not None and not member.looks.done():
             member.looks.cancel()
@@ -176,56 +177,53 @@ class Cluster:
             self.told.calls.append(told[0])
         elif what == "copies":
             self.told.copies[member.name].append((told[0], told[1], told[2]))
-        elif what == "looks" and member.looks is not None:
+        elif what == "status" and member.looks is not None:
             member.looks.set_result(told[0])
         else:
             self.said.append(f"{member.name}: {' '.join(map(str, told))}")
 
-    # --- asking ---------------------------------------------------------------------------------------------------
+    # --- commands and waiting -----------------------------------------------------------------------------------------
 
     def load(self, per_second: float) -> None:
-        """Each of them enqueues so much from now on."""
+        """Set the rate at which each node enqueues jobs."""
         for member in self.members.values():
             member.say("load", per_second)
 
     def runs(self) -> list[Run]:
-        """What handlers have written down so far."""
+        """Return the runs that the tasks have recorded so far."""
         return read(self._record)
 
     async def looks(self) -> dict[str, dict[str, Any]]:
-        """How things look from each of them, by name."""
+        """Return each node's view of the cluster, by name."""
         members = list(self.members.values())
         found = await asyncio.gather(*(member.look() for member in members))
         return {member.name: it for member, it in zip(members, found, strict=True)}
 
     async def one(self, within_s: float, *, is_patient: bool = False) -> float:
-        """Wait until all see the same members and the same owner, who alone believes to be that.
+        """Wait until all nodes agree on the members and on one owner, and return the seconds that this took.
 
         Args:
-            is_patient: what a busy machine takes does not count.
-
-        Returns:
-            After how many seconds.
+            is_patient: Whether to leave out delays that a busy machine causes.
 
         Raises:
-            AssertionError: not within that time; says how things look then.
+            AssertionError: The time limit passed. The message shows each node's view.
         """
-        return await self._until(self._is_one, within_s, "the cluster is not one", is_patient=is_patient)
+        return await self._until(self._is_one, within_s, "the cluster has not converged", is_patient=is_patient)
 
     async def whole(self, within_s: float) -> float:
-        """Wait until, besides, no job lacks copies. Returns and raises: see `one`."""
+        """Wait as `wait_converged` does, and also until no job is under-replicated."""
         return await self._until(
             lambda looks: self._is_one(looks) and not any(it["degraded"] for it in looks.values()),
             within_s,
-            "copies are missing, or the cluster is not one",
+            "jobs are under-replicated, or the cluster has not converged",
         )
 
     async def answered(self, within_s: float, *, is_patient: bool = False) -> float:
-        """Wait until no enqueue is without an answer. Returns and raises: see `one`."""
+        """Wait until every enqueue call has been answered. See `wait_converged` for the result and errors."""
         return await self._until(
             lambda looks: not any(it["waits"] for it in looks.values()),
             within_s,
-            "enqueues have no answer",
+            "enqueue calls are still unanswered",
             is_patient=is_patient,
         )
 
@@ -263,7 +261,7 @@ class Cluster:
 
 
 OPEN: dict[str, Any] = {"insecure": True}
-"""What allows a node to be reached by others than this host."""
+"""Settings that allow other hosts to reach a node."""
 
 
 def _path() -> list[str]:

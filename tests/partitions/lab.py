@@ -1,15 +1,15 @@
-"""A network of its own for a few nodes: one namespace per node, joined by veth pairs at a bridge, cut by nftables.
+"""A private network for a few nodes: one namespace per node, connected through a bridge and partitioned by nftables.
 
     zhero-PID-n1 [eth0 10.77.0.1]--.
     zhero-PID-n2 [eth0 10.77.0.2]--+-- bridge in zhero-PID-hub
     ...                            '
 
-All of it, the bridge too, is inside namespaces whose names carry the process id of who made them: nothing is seen
-outside of them, several runs do not meet, and to delete the namespaces is to delete everything. That is done in the
-end, also after a failure or Ctrl-C; what a killed run has left is deleted by the next one.
+Everything, including the bridge, is inside namespaces whose names contain the creator's process id. So nothing is
+visible outside, concurrent runs do not interfere, and deleting the namespaces cleans up completely. They are deleted on
+exit, also after a failure or Ctrl-C. The next run deletes those of a run that was killed.
 
-A cut is one direction of one pair: the receiver's namespace drops what comes from that address, silently, as a network
-does that has lost its way. Connections stay open and their ends know nothing of it. `cuts` remembers when what was cut.
+A *route* is one direction between two nodes. When a route is cut, the receiver's namespace silently drops packets from
+the sender's address. Connections stay open, and neither end is notified. `Lab.cuts` records all cuts with their times.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from typing import Self
 
 PREFIX = "zhero-"
 COMMAND_S = 20.0
-"""No command of these takes longer."""
+"""Timeout for each `ip` or `nft` command."""
 
 Way = tuple[str, str]
-"""From whom to whom."""
+"""A sender and a receiver, by node name."""
 
 RULES = """
 table ip zhero {
@@ -44,7 +44,7 @@ table ip zhero {
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Ways that were cut. `until_s`: when they were mended; instants of `time.monotonic`."""
+    """A set of routes that were cut from `since_s` to `until_s`, as times of `time.monotonic`."""
 
     ways: frozenset[Way]
     since_s: float
@@ -52,12 +52,12 @@ class Cut:
 
 
 def tool(name: str) -> str | None:
-    """Where a command is: those of administrators are not on everybody's path."""
+    """Return the path of a command. Also search the sbin folders, which are not on every user's PATH."""
     return shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin")
 
 
 def why_not() -> str:
-    """Why this machine can't have such a network; empty: it can."""
+    """Return why this machine cannot create a lab, or "" if it can."""
     if os.name != "posix" or not Path("/proc/self/ns/net").exists():
         return "there are no network namespaces on this system"
     if os.geteuid():
@@ -80,11 +80,11 @@ def _complaint(error: Exception) -> str:
 
 
 class Lab:
-    """The network. Use it as a context manager.
+    """The private network. Use it as a context manager.
 
     Args:
-        names: of the nodes.
-        label: tells several networks of one process apart.
+        names: The names of the nodes.
+        label: Distinguishes several networks of one process.
     """
 
     def __init__(self, names: Sequence[str], label: str = "") -> None:
@@ -109,7 +109,7 @@ class Lab:
     ) -> None:
         self._remove()
 
-    # --- making and removing --------------------------------------------------------------------------------------
+    # --- creating and removing ----------------------------------------------------------------------------------------
 
     def _build(self) -> None:
         hub = self._space("hub")
@@ -136,15 +136,15 @@ class Lab:
     # --- use ------------------------------------------------------------------------------------------------------
 
     def address(self, name: str) -> str:
-        """Where that node is."""
+        """Return the node's IP address."""
         return self._address[name]
 
     def inside(self, name: str) -> list[str]:
-        """What stands before a command that is to run in that node's place."""
+        """Return the command prefix that runs a program in the node's namespace."""
         return [tool("ip") or "ip", "netns", "exec", self._space(name)]
 
     def cut(self, ways: Iterable[Way]) -> None:
-        """From now on these ways are cut, and no others."""
+        """Cut exactly these routes, and restore all others."""
         wanted = frozenset(ways)
         for name in self.names:
             now, then = ({source for source, target in it if target == name} for it in (self._now, wanted))
@@ -158,18 +158,18 @@ class Lab:
         self._now, self._since_s = wanted, now_s
 
     def heal(self) -> None:
-        """From now on no way is cut."""
+        """Restore all routes."""
         self.cut(())
 
 
 def run(*command: str, given: str = "") -> None:
-    """Run a command; what it complains of is in the error."""
+    """Run a command, and raise an error that includes its output if it fails."""
     whole = [tool(command[0]) or command[0], *command[1:]]
     subprocess.run(whole, check=True, capture_output=True, text=True, input=given, timeout=COMMAND_S)
 
 
 def remove(space: str) -> None:
-    """Delete a namespace, if there is one of that name; what it holds goes with it."""
+    """Delete a namespace and its contents, if it exists."""
     if Path("/run/netns", space).exists():
         subprocess.run([tool("ip") or "ip", "netns", "delete", space], capture_output=True, timeout=COMMAND_S)
 

@@ -1,18 +1,18 @@
-"""A node under test, in a process of its own: it works, enqueues as it is told, and tells what it was told.
+"""A node under test: it runs jobs, enqueues jobs on command, and reports the answers that it gets.
 
     python member.py SETTINGS RECORD
 
-Every run of a handler leaves lines in the file RECORD, which all nodes append to: what is not there has not happened.
-What callers were told goes to stdout. Both are judged by `oracle.py`. It ends when its stdin does.
+Every run of a task appends lines to the shared file RECORD, which is the only evidence that a job ran. The answers to
+enqueue calls go to stdout. `oracle.py` checks both. The process exits when its stdin closes.
 
-    stdin     ["load", per second]    enqueue so much from now on; 0: nothing
-              ["look"]                say how things look from here
-    stdout    ["ready"]               it has begun
-              ["asked", number]       an enqueue begins
-              ["call", {...}]         one enqueue: what was asked, when, and what came of it
-              ["copies", at, stream, [name, ...]]    who follows one of this node's streams now
-              ["looks", {...}]
-              ["said", line]          of its log, from WARNING upward
+    stdin     ["load", per second]    set the enqueue rate; 0 stops enqueueing
+              ["status"]              request this node's view of the cluster
+    stdout    ["ready"]               the node has started
+              ["asked", number]       an enqueue call has started
+              ["call", {...}]         an enqueue call has ended: its arguments, times and outcome
+              ["copies", time, shard, [name, ...]]    the current backups of one of this node's shards
+              ["status", {...}]       this node's view of the cluster
+              ["log", line]           a log line of level WARNING or higher
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import Any
 import zhero
 
 LOOK_EVERY_S = 0.02
-"""How often a node looks who follows its streams."""
+"""Interval at which the node checks the backups of its shards."""
 LINE_MAX_BYTES = 1 << 16
 
 _record = -1
@@ -39,12 +39,12 @@ _name = ""
 def tell(*values: object) -> None:
     try:
         print(json.dumps(values), flush=True)
-    except OSError:  # whoever listened is gone: the end of stdin comes too
+    except OSError:  # the test is gone, and stdin will close too
         pass
 
 
 def note(what: str, **more: object) -> None:
-    """A line in the record, written whole or not at all."""
+    """Append one line to the record, in a single write."""
     here = zhero.current()
     line = {"what": what, "at_s": time.monotonic(), "node": _name, "task": here.task, "job": here.job_id}
     line |= {"token": here.token, "number": here.number, **more}
@@ -72,7 +72,7 @@ async def tidy(number: int) -> None:
 
 
 class Caller:
-    """Enqueues at a steady pace, of every kind, and tells what came of it."""
+    """Enqueues jobs of every kind at a steady rate, and reports the outcome of each call."""
 
     def __init__(self, node: zhero.Node, first: int) -> None:
         self._node = node
@@ -91,7 +91,7 @@ class Caller:
 
     @property
     def waits(self) -> int:
-        """Calls that have no answer yet."""
+        """The number of calls that have no answer yet."""
         return len(self._calls)
 
     async def run(self) -> None:
@@ -109,7 +109,7 @@ class Caller:
         delay_s = rng.uniform(0.3, 4.0) if kind == "later" else 0.0
         ms = rng.randint(1_500, 4_000) if kind == "long" else rng.randint(0, 200)
         told: dict[str, Any] = {"n": number, "kind": kind, "node": _name, "asked_s": time.monotonic()}
-        told |= {"delay_s": delay_s, "homes": self._placement(kind)}
+        told |= {"delay_s": delay_s, "primaries": self._placement(kind)}
         tell("asked", number)
         try:
             if kind == "all":
@@ -117,16 +117,16 @@ class Caller:
             else:
                 bound = work.on(self._node)
                 job = await (bound.options(run_in=delay_s) if delay_s else bound).enqueue(number, ms)
-            told |= {"came": "accepted", "job": job.id}
+            told |= {"outcome": "accepted", "job": job.id}
         except zhero.NotAccepted as error:
-            told |= {"came": "unsure", "job": error.job_id}
+            told |= {"outcome": "unsure", "job": error.job_id}
         except zhero.ZheroError as error:
-            told |= {"came": "refused", "why": f"{type(error).__name__}: {error}"}
-        told |= {"told_s": time.monotonic(), "homes": sorted({*told["homes"], *self._placement(kind)})}
+            told |= {"outcome": "refused", "why": f"{type(error).__name__}: {error}"}
+        told |= {"replied_s": time.monotonic(), "primaries": sorted({*told["primaries"], *self._placement(kind)})}
         tell("call", told)
 
     def _placement(self, kind: str) -> list[str]:
-        """Who is or becomes the home of a job of that kind that is enqueued here."""
+        """Return the nodes that may be the primary of a job of this kind that is enqueued here."""
         owner = self._node.owner
         if kind != "later":
             return [_name]
@@ -134,14 +134,14 @@ class Caller:
 
 
 def followers(node: zhero.Node) -> dict[str, list[str]]:
-    """Stream -> who has or gets copies of it. Nothing public says so: it is nobody's business but a judge's."""
+    """Return the backups of each local shard. This reads private state, because no public API exposes it."""
     engine = node._driver._engine  # type: ignore[union-attr]
     names = engine._roster.name_of
     return {log.name: sorted(names(life) for life in log.followers) for log in engine._shards}
 
 
 async def watch(node: zhero.Node) -> None:
-    """Tell who follows, whenever that changes."""
+    """Report the backups of each shard whenever they change."""
     shown: dict[str, list[str]] = {}
     while True:
         now = followers(node)
@@ -153,7 +153,7 @@ async def watch(node: zhero.Node) -> None:
 
 
 def looks(node: zhero.Node, caller: Caller) -> dict[str, Any]:
-    """How things look from here. `alive`: who is, and is known to be able to run jobs."""
+    """Return this node's view of the cluster. `alive` lists the live members that are known to run jobs."""
     members = [it for it in node.members() if it.standing in ("alive", "suspect")]
     mine = next(it for it in members if it.is_me)
     return {
@@ -168,7 +168,7 @@ def looks(node: zhero.Node, caller: Caller) -> dict[str, Any]:
 class _Teller(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         for line in self.format(record).splitlines():
-            tell("said", line)
+            tell("log", line)
 
 
 async def main() -> None:
@@ -190,11 +190,11 @@ async def main() -> None:
             match json.loads(line):
                 case ["load", per_second]:
                     caller.pace(per_second)
-                case ["look"]:
-                    tell("looks", looks(node, caller))
+                case ["status"]:
+                    tell("status", looks(node, caller))
         for task in tasks:
             task.cancel()
-        await node.aclose(0)  # nobody waits for what is left
+        await node.aclose(0)  # the remaining jobs do not matter
 
 
 if __name__ == "__main__":

@@ -1,18 +1,18 @@
-"""Judges a run from outside: what callers were told against what handlers wrote.
+"""A black-box checker: it compares the answers that callers got with the runs that tasks recorded.
 
-What is held against it, by the numbers of the promises in `docs/internals/faults.md`:
+It checks these guarantees, numbered as in `docs/internals/faults.md`:
 
-    P1  what was accepted has run to its end, once the cluster is one again
-    P2  a job begins again only where something went wrong with it: its executor was killed in the middle, or a cut ran
-        between its home, the members that hold its copies and whoever ran it first
-    P3  nothing runs before its time; nothing runs that nobody asked for, or that was refused
-    P4  the rounds of a periodic task: none left out, none twice, one frequency apart, but for two sides of a cut. Both
-        have the same id for the same round; where one has no copy of the schedule it begins one anew, and then numbers
-        may be left out, but no time
-    P5  an "all" job runs on each member, once
+    P1  Every accepted job has run to completion once the cluster has converged.
+    P2  A job runs again only if its worker was killed during the run, or if a partition separated its primary, its
+        backups and its first worker.
+    P3  No job runs early, and no job runs that was refused or never enqueued.
+    P4  The occurrences of a periodic task are not skipped or repeated, and are one period apart, except across a
+        partition. Both sides use the same id for the same occurrence. A side without a replica of the schedule starts
+        a new one, which may skip numbers but not time.
+    P5  A broadcast runs once on each member.
 
-A cut ends when the cluster is one again: until then some still believe what the cut has shown them. All instants are
-those of `time.monotonic`, which the processes of one machine share.
+A partition counts as over only when the cluster has converged, because until then some nodes still act on it. All
+times come from `time.monotonic`, which the processes of one machine share.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from .lab import Cut
 
 FREQUENCY_S = 1.0
 ROUNDED_S = 0.01
-"""Clocks are read here and there, in whole milliseconds."""
+"""Tolerance for clocks that are read in different places and rounded to milliseconds."""
 TOLD_S = 1.0
-"""So long after its end a run may still be one that its home has not heard of."""
+"""Time after the end of a run during which its primary may not know the result yet."""
 SHOWN_COUNT = 5
-"""Of each kind of complaint, so many are shown whole."""
+"""Number of violations of each kind that are shown in full."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of a handler. `ended_s` is 0 where it never ended."""
+    """One run of a task. `ended_s` is 0 if the run never finished."""
 
     node: str
     task: str
@@ -52,16 +52,16 @@ class Run:
 
 @dataclass(slots=True)
 class Told:
-    """What is known of a run of the cluster from outside.
+    """The externally visible history of one test run.
 
     Attributes:
-        calls: each enqueue that got an answer, as `member.py` tells it.
-        asked: the numbers of all that were begun.
-        copies: node -> (instant, stream, who follows it from then on), in order.
-        cuts: ways that were cut, and when.
-        one: instants at which the cluster was seen to be one.
-        kills: node -> when it was killed.
-        names: of all nodes there were.
+        calls: Each enqueue call that got an answer, as `member.py` reports it.
+        started_calls: The numbers of all enqueue calls that were started.
+        backups: For each node, the changes of its backups in order, as (time, shard, backups).
+        cuts: The routes that were cut, with their times.
+        converged_at: The times at which the cluster was seen to have converged.
+        kills: The time at which each killed node was killed.
+        names: The names of all nodes that were started.
     """
 
     calls: list[dict[str, Any]] = field(default_factory=list[dict[str, Any]])
@@ -74,7 +74,7 @@ class Told:
 
 
 def read(record: Path) -> list[Run]:
-    """The runs that handlers have written down."""
+    """Read the runs that the tasks have recorded."""
     ended: dict[tuple[str, str, tuple[int, int]], float] = {}
     order: list[dict[str, Any]] = []
     if record.exists():
@@ -100,7 +100,7 @@ def read(record: Path) -> list[Run]:
 
 
 def judge(told: Told, runs: list[Run]) -> list[str]:
-    """What is wrong; empty: every promise was kept."""
+    """Return a description of each violated guarantee, or an empty list."""
     court = _Court(told, runs)
     found: list[str] = []
     for part in (court.lost(), court.strangers(), court.repeats(), court.rounds(), court.everywhere()):
@@ -112,11 +112,11 @@ def judge(told: Told, runs: list[Run]) -> list[str]:
 
 
 def judge_majority(told: Told, runs: list[Run], few: Iterable[str], fence_s: float) -> list[str]:
-    """What is wrong where only the larger side of one split may work.
+    """Return the violations of majority mode in a run with one partition.
 
     Args:
-        few: who was on the smaller side.
-        fence_s: so long after the cut these may still begin something.
+        minority: The nodes on the smaller side.
+        fence_s: Time after the cut during which the minority may still start jobs.
     """
     smaller, found = set(few), list[str]()
     (cut,) = told.cuts
@@ -124,41 +124,41 @@ def judge_majority(told: Told, runs: list[Run], few: Iterable[str], fence_s: flo
         if run.node in smaller and cut.since_s + fence_s < run.began_s < cut.until_s:
             found.append(f"{run.task} began at {run.node}, {run.began_s - cut.since_s:.3f} s after it was cut off")
     for call in told.calls:
-        inside = cut.since_s + fence_s < call["asked_s"] and call["told_s"] < cut.until_s
+        inside = cut.since_s + fence_s < call["asked_s"] and call["replied_s"] < cut.until_s
         if call["node"] in smaller and inside and "NoMajority" not in call.get("why", ""):
             found.append(f"not refused on the smaller side: {_text(call)}")
     rounds: dict[int, Run] = {}
     for run in sorted((it for it in runs if it.task == "ring"), key=lambda run: run.began_s):
         first = rounds.setdefault(run.round, run)
         was_cut_in = first.began_s <= cut.since_s <= (first.ended_s or cut.since_s) + TOLD_S
-        if first is not run and not was_cut_in:  # what runs goes on, and nobody can know how it ended
+        if first is not run and not was_cut_in:  # a run that the cut interrupted has an unknown result
             found.append(
-                f"P4: round {run.round} at {first.node}, and {run.began_s - first.began_s:.3f} s later at {run.node}"
+                f"P4: occurrence {run.round} at {first.node}, {run.began_s - first.began_s:.3f} s later at {run.node}"
             )
     return found
 
 
 def unfinished(told: Told, runs: list[Run]) -> int:
-    """How many of the accepted jobs have not run to an end yet."""
+    """Count the accepted jobs that have not run to completion yet."""
     ended = {run.number for run in runs if run.ended_s and run.task != "ring"}
-    return sum(1 for call in told.calls if call["came"] == "accepted" and call["n"] not in ended)
+    return sum(1 for call in told.calls if call["outcome"] == "accepted" and call["n"] not in ended)
 
 
 def summary(told: Told, runs: list[Run]) -> str:
-    """One line on what there was to judge."""
-    came = {it: sum(1 for call in told.calls if call["came"] == it) for it in ("accepted", "unsure", "refused")}
+    """Return a one-line summary of the calls and runs."""
+    came = {it: sum(1 for call in told.calls if call["outcome"] == it) for it in ("accepted", "unsure", "refused")}
     jobs = {run.job for run in runs if run.task == "work"}
     again = sum(1 for run in runs if run.task == "work") - len(jobs)
     rounds = [run.round for run in runs if run.task == "ring"]
     return (
         f"{came['accepted']} accepted, {came['unsure']} unsure, {came['refused']} refused; "
         f"{again} runs repeated; "
-        f"{len(set(rounds))} rounds, {len(rounds) - len(set(rounds))} of them on two sides"
+        f"{len(set(rounds))} scheduled runs, {len(rounds) - len(set(rounds))} of them on two sides"
     )
 
 
 class _Court:
-    """The evidence, sorted."""
+    """The checks of each guarantee, over an index of the calls and runs."""
 
     def __init__(self, told: Told, runs: list[Run]) -> None:
         self._told = told
@@ -175,10 +175,10 @@ class _Court:
     def _mended_s(self, cut: Cut) -> float:
         return min((at_s for at_s in self._told.one if at_s >= cut.until_s), default=float("inf"))
 
-    # --- what excuses ---------------------------------------------------------------------------------------------
+    # --- exemptions ---------------------------------------------------------------------------------------------------
 
     def _divided(self, names: Iterable[str], since_s: float, until_s: float) -> bool:
-        """Whether a cut ran between some of these, in that time."""
+        """Return whether a partition separated any two of the nodes during the interval."""
         some = set(names)
         return any(
             cut.since_s <= until_s and cut.until_s >= since_s and any(some.issuperset(way) for way in cut.ways)
@@ -186,20 +186,20 @@ class _Court:
         )
 
     def _was_torn(self, call: dict[str, Any], run: Run, until_s: float) -> bool:
-        """Whether a cut ran between the home of a job, those with its copies and who ran it, before it ran again.
+        """Return whether a partition separated a job's primary, backups and worker before the job ran again.
 
-        Who gets copies when the ways are whole again was on no side.
+        A node that became a backup only after the routes were restored does not count.
         """
         since_s = call["asked_s"]
         for cut, way in zip(self._cuts, self._told.cuts, strict=True):
             if cut.since_s <= until_s and cut.until_s >= since_s:
-                holders = self._holders(call["homes"], since_s, max(since_s, min(until_s, way.until_s)))
+                holders = self._holders(call["primaries"], since_s, max(since_s, min(until_s, way.until_s)))
                 if any({*holders, call["node"], run.node}.issuperset(it) for it in cut.ways):
                     return True
         return False
 
     def _was_killed_in(self, run: Run) -> bool:
-        """Whether its node was killed in the middle of it, as far as its home can know."""
+        """Return whether the run's node was killed before the primary could know the result."""
         killed_s = self._told.kills.get(run.node)
         return (
             killed_s is not None and run.began_s <= killed_s and (not run.ended_s or killed_s <= run.ended_s + TOLD_S)
@@ -209,7 +209,7 @@ class _Court:
         return any(since_s <= at_s <= until_s for at_s in self._told.kills.values())
 
     def _holders(self, homes: Iterable[str], since_s: float, until_s: float) -> set[str]:
-        """These homes, and all who had or got copies of their streams in that time."""
+        """Return the primaries, and all nodes that were their backups during the interval."""
         found = set(homes)
         for home in list(found):
             last: dict[str, list[str]] = {}
@@ -224,11 +224,11 @@ class _Court:
                 found.update(names)
         return found
 
-    # --- the promises ---------------------------------------------------------------------------------------------
+    # --- guarantees ---------------------------------------------------------------------------------------------------
 
     def lost(self) -> Iterator[str]:
         for call in self._told.calls:
-            if call["came"] == "accepted" and not any(run.ended_s for run in self._runs.get(call["n"], [])):
+            if call["outcome"] == "accepted" and not any(run.ended_s for run in self._runs.get(call["n"], [])):
                 began = [f"began at {run.node}" for run in self._runs.get(call["n"], [])]
                 yield f"P1: lost: {_text(call)} {' '.join(began) or 'never began'}"
 
@@ -236,8 +236,8 @@ class _Court:
         for number, runs in self._runs.items():
             call = self._calls.get(number)
             if number not in self._told.asked:
-                yield f"P3: nobody asked for {number}, which ran at {runs[0].node}"
-            elif call is not None and call["came"] == "refused":
+                yield f"P3: job {number} was never enqueued, but ran at {runs[0].node}"
+            elif call is not None and call["outcome"] == "refused":
                 yield f"P3: refused, and it ran at {runs[0].node}: {_text(call)}"
             elif call is not None and runs[0].began_s < call["asked_s"] + call["delay_s"] - ROUNDED_S:
                 early_ms = round((call["asked_s"] + call["delay_s"] - runs[0].began_s) * 1000)
@@ -248,44 +248,45 @@ class _Court:
             call = self._calls.get(number)
             if call is None or call["kind"] == "all":
                 continue
-            # By their tokens: what was lent over a cut and given up may be the last to begin.
+            # Sort by fencing token: an outdated assignment that crossed a partition may be the last to start.
             in_order = sorted(runs, key=lambda run: (run.token, run.began_s))
             for earlier, later in itertools.pairwise(in_order):
                 until_s = max(earlier.began_s, later.began_s)
                 if not (self._was_killed_in(earlier) or self._was_torn(call, earlier, until_s)):
                     yield (
                         f"P2: at {earlier.node} {earlier.token}, {later.began_s - earlier.began_s:+.3f} s at "
-                        f"{later.node} {later.token}, though home, copies and executor were on one side: {_text(call)}"
+                        f"{later.node} {later.token}, though primary, backups and worker were connected: {_text(call)}"
                     )
 
     def rounds(self) -> Iterator[str]:
         everybody = self._told.names
         for number, runs in self._rounds.items():
             if len({run.job for run in runs}) > 1:
-                yield f"P4: round {number} has two ids: {' '.join(f'{run.job} at {run.node}' for run in runs)}"
+                yield f"P4: occurrence {number} has two ids: {' '.join(f'{run.job} at {run.node}' for run in runs)}"
             for earlier, later in itertools.pairwise(runs):
                 since_s = earlier.began_s - FREQUENCY_S
                 if not (self._was_killed_in(earlier) or self._divided(everybody, since_s, later.began_s)):
                     later_s = later.began_s - earlier.began_s
-                    yield f"P4: round {number} at {earlier.node}, and {later_s:.3f} s later at {later.node}"
+                    yield f"P4: occurrence {number} at {earlier.node}, and {later_s:.3f} s later at {later.node}"
         numbers = sorted(self._rounds)
-        for before, after in itertools.pairwise(numbers):  # they begin anywhere: at wall time / frequency
+        for before, after in itertools.pairwise(numbers):  # numbering starts at wall time / period
             if after != before + 1 and not self._was_begun_anew(self._rounds[before][0], self._rounds[after][0]):
-                yield f"P4: left out between round {before} and round {after}"
+                yield f"P4: occurrences skipped between {before} and {after}"
         in_time = sorted((run for runs in self._rounds.values() for run in runs), key=lambda run: run.began_s)
         for earlier, later in itertools.pairwise(in_time):
             apart_s = later.began_s - (earlier.ended_s or earlier.began_s)
             since_s = earlier.began_s - FREQUENCY_S
             excused = self._killed_between(since_s, later.began_s) or self._divided(everybody, since_s, later.began_s)
             if apart_s < FREQUENCY_S - ROUNDED_S and not excused:
-                after = f"{apart_s:.3f} s after round {earlier.round} at {earlier.node}"
-                yield f"P4: round {later.round} at {later.node} only {after}"
+                after = f"{apart_s:.3f} s after occurrence {earlier.round} at {earlier.node}"
+                yield f"P4: occurrence {later.round} at {later.node} only {after}"
 
     def _was_begun_anew(self, before: Run, after: Run) -> bool:
-        """Whether a side of a cut that has no copy of the schedule may have begun one of its own between these.
+        """Return whether a side of a partition may have started a new schedule between these two runs.
 
-        Its numbers go on at wall time / frequency, and rounds are always a little further apart than that. The first of
-        them is due one frequency later, so the other side's last, which has waited for the healing, may come after it.
+        A new schedule takes its number from wall time / period. That is ahead of the old schedule, whose runs are
+        always slightly more than one period apart. Its first run is due one period later, so the other side's last run,
+        which waited for the partition to heal, may come after it.
         """
         first = self._rounds[min(self._rounds)][0]
         in_time_count = (after.began_s - first.began_s) / FREQUENCY_S + 1
@@ -296,10 +297,10 @@ class _Court:
     def everywhere(self) -> Iterator[str]:
         everybody = set(self._told.names)
         for call in self._told.calls:
-            if call["kind"] != "all" or call["came"] != "accepted":
+            if call["kind"] != "all" or call["outcome"] != "accepted":
                 continue
             runs = self._runs.get(call["n"], [])
-            last_s = max((run.began_s for run in runs), default=call["told_s"])
+            last_s = max((run.began_s for run in runs), default=call["replied_s"])
             at = [run.node for run in runs]
             if self._divided(everybody, call["asked_s"] - TOLD_S, last_s):
                 continue
@@ -311,4 +312,4 @@ class _Court:
 
 
 def _text(call: dict[str, Any]) -> str:
-    return f"{call['kind']} job {call.get('job', '')} (number {call['n']}, asked at {call['node']}, {call['came']})"
+    return f"{call['kind']} job {call.get('job', '')} (number {call['n']}, enqueued at {call['node']}, {call['came']})"

@@ -1,6 +1,6 @@
-"""The shapes in which a network falls apart. Each cuts a lab for a while and ends with all ways whole.
+"""The shapes of network partitions. Each function cuts routes in a lab for a while; the caller heals the lab.
 
-Who is on which side is drawn from `rng`. Nothing is waited for but the time: whatever nodes make of it is theirs.
+`rng` decides which node is on which side. The functions wait only for time to pass, never for the nodes to react.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ FLAP_S = 1.0
 STEP_S = 0.7
 
 Shape = Callable[[Lab, Random, float], Awaitable[str]]
-"""Cuts for about so many seconds; returns what was cut, for people."""
+"""A function that partitions the lab for about the given seconds, and returns a description of the partition."""
 
 
 def between(some: Iterable[str], others: Iterable[str]) -> Iterator[Way]:
-    """All ways from one group to another, and back."""
+    """Yield all routes between two groups, in both directions."""
     there = list(others)
     for one in some:
         for other in there:
@@ -29,7 +29,7 @@ def between(some: Iterable[str], others: Iterable[str]) -> Iterator[Way]:
 
 
 async def halves(lab: Lab, rng: Random, span_s: float) -> str:
-    """Two of five here, three there."""
+    """Split the nodes into two groups, for example two and three."""
     names = rng.sample(lab.names, len(lab.names))
     few, many = names[: len(names) // 2], names[len(names) // 2 :]
     lab.cut(between(few, many))
@@ -38,7 +38,7 @@ async def halves(lab: Lab, rng: Random, span_s: float) -> str:
 
 
 async def isolated(lab: Lab, rng: Random, span_s: float) -> str:
-    """One sees nobody."""
+    """Cut one node off from all others."""
     one, *others = rng.sample(lab.names, len(lab.names))
     lab.cut(between([one], others))
     await asyncio.sleep(span_s)
@@ -46,7 +46,7 @@ async def isolated(lab: Lab, rng: Random, span_s: float) -> str:
 
 
 async def one_way(lab: Lab, rng: Random, span_s: float) -> str:
-    """One is not heard: by one other, or by anybody; or it hears nobody."""
+    """Cut one direction only: from one node to another, from one node to all, or from all to one node."""
     one, *others = rng.sample(lab.names, len(lab.names))
     how = rng.choice(("to one", "mute", "deaf"))
     if how == "to one":
@@ -60,7 +60,7 @@ async def one_way(lab: Lab, rng: Random, span_s: float) -> str:
 
 
 async def bridge(lab: Lab, rng: Random, span_s: float) -> str:
-    """Two groups, and one member between them that sees both."""
+    """Split the nodes into two groups, with one node in the middle that reaches both."""
     middle, *rest = rng.sample(lab.names, len(lab.names))
     half = len(rest) // 2
     lab.cut(between(rest[:half], rest[half:]))
@@ -69,7 +69,7 @@ async def bridge(lab: Lab, rng: Random, span_s: float) -> str:
 
 
 async def ring(lab: Lab, rng: Random, span_s: float) -> str:
-    """Each sees its two neighbours and nobody else: of five, each sees another majority."""
+    """Let each node reach only its two neighbours, so that each of five nodes sees a different majority."""
     names = rng.sample(lab.names, len(lab.names))
     count = len(names)
     near = {frozenset((names[it], names[(it + 1) % count])) for it in range(count)}
@@ -79,7 +79,7 @@ async def ring(lab: Lab, rng: Random, span_s: float) -> str:
 
 
 async def flapping(lab: Lab, rng: Random, span_s: float) -> str:
-    """Two sides that see one another every other second."""
+    """Separate and reconnect two groups in alternate seconds."""
     names = rng.sample(lab.names, len(lab.names))
     some = rng.randint(1, len(names) // 2)
     for _ in range(max(1, round(span_s / 2 / FLAP_S))):
@@ -91,7 +91,7 @@ async def flapping(lab: Lab, rng: Random, span_s: float) -> str:
 
 
 async def swizzle(lab: Lab, rng: Random, span_s: float) -> str:
-    """One after another is cut off, and they come back in another order."""
+    """Isolate the nodes one after another, and reconnect them in a different order."""
     going, coming = (rng.sample(lab.names, len(lab.names)) for _ in range(2))
     away: list[str] = []
 

@@ -1,4 +1,4 @@
-"""The judge can find for either side: each promise broken on paper is noticed, and what a cut excuses is excused."""
+"""The checker detects each violated guarantee in a constructed history, and applies the exemptions for faults."""
 
 from __future__ import annotations
 
@@ -16,8 +16,16 @@ ROUND = 1_760_000_000
 
 
 def call(came: str = "accepted", **given: Any) -> dict[str, Any]:
-    told = {"n": 7, "kind": "now", "node": "n1", "homes": ["n1"], "asked_s": 10.0, "told_s": 10.1, "delay_s": 0.0}
-    return {**told, "came": came, "job": "j7", **given}
+    told = {
+        "n": 7,
+        "kind": "now",
+        "node": "n1",
+        "primaries": ["n1"],
+        "asked_s": 10.0,
+        "replied_s": 10.1,
+        "delay_s": 0.0,
+    }
+    return {**told, "outcome": came, "job": "j7", **given}
 
 
 def run(node: str = "n1", began_s: float = 10.2, ended_s: float = 10.3, **given: Any) -> Run:
@@ -45,7 +53,7 @@ def promises(found: list[str]) -> list[str]:
     return [it.partition(":")[0] for it in found]
 
 
-def test_what_ran_once_as_it_was_asked_for_is_no_complaint() -> None:
+def test_job_that_ran_once_is_no_violation() -> None:
     assert judge(told(call()), [run()]) == []
 
 
@@ -66,24 +74,24 @@ def test_what_ran_once_as_it_was_asked_for_is_no_complaint() -> None:
         (told(call(kind="all")), [run(name) for name in (*NAMES, "n1")], "P5"),
     ],
 )
-def test_each_broken_promise_is_noticed(known: Told, runs: list[Run], promise: str) -> None:
+def test_each_violated_guarantee_is_detected(known: Told, runs: list[Run], promise: str) -> None:
     assert promises(judge(known, runs)) == [promise]
 
 
-def test_a_cut_excuses_only_those_whom_it_divides() -> None:
+def test_partition_exempts_only_jobs_whose_nodes_it_separates() -> None:
     to_the_other_side = told(call(), cuts=SPLIT, one=[12.5])
     to_the_other_side.copies["n1"] = [(1.0, "own", ["n3"])]
     assert judge(to_the_other_side, AGAIN) == []
     assert promises(judge(told(call(), cuts=SPLIT, one=[12.5]), AGAIN)) == ["P2"]
 
 
-def test_a_cut_lasts_until_the_cluster_is_one_again_and_no_longer() -> None:
+def test_partition_exemption_ends_when_cluster_converges() -> None:
     late = [run("n3", 13.0, 13.1), run("n1", 13.5, 13.6, token=(1, 2))]
     assert judge(told(call(asked_s=12.2), cuts=SPLIT, one=[11.0, 14.0]), late) == []
     assert promises(judge(told(call(asked_s=12.7), cuts=SPLIT, one=[12.5]), late)) == ["P2"]
 
 
-def test_a_run_that_is_broken_off_as_two_sides_meet_is_no_excuse_nor_is_a_copy_that_crosses_then() -> None:
+def test_backup_added_after_healing_does_not_exempt_repeat() -> None:
     known = told(call(asked_s=11.0), cuts=SPLIT, one=[12.5])
     known.copies["n1"].append((12.1, "own", ["n3"]))
     going_on = [run("n1", 11.5, 0.0), run("n2", 12.4, 12.6, token=(1, 2))]
@@ -93,12 +101,12 @@ def test_a_run_that_is_broken_off_as_two_sides_meet_is_no_excuse_nor_is_a_copy_t
     assert judge(known, going_on) == []
 
 
-def test_who_was_killed_in_the_middle_of_a_run_is_an_excuse_for_another() -> None:
+def test_repeat_is_exempt_if_worker_was_killed_during_run() -> None:
     assert judge(told(call(), kills={"n1": 10.25}), AGAIN) == []
     assert promises(judge(told(call(), kills={"n2": 10.25}), AGAIN)) == ["P2"]
 
 
-def test_a_side_without_a_copy_of_the_schedule_begins_one_that_is_not_ahead_of_time() -> None:
+def test_schedule_restarted_in_partition_may_skip_numbers_not_time() -> None:
     before = [ring(number, 1.05 * number) for number in range(1, 9)]
     apart = told(cuts=SPLIT, one=[12.5])
     assert judge(apart, [*before, ring(11, 11.5, "n3")]) == []
@@ -110,6 +118,6 @@ def test_a_side_without_a_copy_of_the_schedule_begins_one_that_is_not_ahead_of_t
     assert promises(judge(apart, [*before, ring(9, 14.5), ring(11, 16.5)])) == ["P4"]
 
 
-def test_what_has_no_end_yet_is_counted() -> None:
+def test_unfinished_counts_only_accepted_jobs_without_end() -> None:
     assert unfinished(told(call(), call("unsure", n=8)), [run(ended_s=0.0)]) == 1
     assert unfinished(told(call()), [run()]) == 0

@@ -1,8 +1,8 @@
-"""Five nodes in a network that really falls apart, under load: nothing is lost, and it mends by itself.
+"""Five nodes under load in a real network partition: no job is lost, and the cluster recovers by itself.
 
-`make partitions ROUNDS=n` runs each shape n times, the split in halves for 30 s, and prints what it has seen; without
-ROUNDS, as in `make test`, each shape once and for a short while. What is drawn comes from SEED, which is printed.
-Where the machine can't have such a network the tests are skipped, and say why.
+`make partitions ROUNDS=n` runs each shape n times, with 30 s for the split in halves, and prints the results. Without
+ROUNDS, as in `make test`, each shape runs once and briefly. Random choices come from SEED, which is printed. If the
+machine cannot create network namespaces, the tests are skipped with the reason.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ ROUNDS = int(os.environ.get("ROUNDS") or 0)
 SEED = int(os.environ.get("SEED") or random.randrange(1_000_000))
 SHORT_S, LONG_S = 5.0, 12.0
 SPLIT_S = 30.0
-"""How long the halves do not see one another, where rounds are asked for."""
+"""Duration of the split in halves if ROUNDS is set."""
 SPLIT_SHORT_S = 10.0
-"""The same in the quick form, where only the larger side works: it has to give the others up first."""
+"""Duration of the split in the quick majority test. The larger side needs time to declare the others dead."""
 LATE_S = 0.5
-"""So long after its licence is over a run may still begin: it was on its way to its worker."""
+"""Time after the lease expires in which a run may still start, because it was already on its way to its worker."""
 GATHERED_S = 30.0
 HEALED_S = 5.0
-"""So long after the last way is whole there is one owner, and so one schedule."""
+"""Time limit for converging on one owner, and so one schedule, after all routes are restored."""
 UNNOTICED_S = 8.0
-"""A cut for which `wan` gives nobody up. TCP repeats itself 6.2 s after the first loss, and then after 12.6 s."""
+"""Duration of a cut that causes no failover with the `wan` profile. TCP retransmits after 6.2 s and 12.6 s."""
 PER_SECOND = 4.0
-"""Each node enqueues so much."""
+"""Enqueue rate of each node."""
 DRAINED_S = 40.0
 CALM_S = 2.0
-"""Of load before, and after the healing."""
+"""Duration of the load before the partition and after it heals."""
 
 _why_not = cache(why_not)
 
@@ -65,13 +65,13 @@ def lab() -> Iterator[Lab]:
 
 
 async def go_through(cluster: Cluster, lab: Lab, shape: str, rng: Random, span_s: float) -> str:
-    """All start, and work on while the network falls apart and heals, until what was accepted has ended.
+    """Start all nodes, partition and heal the network under load, and wait until the accepted jobs have finished.
 
     Returns:
-        What was cut, for people.
+        A description of the partition.
 
     Raises:
-        AssertionError: the cluster did not become one in time.
+        AssertionError: The cluster did not converge in time.
     """
     print(f"SEED={SEED} {shape}", end=": ", flush=True)
     await cluster.start(*NAMES)
@@ -81,7 +81,7 @@ async def go_through(cluster: Cluster, lab: Lab, shape: str, rng: Random, span_s
     await cluster.whole(GATHERED_S)
     drawn = await SHAPES[shape](lab, rng, span_s)
     lab.heal()
-    # Among all other tests five processes do not have the machine for themselves.
+    # In the full test suite, the five processes share the machine with other tests.
     healed_s = await cluster.one(HEALED_S if PROFILE == "fast" else GATHERED_S, is_patient=not ROUNDS)
     await asyncio.sleep(CALM_S)
     cluster.load(0)
@@ -90,14 +90,14 @@ async def go_through(cluster: Cluster, lab: Lab, shape: str, rng: Random, span_s
     while unfinished(cluster.told, cluster.runs()) and time.monotonic() < ends_s:
         await asyncio.sleep(0.1)
     await asyncio.sleep(CALM_S)
-    print(f"{drawn}: one after {healed_s:.2f} s; {summary(cluster.told, cluster.runs())}")
+    print(f"{drawn}: converged after {healed_s:.2f} s; {summary(cluster.told, cluster.runs())}")
     return drawn
 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(max(1, ROUNDS)))
 @pytest.mark.parametrize("shape", SHAPES)
-def test_nothing_is_lost_and_the_cluster_becomes_one_again(shape: str, number: int, lab: Lab) -> None:
+def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, lab: Lab) -> None:
     rng = Random(f"{SEED} {shape} {number}")
     span_s = (SPLIT_S if shape == "halves" else LONG_S) if ROUNDS else SHORT_S
 
@@ -113,7 +113,7 @@ def test_nothing_is_lost_and_the_cluster_becomes_one_again(shape: str, number: i
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(max(1, ROUNDS)))
-def test_with_a_majority_asked_for_the_smaller_side_does_nothing(number: int, lab: Lab) -> None:
+def test_minority_starts_nothing_in_majority_mode(number: int, lab: Lab) -> None:
     rng = Random(f"{SEED} majority {number}")
     fast = PROFILES[PROFILE]
     fence_s = (fast.silence_ms + 2 * fast.ping_ms) / 1000 + LATE_S
@@ -125,7 +125,7 @@ def test_with_a_majority_asked_for_the_smaller_side_does_nothing(number: int, la
             found = judge(cluster.told, runs) + judge_majority(cluster.told, runs, few, fence_s)
             (cut,) = cluster.told.cuts
             if not any(run.node not in few and cut.until_s - 2 < run.began_s < cut.until_s for run in runs):
-                found.append("the larger side did not go on")
+                found.append("the larger side stopped working")
             assert not found, "\n".join(found)
 
     with workplace("partitions") as folder:
@@ -133,7 +133,7 @@ def test_with_a_majority_asked_for_the_smaller_side_does_nothing(number: int, la
 
 
 @pytest.mark.timeout(120)
-def test_a_way_that_is_whole_again_is_used_soon_also_where_nobody_was_given_up() -> None:
+def test_healed_connection_is_used_promptly_without_failover() -> None:
     async def main(folder: Path, lab: Lab) -> None:
         async with Cluster(folder, lab, profile="wan", accept_timeout=60) as cluster:
             await cluster.start(*lab.names)
@@ -143,8 +143,8 @@ def test_a_way_that_is_whole_again_is_used_soon_also_where_nobody_was_given_up()
             await asyncio.sleep(UNNOTICED_S)
             cluster.load(0)
             lab.heal()
-            await cluster.answered(HEALED_S, is_patient=True)  # each waits for a copy at the other
-            assert {call["came"] for call in cluster.told.calls} == {"accepted"}
+            await cluster.answered(HEALED_S, is_patient=True)  # each node waits for its backup
+            assert {call["outcome"] for call in cluster.told.calls} == {"accepted"}
 
     with workplace("partitions") as folder, Lab(["n1", "n2"]) as lab:
         asyncio.run(main(folder, lab))

@@ -1,4 +1,4 @@
-"""Many members: nobody does for each of them what can be done for all, or the cost grows with their square."""
+"""Large clusters: the number of messages must not grow with the square of the number of members."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LAN = PROFILES["lan"]
 
 
 def crowd(count: int, *specs: TaskSpec) -> tuple[Cluster, list[Peer]]:
-    """So many that start one after another, all with the same tasks, and know the first two."""
+    """Start `count` nodes one after another, with the same tasks and with the first two as seeds."""
     cluster = Cluster()
     peers: list[Peer] = []
     for number in range(count):
@@ -30,34 +30,34 @@ def crowd(count: int, *specs: TaskSpec) -> tuple[Cluster, list[Peer]]:
 
 
 @pytest.mark.parametrize(("members", "times"), [(1, 1), (25, 1), (26, 2), (50, 2), (51, 3), (1_000, 40)])
-def test_a_node_hears_about_as_many_beats_however_many_members_there_are(members: int, times: int) -> None:
+def test_heartbeats_received_per_interval_are_bounded(members: int, times: int) -> None:
     assert beat_times(members) == times
     assert (members - 1) / times <= HEARD_COUNT
 
 
-def test_members_of_a_crowd_beat_less_often_and_are_given_up_for_a_refused_connect_as_soon_as_ever() -> None:
+def test_large_cluster_slows_heartbeats_but_detects_kills_quickly() -> None:
     cluster, peers = crowd(30)
     assert {len(peer.view) for peer in peers} == {30}
     assert {peer.engine.beat_ms for peer in peers} == {2 * LAN.beat_ms}
     for peer in peers:
         peer.facts.clear()
     cluster.run(20_000)
-    assert not any(peer.facts for peer in peers), "nobody is missed in between"
+    assert not any(peer.facts for peer in peers), "no member may be suspected between heartbeats"
     cluster.kill("n7")
     cluster.run(500)
     assert {len(peer.view) for peer in peers if peer.running} == {29}
     assert {len(peer.told(PeerDied)) for peer in peers if peer.running} == {1}
 
 
-def test_in_a_crowd_tasks_that_another_has_too_are_known_by_their_hash() -> None:
+def test_large_cluster_identifies_equal_task_tables_by_hash() -> None:
     cluster, peers = crowd(40, TaskSpec("hello"))
     for peer in peers:
         assert {tuple(it.tasks) for it in peer.engine.members(peer.clock_ms)} == {("hello",)}
     assert len(cluster.said(AskTasks)) < 5 * len(peers)
-    assert len(cluster.said(Tasks)) < 2 * CROWD_COUNT * len(peers)  # each would have told each
+    assert len(cluster.said(Tasks)) < 2 * CROWD_COUNT * len(peers)  # far fewer than one per pair of members
 
 
-def test_a_newcomer_to_a_crowd_is_told_of_what_only_it_can_run_when_asked() -> None:
+def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
     cluster, peers = crowd(40, TaskSpec("hello"))
     odd = cluster.start("odd", "n0", has_elder=True)
     odd.define(TaskSpec("only-here"))
@@ -66,7 +66,7 @@ def test_a_newcomer_to_a_crowd_is_told_of_what_only_it_can_run_when_asked() -> N
         assert ["only-here"] in [it.tasks for it in peer.engine.members(peer.clock_ms)]
 
 
-def test_a_newcomer_asks_two_seeds_first_and_then_more() -> None:
+def test_join_attempts_double_the_number_of_seeds() -> None:
     cluster = Cluster()
     newcomer = cluster.start("late", *(f"n{number}" for number in range(20)))
     counts = [len(cluster.said(Sync))]
@@ -78,8 +78,8 @@ def test_a_newcomer_asks_two_seeds_first_and_then_more() -> None:
     assert not newcomer.engine.joined
 
 
-def test_who_knows_an_elder_does_not_soon_begin_the_cluster_for_those_who_ask() -> None:
-    """Else of many that start at once many begin, as answers take long: then there are as many clusters to merge."""
+def test_node_with_older_local_node_delays_bootstrapping() -> None:
+    """Otherwise slow replies would make many nodes that start together form separate clusters."""
     cluster = Cluster()
     cluster.start("eldest")
     busy = cluster.start("busy", "eldest", has_elder=True)
@@ -94,7 +94,7 @@ def test_who_knows_an_elder_does_not_soon_begin_the_cluster_for_those_who_ask() 
     assert busy.view == ["eldest", "busy", "younger"]
 
 
-def test_those_whose_elder_is_mute_are_one_cluster_before_either_gives_up() -> None:
+def test_nodes_with_silent_older_node_form_one_cluster() -> None:
     cluster = Cluster()
     cluster.start("mute").stopped = True
     one = cluster.start("one", "mute", has_elder=True)

@@ -1,4 +1,4 @@
-"""What may run at most once, and waits at a home that falls silent: nobody else begins it before it is known."""
+"""Jobs in doubt: no other node starts the waiting at-most-once jobs of an unreachable primary."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zhero.core.schema.values import JobId, Rumour, Standing, State
 
 
 def split(cluster: Cluster, *alone: str) -> None:
-    """They see one another, and nobody else."""
+    """Cut the given nodes off from all others."""
     for one in alone:
         for other in cluster.peers:
             if other not in alone:
@@ -22,7 +22,7 @@ def split(cluster: Cluster, *alone: str) -> None:
 
 
 def busy(cluster: Cluster, *names: str) -> None:
-    """They have no slot."""
+    """Set the capacity of the given nodes to zero."""
     for name in names:
         peer = cluster.peers[name]
         peer.do(partial(peer.engine.capacity, 0))
@@ -35,7 +35,7 @@ def free(cluster: Cluster) -> None:
 
 
 def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
-    """Jobs that have waited at "a", and whoever has them now that it is silent."""
+    """Enqueue at-most-once jobs on `a` and isolate it. Return the node that takes them over, and the jobs."""
     busy(cluster, *cluster.peers)
     jobs = cluster.peers["a"].put("once", count)
     cluster.run(500)
@@ -48,13 +48,13 @@ def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
 
 
 def state(peer: Peer, job: JobId) -> State | None:
-    """What people are told of it."""
+    """Return the state that a lookup of the job reports."""
     answer = peer.hear(FindJob(job))
     assert isinstance(answer, Listed)
     return answer.jobs[0].state if answer.jobs else None
 
 
-def test_in_a_split_only_their_home_begins_them() -> None:
+def test_only_isolated_primary_starts_jobs_in_doubt() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     heir, jobs = taken_over(cluster, 20)
     assert heir.told(Doubted) == [Doubted("a", 20)]
@@ -67,7 +67,7 @@ def test_in_a_split_only_their_home_begins_them() -> None:
         assert peer.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_what_their_home_has_not_begun_either_goes_on_when_it_is_back() -> None:
+def test_unstarted_jobs_in_doubt_run_after_primary_returns() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
     busy(cluster, "a", "b", "c")
@@ -83,12 +83,12 @@ def test_what_their_home_has_not_begun_either_goes_on_when_it_is_back() -> None:
     assert a.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_a_person_decides_where_that_home_does_not_come_back() -> None:
+def test_operator_can_retry_or_cancel_jobs_in_doubt() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     busy(cluster, "a", "b", "c")
     one, other, third = cluster.peers["a"].put("once", 3)
     cluster.run(500)
-    cluster.peers["a"].stopped = True  # the power is gone: its port does not even refuse
+    cluster.peers["a"].stopped = True  # as after a power failure: connects are not even refused
     cluster.run(60_000)
     free(cluster)
     cluster.run(5_000)
@@ -102,7 +102,7 @@ def test_a_person_decides_where_that_home_does_not_come_back() -> None:
     assert state(heir, third) is State.DOUBTFUL
 
 
-def test_what_a_member_that_is_back_says_nothing_of_is_lost() -> None:
+def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     busy(cluster, "a", "b", "c")
     jobs = cluster.peers["a"].put("once", 3)
@@ -121,8 +121,8 @@ def test_what_a_member_that_is_back_says_nothing_of_is_lost() -> None:
     assert not cluster.runs_of(jobs)
 
 
-def test_a_process_that_goes_on_under_its_next_life_has_not_ended() -> None:
-    """It may have begun something while it was not heard, whatever is heard of it now."""
+def test_rejoin_does_not_count_as_confirmed_crash() -> None:
+    """A process that rejoins may have started jobs while it was unreachable."""
     cluster = formed("a", "b", "c")
     a, b = cluster.peers["a"], cluster.peers["b"]
     before = a.life

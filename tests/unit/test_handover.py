@@ -1,4 +1,4 @@
-"""A shard changes its home while both live: a node leaves, one that was given up comes back, two halves meet."""
+"""Shards that move between live nodes: a node leaves, a node rejoins, or a network partition heals."""
 
 from __future__ import annotations
 
@@ -82,9 +82,9 @@ def cut_in_two(cluster: Cluster, *half: str) -> None:
 # --- leaving ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["a", "c"])  # the owner, and one that is not
+@pytest.mark.parametrize("name", ["a", "c"])  # the owner, and another member
 @pytest.mark.parametrize("works_ms", [5, 400])
-def test_who_leaves_hands_everything_over_and_nothing_runs_twice(name: str, works_ms: int) -> None:
+def test_leaving_node_hands_off_all_jobs_without_repeats(name: str, works_ms: int) -> None:
     cluster = formed("a", "b", "c", works_ms=works_ms)
     peer = cluster.peers[name]
     jobs = peer.put("t", 150)
@@ -103,7 +103,7 @@ def test_who_leaves_hands_everything_over_and_nothing_runs_twice(name: str, work
     assert owner(cluster) in (one, other)
 
 
-def test_what_runs_at_a_leaving_node_runs_to_its_end_there() -> None:
+def test_leaving_node_finishes_its_running_jobs() -> None:
     cluster = formed("a", "b", works_ms=3_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 8)
@@ -119,7 +119,7 @@ def test_what_runs_at_a_leaving_node_runs_to_its_end_there() -> None:
 
 
 @pytest.mark.parametrize(("others", "lost"), [("b", 0), ("", 6)])
-def test_who_has_no_time_to_hand_over_names_only_jobs_that_nobody_has_a_copy_of(others: str, lost: int) -> None:
+def test_immediate_leave_counts_only_unreplicated_jobs_as_lost(others: str, lost: int) -> None:
     cluster = formed("a", *others, works_ms=60_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 4) + a.put("t", 2, delay_ms=60_000)
@@ -132,7 +132,7 @@ def test_who_has_no_time_to_hand_over_names_only_jobs_that_nobody_has_a_copy_of(
         assert cluster.peers[name].outcomes(jobs, 90_000) == {"succeeded": 6}
 
 
-def test_who_has_no_time_hands_nothing_over_that_has_a_copy() -> None:
+def test_immediate_leave_skips_handoff_of_replicated_shard() -> None:
     cluster = formed("a", "b", "c", works_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = b.put("t", 60)
@@ -140,12 +140,12 @@ def test_who_has_no_time_hands_nothing_over_that_has_a_copy() -> None:
     ran_at_b = {it.run.job for it in cluster.runs_of(jobs) if it.peer == "b"}
     b.hear(Leave(0))
     cluster.kill("b")
-    assert not cluster.said(Offer)  # who gets it and who has the copy would both be its home
+    assert not cluster.said(Offer)  # otherwise both the successor and the backup would become its primary
     assert a.outcomes(jobs, 60_000) == {"succeeded": 60}
     assert cluster.repeats(jobs) == ran_at_b
 
 
-def test_a_leaving_node_takes_nothing_more() -> None:
+def test_leaving_node_accepts_no_new_assignments() -> None:
     cluster = formed("a", "b", "c", works_ms=2_000)
     a, b, _ = cluster.peers.values()
     b.put("t", 4)
@@ -157,8 +157,8 @@ def test_a_leaving_node_takes_nothing_more() -> None:
     assert cluster.shares(jobs)["b"] == 0
 
 
-def test_a_task_that_was_stopped_stays_so_when_the_owner_leaves_at_once() -> None:
-    """Also where no job is in the queue at that moment."""
+def test_stopped_schedule_survives_immediate_leave_of_owner() -> None:
+    """The schedule survives even though the delayed shard contains no job."""
     cluster = formed("a", "b", "c", specs=(TICK,))
     owner = next(peer for peer in cluster.peers.values() if peer.owns)
     owner.hear(StopTask("tick"))
@@ -173,18 +173,18 @@ def test_a_task_that_was_stopped_stays_so_when_the_owner_leaves_at_once() -> Non
     assert heir.engine.shards.delayed.shard.plans["tick"].stopped
 
 
-def test_what_ends_at_a_node_after_its_farewell_is_told_by_whoever_took_over_alone() -> None:
+def test_node_that_left_reports_no_finished_jobs() -> None:
     cluster = formed("a", "b", works_ms=1_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 6)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
     a.hear(Leave(0))
-    cluster.run(1_500)  # its process is still there
+    cluster.run(1_500)  # its process is still running
     assert not a.told(JobEnded)
     assert b.outcomes(jobs).total() == len(jobs)
 
 
-def test_who_waits_at_a_node_that_leaves_for_a_job_of_its_own_is_answered_by_the_heir() -> None:
+def test_successor_answers_callers_waiting_on_leaving_node() -> None:
     cluster = formed("a", "b", "c", works_ms=500)
     b, c = cluster.peers["b"], cluster.peers["c"]
     jobs = b.put("t", 60)
@@ -197,7 +197,7 @@ def test_who_waits_at_a_node_that_leaves_for_a_job_of_its_own_is_answered_by_the
     assert all(isinstance(it, Ended) and it.outcome.status is Status.SUCCEEDED for it in answers), answers
 
 
-def test_who_asks_for_a_job_in_the_turn_in_which_the_heir_is_given_it_hears_its_end(
+def test_result_request_arriving_with_handoff_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = formed("a", "b", works_ms=2_000)
@@ -205,13 +205,13 @@ def test_who_asks_for_a_job_in_the_turn_in_which_the_heir_is_given_it_hears_its_
     cluster.run(2_000)
     a.put("t", 8, delay_ms=1)
     cluster.run(50)
-    job = next(iter(a.executing))  # it stays for that
+    job = next(iter(a.executing))  # the node stays until this job finishes
     held: list[tuple[Peer, str, Frame]] = []
 
     def hold(sender: Peer, endpoint: str, frame: Frame) -> None:
         held.append((sender, endpoint, frame))
 
-    monkeypatch.setattr(cluster, "carry", hold)  # all ways are slow, but for beats
+    monkeypatch.setattr(cluster, "carry", hold)  # delay all frames except heartbeats
     a.ask(Leave(8_000))
     cluster.run(300)
     ref = a.ask(AwaitResult(job))
@@ -229,7 +229,7 @@ def test_who_asks_for_a_job_in_the_turn_in_which_the_heir_is_given_it_hears_its_
     assert answer.outcome.status is Status.SUCCEEDED
 
 
-def test_all_nodes_but_one_leave_one_after_another() -> None:
+def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=200, specs=(TICK,))
     jobs = [job for peer in living(cluster) for job in peer.put("t", 50)]
     cluster.run(50)
@@ -251,7 +251,7 @@ def test_all_nodes_but_one_leave_one_after_another() -> None:
 
 
 @pytest.mark.parametrize("after_ms", range(6))
-def test_an_at_most_once_job_is_not_lost_with_a_loan_that_nobody_was_told_of_yet(after_ms: int) -> None:
+def test_at_most_once_job_with_unsent_assignment_survives_leave(after_ms: int) -> None:
     cluster = formed("a", "b", "c")
     a, b, _ = cluster.peers.values()
     a.do(partial(a.engine.capacity, 0))
@@ -267,8 +267,8 @@ def test_an_at_most_once_job_is_not_lost_with_a_loan_that_nobody_was_told_of_yet
 
 
 @pytest.mark.parametrize(("home", "backup"), [("a", "b"), ("b", "a"), ("c", "a")])
-@pytest.mark.parametrize("blocked", [False, True])  # the heir, so that it takes its time
-def test_a_home_is_killed_while_its_only_backup_leaves(home: str, backup: str, blocked: bool) -> None:
+@pytest.mark.parametrize("blocked", [False, True])  # a blocked successor delays the handoff
+def test_jobs_survive_primary_kill_while_its_backup_leaves(home: str, backup: str, blocked: bool) -> None:
     cluster = formed("a", "b", "c", works_ms=3_000)
     (heir,) = (peer for name, peer in cluster.peers.items() if name not in (home, backup))
     leaver = cluster.peers[backup]
@@ -291,7 +291,7 @@ def test_a_home_is_killed_while_its_only_backup_leaves(home: str, backup: str, b
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("name", ["a", "b", "c"])
 @pytest.mark.parametrize("count", [1, 60])
-def test_whoever_keeps_the_only_copy_is_replaced_before_it_is_gone(name: str, disks: bool, count: int) -> None:
+def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count: int) -> None:
     cluster = formed("a", "b", "c", works_ms=3_000, disks=disks)
     home = cluster.peers[name]
     (leaver,) = (it for it in living(cluster) if it.life in home.engine.shards.own.followers)
@@ -308,7 +308,7 @@ def test_whoever_keeps_the_only_copy_is_replaced_before_it_is_gone(name: str, di
 
 
 @pytest.mark.parametrize("other", [0, 1])
-def test_of_two_that_leave_the_copies_are_with_who_stays(other: int) -> None:
+def test_replica_moves_to_remaining_node_when_two_leave(other: int) -> None:
     cluster = formed("a", "b", "c", "d", works_ms=3_000)
     home = cluster.peers["a"]
     (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.followers)
@@ -325,7 +325,7 @@ def test_of_two_that_leave_the_copies_are_with_who_stays(other: int) -> None:
     assert others[0].outcomes(jobs) == {"succeeded": 60}
 
 
-def test_who_leaves_does_not_wait_to_be_replaced_where_nobody_can_do_it() -> None:
+def test_leaving_backup_does_not_wait_for_impossible_replacement() -> None:
     cluster = formed("a", "b", works_ms=3_000)
     a, b = cluster.peers.values()
     jobs = a.put("t", 3)
@@ -340,7 +340,7 @@ def test_who_leaves_does_not_wait_to_be_replaced_where_nobody_can_do_it() -> Non
 
 
 @pytest.mark.parametrize("count", [30, 2_000])
-def test_a_backup_that_has_all_takes_over_without_being_sent_it(count: int) -> None:
+def test_handoff_to_complete_replica_sends_no_jobs(count: int) -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     b = cluster.peers["b"]
     jobs = b.put("t", count, params=b"\x81\xa1n" + b"\xd9\x64" + b"x" * 100)
@@ -354,7 +354,7 @@ def test_a_backup_that_has_all_takes_over_without_being_sent_it(count: int) -> N
     assert live_jobs(cluster) == len(jobs)
 
 
-def test_a_backup_that_lacks_the_end_is_sent_all() -> None:
+def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     b = cluster.peers["b"]
     b.put("t", 30)
@@ -369,7 +369,7 @@ def test_a_backup_that_lacks_the_end_is_sent_all() -> None:
     assert live_jobs(cluster) == 30
 
 
-def test_two_nodes_leave_at_once() -> None:
+def test_two_nodes_leaving_together_lose_and_repeat_nothing() -> None:
     cluster = formed("a", "b", "c", works_ms=100)
     a, b, c = cluster.peers.values()
     jobs = a.put("t", 40) + b.put("t", 40)
@@ -383,7 +383,7 @@ def test_two_nodes_leave_at_once() -> None:
     assert not cluster.repeats(jobs)
 
 
-def test_the_heir_is_killed_while_it_is_given_a_slice() -> None:
+def test_jobs_survive_successor_kill_during_handoff() -> None:
     cluster = formed("a", "b", "c", works_ms=300)
     c = cluster.peers["c"]
     jobs = c.put("t", 100)
@@ -398,14 +398,12 @@ def test_the_heir_is_killed_while_it_is_given_a_slice() -> None:
     assert b.outcomes(jobs) == {"succeeded": 100}
 
 
-# --- coming back --------------------------------------------------------------------------------------------------
+# --- rejoining --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("after_ms", [0, 1])
-def test_loans_that_nobody_was_told_of_are_taken_back_by_a_home_that_had_been_given_up(
-    name: str, after_ms: int
-) -> None:
+def test_rejoined_primary_takes_back_unsent_assignments(name: str, after_ms: int) -> None:
     cluster = formed("a", "b", "c")
     home = cluster.peers[name]
     (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.followers)
@@ -415,7 +413,7 @@ def test_loans_that_nobody_was_told_of_are_taken_back_by_a_home_that_had_been_gi
     cluster.cut(name, backup.name, both=False)
     cluster.cut(name, third.name, both=False)
     cluster.run(2_000)
-    third.age_from_ms = cluster.now_ms  # so that whoever takes over waits for it, and its home is back before that
+    third.age_from_ms = cluster.now_ms  # delay the takeover until the primary has rejoined
     cluster.until(lambda: name not in backup.view, 60_000)
     cluster.heal()
     cluster.run(3_000)
@@ -428,7 +426,7 @@ def test_loans_that_nobody_was_told_of_are_taken_back_by_a_home_that_had_been_gi
 
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("works_ms", [20, 2_000])
-def test_after_a_long_pause_there_is_one_owner_and_every_job_ends(name: str, works_ms: int) -> None:
+def test_long_pause_ends_with_one_owner_and_all_jobs_done(name: str, works_ms: int) -> None:
     cluster = formed("a", "b", "c", works_ms=works_ms, specs=(TICK,))
     peer = cluster.peers[name]
     jobs = peer.put("t", 80)
@@ -448,17 +446,17 @@ def test_after_a_long_pause_there_is_one_owner_and_every_job_ends(name: str, wor
     assert len({it.run.job for it in cluster.runs_of(later)}) == 5
     numbers = sorted(rounds(cluster))
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
-    assert live_jobs(cluster) <= 1  # a round
+    assert live_jobs(cluster) <= 1  # at most one scheduled run
 
 
-def test_who_comes_back_while_others_still_take_over_from_it_finds_out_whose_its_slices_are() -> None:
+def test_node_rejoining_during_takeover_accepts_new_primary() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=20)
     a, b, c, d = cluster.peers.values()
     a.put("t", 30, delay_ms=1_000)
     cluster.run(100)
     a.stopped = True
     cluster.until(lambda: bool(d.told(PeerSuspected)), 20_000)
-    c.age_from_ms = cluster.now_ms  # so b asks all, and waits for its answer
+    c.age_from_ms = cluster.now_ms  # so that the recovery query of b has to wait
     cluster.until(lambda: bool(b.told(PeerDied)), 20_000)
     cluster.cut("a", "b", both=False)
     a.stopped = False
@@ -476,8 +474,8 @@ def test_who_comes_back_while_others_still_take_over_from_it_finds_out_whose_its
     assert live_jobs(cluster) == 0
 
 
-def test_what_came_back_reports_is_heard() -> None:
-    """Its own jobs went on there while it was away: they have not to run again, where they had not begun elsewhere."""
+def test_results_from_rejoined_worker_are_accepted() -> None:
+    """A job that kept running on the node while it was away does not run again, unless it has started elsewhere."""
     cluster = formed("a", "b", works_ms=None)
     a, b = cluster.peers.values()
     b.do(partial(b.engine.capacity, 0))
@@ -499,7 +497,7 @@ def _end(peer: Peer, job: JobId, attempt: int) -> None:
     peer.do(partial(peer.engine.finished, [Finished(job, attempt, Verdict.DONE, SUCCEEDED)]))
 
 
-def test_an_enqueue_at_a_node_that_does_not_know_yet_what_is_its_own_waits_and_runs_once() -> None:
+def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
     a.stopped = True
@@ -512,8 +510,8 @@ def test_an_enqueue_at_a_node_that_does_not_know_yet_what_is_its_own_waits_and_r
 
 
 @pytest.mark.parametrize("again", [100, 10_000])
-def test_an_enqueue_that_is_repeated_after_its_job_has_moved_is_still_the_same_job(again: int) -> None:
-    """Whoever has not heard of the first answer asks again where it asked: the job is another's by now, or over."""
+def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> None:
+    """A caller that got no reply retries at the same node, although the job has moved or finished by then."""
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
     jobs = a.put("t", 10)
@@ -530,7 +528,7 @@ def test_an_enqueue_that_is_repeated_after_its_job_has_moved_is_still_the_same_j
     assert a.engine.shards.own.shard.last == 0
 
 
-def test_a_blocked_owner_is_superseded_without_being_dead() -> None:
+def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:
     cluster = formed("a", "b", "c", works_ms=20, specs=(TICK,))
     a = owner(cluster)
     a.age_from_ms = cluster.now_ms
@@ -540,7 +538,7 @@ def test_a_blocked_owner_is_superseded_without_being_dead() -> None:
     assert not any(peer.told(PeerDied) for peer in others)
     before = len(rounds(cluster))
     cluster.run(3_000)
-    assert len(rounds(cluster)) >= before + 2  # rounds go on
+    assert len(rounds(cluster)) >= before + 2  # scheduled runs continue
     a.age_from_ms = None
     cluster.run(10_000)
     assert owner(cluster) is not a
@@ -550,11 +548,11 @@ def test_a_blocked_owner_is_superseded_without_being_dead() -> None:
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
 
 
-# --- two halves ---------------------------------------------------------------------------------------------------
+# --- network partitions -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("names", ["ab", "abcd"])
-def test_two_halves_heal_into_one_owner_and_one_schedule(names: str) -> None:
+def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
     cluster = formed(*names, works_ms=30, specs=(TICK,))
     half = names[: len(names) // 2]
     cut_in_two(cluster, *half)
@@ -583,7 +581,7 @@ def test_two_halves_heal_into_one_owner_and_one_schedule(names: str) -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [-20_000, 20_000])
-def test_of_two_clusters_that_meet_the_round_that_waits_where_the_count_is_behind_is_dropped(ahead_ms: int) -> None:
+def test_cluster_merge_drops_outdated_scheduled_run(ahead_ms: int) -> None:
     cluster = Cluster()
     a, b = cluster.start("a", "b"), cluster.start("b", "a", ahead_ms=ahead_ms)
     cluster.cut("a", "b")
@@ -598,7 +596,7 @@ def test_of_two_clusters_that_meet_the_round_that_waits_where_the_count_is_behin
     ref = behind.ask(AwaitResult(job))
     cluster.run(10)
     before = len(cluster.begun)
-    ahead.do(partial(ahead.engine.capacity, 0))  # else it may begin that round before the two schedules are one
+    ahead.do(partial(ahead.engine.capacity, 0))  # or it could start that run before the schedules are merged
     cluster.heal()
     cluster.until(lambda: behind.engine.owner == ahead.engine.owner, 40_000)
     cluster.run(1_000)
@@ -609,7 +607,7 @@ def test_of_two_clusters_that_meet_the_round_that_waits_where_the_count_is_behin
     assert isinstance(behind.replies.get(ref), Refused)
 
 
-def test_the_same_id_on_both_sides_of_a_split_becomes_one_job() -> None:
+def test_same_job_id_on_both_partition_sides_runs_once() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=20)
     cut_in_two(cluster, "a", "b")
     cluster.run(20_000)
@@ -625,7 +623,7 @@ def test_the_same_id_on_both_sides_of_a_split_becomes_one_job() -> None:
         assert peer.outcomes([job]) == {"succeeded": 1}
 
 
-def test_a_long_run_on_one_side_of_a_split_is_not_begun_again_by_healing() -> None:
+def test_long_jobs_run_at_most_twice_across_partition() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=40_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 16)
@@ -643,7 +641,7 @@ def test_a_long_run_on_one_side_of_a_split_is_not_begun_again_by_healing() -> No
 
 
 @pytest.mark.parametrize("half", ["ab", "de", "ace"])
-def test_what_runs_on_one_side_of_a_split_is_not_broken_off_by_healing(half: str) -> None:
+def test_healing_partition_does_not_restart_running_jobs(half: str) -> None:
     cluster = formed("a", "b", "c", "d", "e", works_ms=9_000)
     cut_in_two(cluster, *half)
     cluster.run(15_000)
@@ -659,8 +657,8 @@ def test_what_runs_on_one_side_of_a_split_is_not_broken_off_by_healing(half: str
 
 
 @pytest.mark.parametrize("first", [("a", "d"), ("b", "d"), ("b", "c")])
-def test_nor_is_it_where_some_of_them_meet_before_others(first: tuple[str, str]) -> None:
-    """So a shard may come to a member before those who run its jobs, and word of its second move before the first."""
+def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[str, str]) -> None:
+    """A shard may reach a member before its workers do, and its second move may be announced before its first."""
     cluster = formed("a", "b", "c", "d", works_ms=9_000)
     cut_in_two(cluster, "a", "c")
     cluster.run(15_000)
@@ -675,8 +673,8 @@ def test_nor_is_it_where_some_of_them_meet_before_others(first: tuple[str, str])
 
 
 @pytest.mark.parametrize("seed", [2, 6, 9, 15])
-def test_what_ends_while_two_sides_meet_is_not_begun_again(seed: int) -> None:
-    """Its end comes to the next home before its job does, or while it is not known whose that is."""
+def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
+    """The result may reach the new primary before the job does, or while the primary is not known."""
     rng = Random(seed)
     cluster = formed("a", "b", "c", "d", "e")
     cut_in_two(cluster, *rng.sample("abcde", rng.choice((2, 2, 3))))
@@ -687,7 +685,7 @@ def test_what_ends_while_two_sides_meet_is_not_begun_again(seed: int) -> None:
     for _ in range(4):
         jobs += [job for peer in living(cluster) for job in peer.put("t", 2)]
         cluster.run(rng.randint(10, 150))
-    if rng.random() < 0.5:  # two of them meet before the others
+    if rng.random() < 0.5:  # two nodes reconnect before the others
         one, other = rng.choice(sorted(cluster.cuts))
         cluster.cuts -= {(one, other), (other, one)}
         cluster.run(rng.randint(10, 400))
@@ -697,12 +695,12 @@ def test_what_ends_while_two_sides_meet_is_not_begun_again(seed: int) -> None:
     assert live_jobs(cluster) == 0
 
 
-def test_a_job_for_all_of_one_side_runs_once_at_each_of_them_while_the_sides_meet() -> None:
+def test_broadcast_runs_once_per_target_while_partition_heals() -> None:
     cluster = formed("a", "b", "c", "d", "e", works_ms=300)
     cut_in_two(cluster, "a", "d")
     cluster.run(15_000)
     jobs = {peer.name: peer.put("all")[0] for peer in living(cluster) if peer.put("t", 6)}
-    cluster.run(50)  # some parts run, and others wait for a slot
+    cluster.run(50)  # some child jobs are running, and others wait for a slot
     cluster.heal()
     cluster.run(20_000)
     for name, job in jobs.items():
@@ -711,7 +709,7 @@ def test_a_job_for_all_of_one_side_runs_once_at_each_of_them_while_the_sides_mee
         assert sorted(it.peer for it in cluster.runs_of(parts)) == list(side)
 
 
-def test_what_a_home_has_given_to_another_is_broken_off_where_it_ran_before() -> None:
+def test_rejoined_worker_stops_jobs_that_were_reassigned() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     a, b, _ = cluster.peers.values()
     jobs = a.put("t", 6)
@@ -727,7 +725,7 @@ def test_what_a_home_has_given_to_another_is_broken_off_where_it_ran_before() ->
     assert a.outcomes(jobs, 200_000) == {"succeeded": 6}
 
 
-def test_a_task_that_was_stopped_on_one_side_may_be_stopped_again_after_healing() -> None:
+def test_schedule_can_be_stopped_again_after_partition_heals() -> None:
     cluster = formed("a", "b", works_ms=20, specs=(TICK,))
     a = cluster.peers["a"]
     cluster.cut("a", "b")
@@ -743,7 +741,7 @@ def test_a_task_that_was_stopped_on_one_side_may_be_stopped_again_after_healing(
     assert len(rounds(cluster)) == before
 
 
-def test_a_member_that_comes_back_three_times_loses_nothing() -> None:
+def test_member_rejoining_three_times_loses_no_jobs() -> None:
     cluster = formed("a", "b", "c", works_ms=200)
     jobs: list[JobId] = []
     for _ in range(3):
@@ -761,7 +759,7 @@ def test_a_member_that_comes_back_three_times_loses_nothing() -> None:
     assert live_jobs(cluster) == 0
 
 
-def test_a_way_that_comes_and_goes_each_second_costs_no_member_and_no_job_and_nobody_joins_anew() -> None:
+def test_flapping_link_causes_no_failover() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=300)
     jobs: list[JobId] = []
     cluster.frames.clear()
@@ -778,8 +776,8 @@ def test_a_way_that_comes_and_goes_each_second_costs_no_member_and_no_job_and_no
     assert not cluster.repeats(jobs)
 
 
-def test_a_part_that_a_person_revived_while_its_member_was_going_does_not_wait_for_ever() -> None:
-    """Whoever is home of it then can't know that the member is gone; whoever takes it in does."""
+def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
+    """The paused primary does not know that the member is dead, but the node that imports the job does."""
     cluster = formed("a", "b", "c", works_ms=None)
     a, b, c = cluster.peers.values()
     whole = cluster.new_id()
@@ -803,12 +801,12 @@ def test_a_part_that_a_person_revived_while_its_member_was_going_does_not_wait_f
 
 
 @pytest.mark.parametrize("task", ["brief", "brief_all"])
-def test_what_has_ended_long_ago_does_not_come_back_with_its_old_home(task: str) -> None:
+def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
     cluster = formed("a", "b", "c", works_ms=20, specs=specs)
     a, b, c = cluster.peers.values()
     a.do(partial(a.engine.capacity, 0))
-    b.age_from_ms = c.age_from_ms = cluster.now_ms  # what they are given, they do not begin yet
+    b.age_from_ms = c.age_from_ms = cluster.now_ms  # they do not start their assignments yet
     jobs = a.put(task, 5)
     cluster.run(300)
     a.stopped = True
@@ -824,16 +822,16 @@ def test_what_has_ended_long_ago_does_not_come_back_with_its_old_home(task: str)
     assert jobs
 
 
-# --- two that took in the same ------------------------------------------------------------------------------------
+# --- duplicate imports ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("heir_is_lower", [True, False])
 @pytest.mark.parametrize("split_ms", [0, 20_000])
-def test_who_took_a_slice_over_and_who_was_given_it_end_with_one_home_for_each_job(
+def test_duplicate_import_ends_with_one_primary_per_job(
     split_ms: int, heir_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A home leaves; its heir does not turn, so whoever has the copy takes over; then the heir takes the gift in."""
-    monkeypatch.setattr(Draining, "_backup", lambda self, log: None)  # as one of an earlier version chooses
+    """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
+    monkeypatch.setattr(Draining, "_backup", lambda self, log: None)  # choose the successor as an earlier release does
     cluster = _heir_and_copy(heir_is_lower=heir_is_lower)
     a, c, b = cluster.peers.values()
     busy = a.put("t", 8)
@@ -867,7 +865,7 @@ def test_who_took_a_slice_over_and_who_was_given_it_end_with_one_home_for_each_j
 
 
 def _heir_and_copy(*, heir_is_lower: bool) -> Cluster:
-    """Three members, of which a would get what b leaves, and c has the copy of that."""
+    """Return a cluster of three in which `a` is the successor of `b`, and `c` is its backup."""
     cluster = Cluster()
     for name, number in (("a", 1 if heir_is_lower else 9), ("c", 2), ("b", 5)):
         slots = 0 if name == "b" else 4
@@ -881,7 +879,7 @@ def _heir_and_copy(*, heir_is_lower: bool) -> Cluster:
     return cluster
 
 
-def test_what_is_asked_of_an_owner_that_leaves_is_answered_by_the_next_one_before_it_is_gone() -> None:
+def test_requests_to_leaving_owner_are_answered_before_it_exits() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     assert a.owns
@@ -891,7 +889,7 @@ def test_what_is_asked_of_an_owner_that_leaves_is_answered_by_the_next_one_befor
     assert all(isinstance(a.replies.get(ref), Accepted) for ref in refs)
 
 
-def test_a_client_is_told_that_a_node_leaves_and_may_still_ask_for_a_moment() -> None:
+def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
     cluster = formed("a", "b")
     a = cluster.peers["a"]
     client = Life(NodeId(b"c" * 16), 1, 0)
@@ -924,8 +922,8 @@ def test_a_client_is_told_that_a_node_leaves_and_may_still_ask_for_a_moment() ->
 
 @pytest.mark.parametrize("way_ms", [20, 60])
 @pytest.mark.parametrize("slots", [1, 4])
-def test_what_two_that_leave_have_lent_to_the_one_that_stays_runs_there_at_once(slots: int, way_ms: int) -> None:
-    """It had no room for both, and said so to homes that were handing over already."""
+def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: int) -> None:
+    """The survivor lacked capacity for both, and returned jobs to primaries that were already handing off."""
     cluster = formed("a", "b", "c", works_ms=1, slots=0)
     stays, *leave = cluster.peers.values()
     cluster.way_ms = way_ms
@@ -943,12 +941,12 @@ def test_what_two_that_leave_have_lent_to_the_one_that_stays_runs_there_at_once(
     assert (len(cluster.runs_of(jobs)), cluster.repeats(jobs)) == (24, set())
 
 
-# --- long queues --------------------------------------------------------------------------------------------------
+# --- large shards -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("killed", ["nobody", "giver", "heir"])
+@pytest.mark.parametrize("killed", ["none", "source", "successor"])
 @pytest.mark.parametrize("has_copy", [True, False])
-def test_a_long_delayed_queue_begins_at_its_heir_when_it_is_whole(
+def test_successor_serves_large_delayed_shard_only_when_complete(
     killed: str, has_copy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 2_000)
@@ -966,9 +964,9 @@ def test_a_long_delayed_queue_begins_at_its_heir_when_it_is_whole(
     (heir,) = (peer for peer in heirs if list(transfer(peer).receiving))
     cluster.run(2)
     assert heir.engine.shards.delayed is None
-    if killed != "nobody":
-        cluster.kill((giver if killed == "giver" else heir).name)
-    if killed != "giver":
+    if killed != "none":
+        cluster.kill((giver if killed == "source" else heir).name)
+    if killed != "source":
         cluster.until(lambda: ref in giver.replies, 12_000)
         assert giver.replies[ref] == Left(0)
         cluster.kill(giver.name)
@@ -983,7 +981,7 @@ def transfer(peer: Peer) -> Transfer:
 
 
 @pytest.mark.parametrize("visits", [True, False])
-def test_nobody_leaves_anything_to_a_node_that_is_here_for_a_moment(visits: bool) -> None:
+def test_recovery_node_receives_no_handoff(visits: bool) -> None:
     cluster = formed("a", works_ms=5, disks=True)
     home = cluster.peers["a"]
     jobs = home.put("t", 5, delay_ms=60_000)

@@ -1,4 +1,4 @@
-"""The watch over the loop, and the beats that go on while it is blocked."""
+"""The heartbeat thread reports a blocked event loop, and keeps publishing heartbeats while it is blocked."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOGGER = logging.getLogger("zhero.test")
 
 
 class Lines(logging.Handler):
-    """Keeps what is logged, and tells when there is something."""
+    """A log handler that stores messages, and sets an event at the first one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,10 +52,8 @@ def block_until_noticed(lines: Lines) -> None:
         time.sleep(0.01)
 
 
-@pytest.mark.parametrize(("who", "named"), [("job 7 (spin)", "job 7 (spin)"), (None, "no job")])
-def test_a_blocked_loop_is_reported_with_what_is_on_it_and_again_when_it_turns(
-    lines: Lines, who: str | None, named: str
-) -> None:
+@pytest.mark.parametrize(("who", "named"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
+def test_blocked_loop_is_logged_with_job_and_on_resume(lines: Lines, who: str | None, named: str) -> None:
     async def scenario() -> None:
         heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: who, warn_ms=300)
         heart.start()
@@ -69,16 +67,16 @@ def test_a_blocked_loop_is_reported_with_what_is_on_it_and_again_when_it_turns(
 
     asyncio.run(scenario())
     assert named in lines.lines[0]
-    assert "turns again" in lines.lines[1]
+    assert "event loop resumed" in lines.lines[1]
     assert len(lines.lines) == 2
 
 
-def test_a_loop_that_turns_is_not_reported(lines: Lines) -> None:
+def test_responsive_loop_logs_nothing(lines: Lines) -> None:
     async def scenario() -> None:
         looked = asyncio.Event()
         heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: None, warn_ms=60_000)
         heart.start()
-        asyncio.get_running_loop().call_later(0.6, looked.set)  # the thread has looked once by then
+        asyncio.get_running_loop().call_later(0.6, looked.set)  # the thread has checked once by then
         await looked.wait()
         heart.stop()
 
@@ -86,7 +84,7 @@ def test_a_loop_that_turns_is_not_reported(lines: Lines) -> None:
     assert lines.lines == []
 
 
-def test_two_hundred_lives_leave_no_thread() -> None:
+def test_repeated_start_and_stop_leaks_no_thread() -> None:
     async def scenario() -> None:
         for _ in range(200):
             heart = Heart(asyncio.get_running_loop(), LOGGER, lambda: None)
@@ -97,7 +95,7 @@ def test_two_hundred_lives_leave_no_thread() -> None:
     assert not [it for it in threading.enumerate() if it.name == "zhero-heart"]
 
 
-# --- beats --------------------------------------------------------------------------------------------------------
+# --- heartbeats -------------------------------------------------------------------------------------------------------
 
 TAG = wire.cluster_tag("heart-test")
 ME = Life(NodeId(bytes(16)), 1, 0)
@@ -105,7 +103,7 @@ BEAT = Heartbeat(number=0, joined=1, view=2, tasks=3, slots=4, held=5, age_ms=0)
 
 
 class Ear(threading.Thread):
-    """Hears beats in a thread of its own, so also while the loop is blocked."""
+    """A subscriber with its own thread, so that it receives heartbeats while the loop is blocked."""
 
     def __init__(self, context: Context, endpoint: str) -> None:
         super().__init__(name="ear", daemon=True)
@@ -130,7 +128,7 @@ class Ear(threading.Thread):
         self._socket.close(0)
 
     def wait_for(self, condition: Callable[[list[Heartbeat]], bool]) -> None:
-        """From whatever thread: blocks it until the beats are such, for a bounded time."""
+        """Block the calling thread until the received heartbeats meet the condition, or fail after a timeout."""
         deadline = time.monotonic() + PATIENCE_S
         while not condition(self.beats):
             assert time.monotonic() < deadline, self.beats[-3:]
@@ -139,7 +137,7 @@ class Ear(threading.Thread):
 
 @contextmanager
 def beating(*, stuck_after_ms: int = 60_000, marked: Callable[[], None] = lambda: None) -> Iterator[tuple[Heart, Ear]]:
-    """A heart of the running loop that beats, and an ear; both are gone in the end."""
+    """Provide a running heartbeat thread and a subscriber, and stop both afterwards."""
     context = new_context()
     publisher = Publisher(context, TAG, "tcp://127.0.0.1:0")
     ear = Ear(context, publisher.endpoint)
@@ -168,7 +166,7 @@ def spin(until: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("block", [sleep_long, spin])
-def test_beats_go_on_while_the_loop_is_blocked_and_say_how_old_its_last_turn_is(
+def test_heartbeats_continue_and_report_lag_while_loop_is_blocked(
     block: Callable[[Callable[[], bool]], None],
 ) -> None:
     async def scenario() -> None:
@@ -189,7 +187,7 @@ def test_beats_go_on_while_the_loop_is_blocked_and_say_how_old_its_last_turn_is(
     asyncio.run(scenario())
 
 
-def test_a_beat_is_the_snapshot_with_a_number_that_grows_by_one() -> None:
+def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
             heart.show(Frame(ME, None, [BEAT]), 20, news=False)
@@ -201,7 +199,7 @@ def test_a_beat_is_the_snapshot_with_a_number_that_grows_by_one() -> None:
     asyncio.run(scenario())
 
 
-def test_nothing_is_published_before_there_is_something() -> None:
+def test_nothing_is_published_before_first_snapshot() -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
             await asyncio.sleep(0.2)
@@ -212,7 +210,7 @@ def test_nothing_is_published_before_there_is_something() -> None:
     asyncio.run(scenario())
 
 
-def test_news_are_published_at_once_and_much_news_not_much_more_often() -> None:
+def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
 
@@ -235,16 +233,16 @@ def test_news_are_published_at_once_and_much_news_not_much_more_often() -> None:
     asyncio.run(scenario())
 
 
-def test_a_loop_that_is_stuck_for_too_long_falls_silent_until_it_turns(lines: Lines) -> None:
+def test_heartbeats_stop_while_loop_is_stuck(lines: Lines) -> None:
     async def scenario() -> None:
         with beating(stuck_after_ms=300) as (heart, ear):
             heart.show(Frame(ME, None, [BEAT]), 20, news=True)
             ear.wait_for(lambda beats: bool(beats) and beats[-1].age_ms > 100)
             deadline = time.monotonic() + PATIENCE_S
-            while not any("give this node up" in told for told in lines.lines):
+            while not any("heartbeats stopped" in told for told in lines.lines):
                 assert time.monotonic() < deadline
                 time.sleep(0.01)
-            time.sleep(0.1)  # what was on its way has arrived
+            time.sleep(0.1)  # let heartbeats in transit arrive
             silent = len(ear.beats)
             time.sleep(0.5)
             assert len(ear.beats) == silent
@@ -258,7 +256,7 @@ def test_a_loop_that_is_stuck_for_too_long_falls_silent_until_it_turns(lines: Li
     asyncio.run(scenario())
 
 
-def test_the_chain_of_marks_asks_for_a_snapshot() -> None:
+def test_mark_timer_calls_on_mark() -> None:
     async def scenario() -> None:
         marked = asyncio.Event()
         with beating(marked=marked.set):
@@ -268,7 +266,7 @@ def test_the_chain_of_marks_asks_for_a_snapshot() -> None:
     asyncio.run(scenario())
 
 
-def test_a_snapshot_that_can_not_be_sent_does_not_end_the_heart(lines: Lines) -> None:
+def test_unencodable_snapshot_does_not_end_the_thread(lines: Lines) -> None:
     async def scenario() -> None:
         with beating() as (heart, ear):
             heart.show(Frame(ME, None, [Heartbeat(0, 1, 2**70, 0, 0, 0, 0)]), 20, news=True)
@@ -279,7 +277,7 @@ def test_a_snapshot_that_can_not_be_sent_does_not_end_the_heart(lines: Lines) ->
     asyncio.run(scenario())
 
 
-def test_two_hundred_hearts_leave_no_thread_and_no_descriptor() -> None:
+def test_repeated_publishing_threads_leak_no_descriptors() -> None:
     async def scenario() -> None:
         context = new_context()
         before = 0

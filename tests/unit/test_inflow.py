@@ -1,4 +1,4 @@
-"""Who is cut off, and who is not; with real connections."""
+"""Which connections `Inflow` shuts down and which it leaves open, tested with real sockets."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ import pytest
 from zhero.runtime.network import inflow
 from zhero.runtime.network.inflow import Inflow
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much a connection has brought")
+pytestmark = pytest.mark.skipif(
+    sys.platform != "linux", reason="only Linux reports the bytes that a connection received"
+)
 PATIENCE_S = 10.0
 LARGE = bytes(4_000)
 
 
 class Pair:
-    """A connection: `near` is what a node has, `far` who speaks."""
+    """A TCP connection: `near` is the node's end, and `far` is the sender's."""
 
     def __init__(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -29,7 +31,7 @@ class Pair:
         self.near.setblocking(False)
 
     def say(self, data: bytes) -> None:
-        """And wait until it is here."""
+        """Send data, and wait until the node's end has received it."""
         self.far.sendall(data)
         deadline = time.monotonic() + PATIENCE_S
         while data:
@@ -60,7 +62,7 @@ def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
 
 
 def looks(it: Inflow, pair: Pair, count: int, *, read: bool = False, emptied: bool = True) -> list[str]:
-    """So many large things are said, with a look after each."""
+    """Send `count` large blocks and enforce the limits after each. Return the disconnected addresses."""
     cut: list[str] = []
     for _ in range(count):
         pair.say(LARGE)
@@ -71,7 +73,7 @@ def looks(it: Inflow, pair: Pair, count: int, *, read: bool = False, emptied: bo
     return cut
 
 
-def test_what_does_not_end_is_cut_off(pair: Pair) -> None:
+def test_unfinished_message_closes_connection(pair: Pair) -> None:
     it = Inflow()
     it.opened(pair.near.fileno())
     assert looks(it, pair, 2) == []
@@ -81,30 +83,30 @@ def test_what_does_not_end_is_cut_off(pair: Pair) -> None:
     assert not it.is_odd
 
 
-def test_whoever_ends_its_messages_may_bring_what_it_likes(pair: Pair) -> None:
+def test_complete_messages_have_no_total_limit(pair: Pair) -> None:
     it = Inflow()
     it.opened(pair.near.fileno())
     assert looks(it, pair, 30, read=True) == []
     assert not pair.is_cut
 
 
-def test_what_waits_for_a_busy_loop_is_left_alone_up_to_a_limit(pair: Pair) -> None:
+def test_data_waiting_for_busy_loop_has_higher_limit(pair: Pair) -> None:
     it = Inflow()
     it.opened(pair.near.fileno())
     assert looks(it, pair, 12, emptied=False) == []
     assert looks(it, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_a_loop_that_never_comes_to_an_end_has_given_everybody_a_turn(pair: Pair) -> None:
+def test_unfinished_message_is_detected_while_socket_never_drains(pair: Pair) -> None:
     it = Inflow()
     it.opened(pair.near.fileno())
     assert looks(it, pair, 2, emptied=False) == []
     for _ in range(3):
-        it.read(-1)  # of somebody else
+        it.read(-1)  # from another connection
     assert looks(it, pair, 1, emptied=False) == ["127.0.0.1"]
 
 
-def test_of_many_small_ones_the_largest_is_cut_off(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+def test_total_limit_closes_connection_below_individual_limit(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
     monkeypatch.setattr(inflow, "UNENDED_ALL_MAX_BYTES", 6_000)
     it = Inflow()
     it.opened(pair.near.fileno())
@@ -112,7 +114,7 @@ def test_of_many_small_ones_the_largest_is_cut_off(monkeypatch: pytest.MonkeyPat
     assert looks(it, pair, 1) == ["127.0.0.1"]
 
 
-def test_who_has_been_condemned_is_cut_off_with_the_next_look(pair: Pair) -> None:
+def test_marked_connection_is_closed_by_next_check(pair: Pair) -> None:
     it = Inflow()
     it.opened(pair.near.fileno())
     it.condemn(pair.near.fileno())
@@ -120,14 +122,14 @@ def test_who_has_been_condemned_is_cut_off_with_the_next_look(pair: Pair) -> Non
     assert it.look(pair.port) == []
 
 
-def test_a_subscriber_has_little_to_say(pair: Pair) -> None:
+def test_subscriber_is_closed_at_total_byte_limit(pair: Pair) -> None:
     it = Inflow(bytes_max=6_000)
     it.opened(pair.near.fileno())
     assert looks(it, pair, 1) == []
     assert looks(it, pair, 1) == ["127.0.0.1"]
 
 
-def test_a_descriptor_that_is_something_else_by_now_is_left_alone(pair: Pair) -> None:
+def test_descriptor_reused_for_another_file_is_left_alone(pair: Pair) -> None:
     it = Inflow(bytes_max=1)
     other, ours = Pair(), Inflow(bytes_max=1)
     end, beginning = os.pipe()
@@ -135,7 +137,7 @@ def test_a_descriptor_that_is_something_else_by_now_is_left_alone(pair: Pair) ->
         for descriptor in (end, beginning, other.near.fileno(), 99_999):
             it.opened(descriptor)
         other.say(LARGE)
-        assert it.look(pair.port) == []  # that one is at another port
+        assert it.look(pair.port) == []  # that connection is on another port
         assert not other.is_cut
         ours.opened(other.near.fileno())
         assert ours.look(other.port) == ["127.0.0.1"]

@@ -1,4 +1,4 @@
-"""Loops that do not turn for long, and no more: the owner may be superseded, and nothing runs twice for that."""
+"""An owner whose event loop is blocked may be superseded, but no job runs twice because of that."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zhero.core.schema.values import Status
 
 
 def block(cluster: Cluster, span_ms: int, *peers: Peer) -> None:
-    """Their loops do not turn for so long; their hearts go on."""
+    """Block the event loops of the peers and let time pass. Their heartbeats continue."""
     for peer in peers:
         peer.age_from_ms = cluster.now_ms
     cluster.run(span_ms)
@@ -26,7 +26,7 @@ def wake(*peers: Peer) -> None:
         peer.age_from_ms = None
 
 
-def test_an_owner_that_was_superseded_decides_nothing_before_it_knows() -> None:
+def test_superseded_owner_changes_nothing_before_verifying() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
     (job,) = a.put("t", delay_ms=SUPERSEDED_MS + 2_000)
@@ -38,7 +38,7 @@ def test_an_owner_that_was_superseded_decides_nothing_before_it_knows() -> None:
     assert job in stale.shard
     decided: list[object] = []
     stale.tap = lambda number, entry: decided.append(entry)
-    ref = a.ask(Cancel(job))  # the first thing it does when its loop turns: what has come meanwhile is not heard yet
+    ref = a.ask(Cancel(job))  # handled before the messages that arrived during the block
     wake(a)
     cluster.until(lambda: ref in a.replies)
     assert a.replies[ref] == Did(False)
@@ -51,8 +51,8 @@ def test_an_owner_that_was_superseded_decides_nothing_before_it_knows() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_an_owner_that_is_to_leave_at_once_says_first_which_jobs_have_ended() -> None:
-    """It does not know whether it still owns them as its loop was late, and finds out: else they would run again."""
+def test_unverified_owner_records_results_before_immediate_leave() -> None:
+    """The owner verifies its ownership first. Otherwise the finished jobs would run again."""
     cluster = formed("a", "b", "c", works_ms=1_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 6, delay_ms=100)
@@ -68,7 +68,7 @@ def test_an_owner_that_is_to_leave_at_once_says_first_which_jobs_have_ended() ->
     assert cluster.repeats(jobs) == set()
 
 
-def test_what_ended_at_a_member_that_left_while_the_owner_was_not_sure_does_not_run_again() -> None:
+def test_results_of_worker_leaving_during_owner_block_are_kept() -> None:
     cluster = formed("a", "b", "c", works_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 9, delay_ms=100)
@@ -83,8 +83,8 @@ def test_what_ended_at_a_member_that_left_while_the_owner_was_not_sure_does_not_
     assert cluster.repeats(jobs) == set()
 
 
-def test_nor_if_the_owner_is_to_leave_at_once_and_another_loop_is_late_as_well() -> None:
-    """It waits for that one before it decides, and had gone before (seed 416549)."""
+def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
+    """The owner's verification waits for the blocked peer, and the owner must not leave before that (seed 416549)."""
     cluster = formed("a", "b", "c", works_ms=1_000)
     a, b, c = cluster.peers.values()
     jobs = a.put("t", 9, delay_ms=100)
@@ -102,7 +102,7 @@ def test_nor_if_the_owner_is_to_leave_at_once_and_another_loop_is_late_as_well()
     assert cluster.repeats(jobs) == set()
 
 
-def test_an_owner_that_nobody_has_superseded_goes_on_with_the_copies_there_are() -> None:
+def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
     jobs = a.put("t", 5, delay_ms=DOUBTS_MS + 3_000)
@@ -123,7 +123,7 @@ def test_an_owner_that_nobody_has_superseded_goes_on_with_the_copies_there_are()
     assert len(cluster.runs_of(jobs)) == 5
 
 
-def test_an_owner_that_was_not_sure_schedules_what_it_has_learnt_meanwhile() -> None:
+def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     block(cluster, DOUBTS_MS + 500, a)
@@ -132,15 +132,15 @@ def test_an_owner_that_was_not_sure_schedules_what_it_has_learnt_meanwhile() -> 
     log = a.engine.shards.delayed
     assert log is not None
     assert log.frozen
-    a.define(TICK)  # before it has heard whose the queue is
+    a.define(TICK)  # before the recovery query has finished
     assert "tick" not in log.shard.plans
     cluster.run(3_000)
     assert "tick" in log.shard.plans
     assert [run for peer in (a, b) for run in peer.runs if run.header.task == "tick"]
 
 
-def test_an_owner_whose_successor_is_gone_goes_on_with_another_queue() -> None:
-    """Others have heard that the one of that name is part of another: they would take nothing that it lends."""
+def test_owner_resumes_with_new_term_if_successor_died() -> None:
+    """The others believe that the old shard was merged, and would reject assignments under its id."""
     cluster = formed("a", "b", "c", works_ms=20)
     a, b, c = cluster.peers.values()
     queue = a.engine.shards.delayed
@@ -158,14 +158,14 @@ def test_an_owner_whose_successor_is_gone_goes_on_with_another_queue() -> None:
     assert queue.id.term > name.term + 1
 
 
-def test_what_ran_for_the_owner_while_it_was_not_sure_is_told_again() -> None:
+def test_results_reported_during_verification_are_sent_again() -> None:
     cluster = formed("a", "b", "c", works_ms=DOUBTS_MS + 1_000)
     a, c = cluster.peers["a"], cluster.peers["c"]
     jobs = a.put("t", 12, delay_ms=10)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 12)
     block(cluster, DOUBTS_MS + 500, a, c)
     wake(a)
-    cluster.run(900)  # all runs have ended, and it still waits for the other
+    cluster.run(900)  # all runs have finished, but the owner still waits for c
     assert a.engine.shards.delayed is not None
     assert a.engine.shards.delayed.frozen
     wake(c)
@@ -174,8 +174,8 @@ def test_what_ran_for_the_owner_while_it_was_not_sure_is_told_again() -> None:
 
 
 @pytest.mark.parametrize("sleeps_ms", [300, 8_000])
-def test_a_standby_whose_loop_was_late_itself_hears_first_what_was_said(sleeps_ms: int) -> None:
-    """It had begun to supersede the owner, which has come back meanwhile."""
+def test_blocked_backup_reads_messages_before_superseding_owner(sleeps_ms: int) -> None:
+    """The backup had started to supersede the owner, which has recovered in the meantime."""
     cluster = formed("a", "b", "c", works_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     (job,) = a.put("t", delay_ms=30_000)
@@ -185,7 +185,7 @@ def test_a_standby_whose_loop_was_late_itself_hears_first_what_was_said(sleeps_m
     b.age_from_ms = cluster.now_ms
     wake(a)
     cluster.run(sleeps_ms)
-    b.do(b.engine.tick)  # before anything of that
+    b.do(b.engine.tick)  # before it reads any message
     wake(b)
     cluster.run(5_000)
     assert not [it for it in cluster.said(ShardMoved) if it.shard_id != it.into]

@@ -1,4 +1,4 @@
-"""Majority mode: the smaller side of a split starts, lends, plans and accepts nothing; the larger one goes on."""
+"""Majority mode: the smaller side of a partition accepts, schedules and starts no jobs; the larger side continues."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LONG = TaskSpec("long", result_ttl_ms=3_600_000)
 
 
 def split(cluster: Cluster, *few: str) -> None:
-    """These see one another, and the others do."""
+    """Cut the given nodes off from all others."""
     for one in few:
         for other in cluster.peers:
             if other not in few:
@@ -38,7 +38,7 @@ def begun_at(cluster: Cluster, names: Sequence[str], since_ms: int) -> int:
     return sum(it.peer in names and it.at_ms > since_ms for it in cluster.begun)
 
 
-def test_the_smaller_side_of_a_split_stops_and_the_larger_one_takes_over_and_nothing_runs_twice() -> None:
+def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     cluster = formed(*NAMES, works_ms=100, limits=MAJORITY, specs=(TICK,))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 30)]
     cluster.run(50)
@@ -51,7 +51,7 @@ def test_the_smaller_side_of_a_split_stops_and_the_larger_one_takes_over_and_not
     for peer in of(cluster, "ab"):
         peer.put("t")
         assert peer.answer == Refused(
-            Refusal.NO_MAJORITY, '2 of 5 members see one another, and partition is "majority"'
+            Refusal.NO_MAJORITY, 'only 2 of 5 members are reachable, and partition is "majority"'
         )
         assert len(peer.told(MajorityLost)) == 1
         status = peer.hear(AskStatus())
@@ -73,8 +73,8 @@ def test_the_smaller_side_of_a_split_stops_and_the_larger_one_takes_over_and_not
     assert sum(peer.owns for peer in cluster.peers.values()) == 1
 
 
-def test_what_had_not_begun_on_the_smaller_side_runs_once() -> None:
-    """Each run is on one side: what it has begun is known there before, or the other side may begin it."""
+def test_jobs_repeated_across_partition_get_higher_attempt_numbers() -> None:
+    """Every job runs. One that the minority had not started is started by the majority."""
     cluster = formed(*NAMES, works_ms=40, limits=MAJORITY)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 40)]
     cluster.run(20)
@@ -83,12 +83,12 @@ def test_what_had_not_begun_on_the_smaller_side_runs_once() -> None:
     cluster.heal()
     cluster.run(60_000)
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
-    for job in cluster.repeats(jobs):  # lent across the split: what runs goes on, and nobody can know how it ended
+    for job in cluster.repeats(jobs):  # assigned across the partition, so its result was unknown
         first, *again = cluster.runs_of([job])
         assert all(it.run.attempt > first.run.attempt for it in again)
 
 
-def test_with_two_nodes_the_older_one_goes_on() -> None:
+def test_older_of_two_nodes_continues_in_partition() -> None:
     cluster = formed("a", "b", limits=MAJORITY)
     old, young = sorted(cluster.peers.values(), key=lambda peer: peer.engine.members(0)[0].member.name != peer.name)
     split(cluster, "a")
@@ -100,8 +100,8 @@ def test_with_two_nodes_the_older_one_goes_on() -> None:
     assert isinstance(young.answer, Refused)
 
 
-def test_who_was_cut_off_finds_those_that_were_started_anew_meanwhile() -> None:
-    """It gives nobody up as it sees no majority, and the others do not know of it."""
+def test_isolated_node_finds_peers_that_restarted_meanwhile() -> None:
+    """Without a majority the node declares no member dead, and the restarted peers do not know it."""
     cluster = formed("a", "b", "c", limits=MAJORITY)
     split(cluster, "c")
     cluster.run(FENCE_MS + LAN.beat_ms)
@@ -115,7 +115,7 @@ def test_who_was_cut_off_finds_those_that_were_started_anew_meanwhile() -> None:
     cluster.until(lambda: all(len(cluster.peers[name].view) == 3 for name in "abc"), 3 * LAN.retry_ms)
 
 
-def test_a_cluster_that_shrinks_slowly_goes_on() -> None:
+def test_slowly_shrinking_cluster_keeps_its_majority() -> None:
     cluster = formed(*NAMES, limits=MAJORITY)
     for name in "abc":
         cluster.kill(name)
@@ -125,7 +125,7 @@ def test_a_cluster_that_shrinks_slowly_goes_on() -> None:
     assert isinstance(cluster.peers["e"].answer, Accepted)
 
 
-def test_who_leaves_does_not_count_any_more() -> None:
+def test_members_that_left_stop_counting_as_voters() -> None:
     cluster = formed(*NAMES, limits=MAJORITY)
     for name in "abcd":
         cluster.peers[name].hear(Leave(0))
@@ -136,7 +136,7 @@ def test_who_leaves_does_not_count_any_more() -> None:
     assert isinstance(cluster.peers["e"].answer, Accepted)
 
 
-def test_where_most_die_at_once_the_rest_waits_until_enough_have_come_again() -> None:
+def test_survivor_of_mass_failure_waits_for_new_members() -> None:
     cluster = formed("a", "b", "c", limits=MAJORITY)
     jobs = cluster.peers["c"].put("t", 20)
     cluster.run(200)
@@ -156,7 +156,7 @@ def test_where_most_die_at_once_the_rest_waits_until_enough_have_come_again() ->
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
 
 
-def test_a_quorum_is_a_number_and_callers_wait_for_the_first_one_for_a_while() -> None:
+def test_callers_wait_limited_time_for_first_quorum() -> None:
     cluster = Cluster(Limits(majority=True, quorum=2))
     one = cluster.start("a", "b")
     one.works_ms = 5
@@ -165,7 +165,7 @@ def test_a_quorum_is_a_number_and_callers_wait_for_the_first_one_for_a_while() -
     cluster.run(9_000)
     assert one.answer is None
     cluster.run(3_000)
-    assert one.answer == Refused(Refusal.NO_MAJORITY, "1 members see one another, and quorum is 2")
+    assert one.answer == Refused(Refusal.NO_MAJORITY, "too few members are reachable (1), and quorum is 2")
     two = cluster.start("b", "a")
     two.define(TaskSpec("t"))
     early = two.put("t", 3)
@@ -174,7 +174,7 @@ def test_a_quorum_is_a_number_and_callers_wait_for_the_first_one_for_a_while() -
     assert cluster.shares(early).keys() == {"a"}
 
 
-def test_a_node_alone_needs_nobody() -> None:
+def test_single_node_is_its_own_majority() -> None:
     cluster = Cluster(MAJORITY)
     one = cluster.start("a")
     one.works_ms = 5
@@ -183,16 +183,16 @@ def test_a_node_alone_needs_nobody() -> None:
     assert isinstance(one.answer, Accepted)
 
 
-def test_a_way_that_is_open_in_one_direction_earns_nothing() -> None:
+def test_one_way_connection_grants_no_lease() -> None:
     cluster = formed("a", "b", "c", limits=MAJORITY, works_ms=20)
     for other in "bc":
-        cluster.cut(other, "a", both=False)  # it speaks, and hears nobody
+        cluster.cut(other, "a", both=False)  # a can send, but receives nothing
     cluster.run(FENCE_MS + 1_000)
     cluster.peers["a"].put("t")
     assert isinstance(cluster.peers["a"].answer, Refused)
 
 
-def test_a_killed_home_is_taken_over_when_its_licence_would_have_ended() -> None:
+def test_takeover_waits_for_lease_of_killed_primary() -> None:
     cluster = formed("a", "b", "c", limits=MAJORITY, works_ms=500)
     jobs = cluster.peers["a"].put("t", 40)
     cluster.run(200)
@@ -204,15 +204,14 @@ def test_a_killed_home_is_taken_over_when_its_licence_would_have_ended() -> None
     assert min(taken) >= killed_ms + FENCE_MS
 
 
-def test_a_killed_home_is_taken_over_also_if_another_process_is_in_its_place_by_then() -> None:
+def test_takeover_proceeds_when_primary_restarts_without_journal() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000, limits=MAJORITY)
     jobs = cluster.peers["a"].put("t", 30)
     cluster.run(50)
     cluster.kill("a")
     cluster.run(500)
-    old = cluster.peers.pop(
-        "a"
-    )  # the next has its identity but no journal: it knows nothing of these, and asks nothing
+    # The new process has the same node id but no journal, so it neither knows these jobs nor sends a query.
+    old = cluster.peers.pop("a")
     cluster.start("a", "b", "c", node=old.life.node)
     cluster.run(10_000)
     kept = {job for peer in cluster.peers.values() if peer.running for job in peer.engine.shards.own.shard.live()}
@@ -221,7 +220,7 @@ def test_a_killed_home_is_taken_over_also_if_another_process_is_in_its_place_by_
 
 
 @pytest.mark.parametrize("mode", ["majority", "available"])
-def test_after_a_restart_of_all_a_single_one_waits_for_the_others_in_majority_mode_only(mode: str) -> None:
+def test_first_restarted_node_waits_only_in_majority_mode(mode: str) -> None:
     limits = Limits(majority=mode == "majority")
     cluster = formed("a", "b", "c", limits=limits, disks=True, works_ms=None)
     jobs = cluster.peers["a"].put("t", 10)
@@ -242,7 +241,7 @@ def test_after_a_restart_of_all_a_single_one_waits_for_the_others_in_majority_mo
     assert not cluster.repeats(jobs)
 
 
-# --- the count ----------------------------------------------------------------------------------------------------
+# --- counting votes ---------------------------------------------------------------------------------------------------
 
 
 def member(number: int, boot: int = 1) -> Member:
@@ -251,7 +250,7 @@ def member(number: int, boot: int = 1) -> Member:
 
 
 def licence_of(count: int, quorum: int = 0) -> tuple[Majority, Roster]:
-    """Of number 1; it has seen so many members."""
+    """Return the lease state and the member list of node 1 in a cluster of `count` members."""
     roster = Roster(member(1))
     roster.number(roster.mine, 1, 1)
     for number in range(2, count + 1):
@@ -269,12 +268,12 @@ def vouch(majority: Majority, *numbers: int, at_ms: int) -> bool:
 
 
 @pytest.mark.parametrize(("members", "vouching", "holds"), [(3, 1, True), (3, 0, False), (4, 1, True), (5, 1, False)])
-def test_more_than_half_or_half_with_the_oldest_is_enough(members: int, vouching: int, holds: bool) -> None:
+def test_majority_is_more_than_half_or_half_with_oldest(members: int, vouching: int, holds: bool) -> None:
     majority, _ = licence_of(members)
     assert vouch(majority, *range(2, 2 + vouching), at_ms=1_000) is holds
 
 
-def test_what_was_vouched_for_ends() -> None:
+def test_lease_expires_without_new_grants() -> None:
     majority, _ = licence_of(3)
     assert vouch(majority, 2, at_ms=1_000)
     majority.notice(1_000 + FENCE_MS - 1)
@@ -283,14 +282,14 @@ def test_what_was_vouched_for_ends() -> None:
     assert not majority.holds
 
 
-def test_an_answer_to_a_question_that_was_never_asked_counts_for_nothing() -> None:
+def test_grant_with_future_timestamp_is_ignored() -> None:
     majority, _ = licence_of(3)
     majority.on_vouched(member(2).life, 999_999, 1_000)
     majority.notice(1_000)
     assert not majority.holds
 
 
-def test_a_new_life_has_to_be_vouched_for_anew() -> None:
+def test_rejoining_discards_all_grants() -> None:
     majority, _ = licence_of(3)
     assert vouch(majority, 2, 3, at_ms=1_000)
     majority.be_reborn()
@@ -298,7 +297,7 @@ def test_a_new_life_has_to_be_vouched_for_anew() -> None:
     assert not majority.holds
 
 
-def test_the_dead_count_for_a_while_and_only_as_long_as_this_node_works() -> None:
+def test_dead_voters_expire_only_while_node_has_lease() -> None:
     majority, roster = licence_of(5)
     assert vouch(majority, 2, 3, at_ms=1_000)
     for number in (4, 5):

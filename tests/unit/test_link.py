@@ -1,4 +1,4 @@
-"""The reliable link: what is posted arrives once and in order, and does not wait for longer than it has to."""
+"""The link delivers reliable messages once, in order and without needless delay."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HERE, THERE = Life(NodeId(b"h" * 16), 1, 0), Life(NodeId(b"t" * 16), 2, 0)
 
 
 class End:
-    """One end of a link, and what it says."""
+    """One end of a link, with the messages that it has received."""
 
     def __init__(self, me: Life, other: Life) -> None:
         self.outbox = Outbox()
@@ -51,7 +51,7 @@ def receipt(ack: int) -> list[Frame]:
     return [Frame(THERE, HERE, [], [], 0, ack)]
 
 
-def test_what_is_lost_is_said_again_less_and_less_often() -> None:
+def test_lost_message_is_resent_with_exponential_backoff() -> None:
     here, _ = pair()
     here.post(1, 0)
     said_at_ms = [0]
@@ -65,11 +65,11 @@ def test_what_is_lost_is_said_again_less_and_less_often() -> None:
     assert spans_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
 
 
-def test_a_link_that_has_rested_goes_on_with_the_first_new_message() -> None:
+def test_new_message_after_outage_triggers_immediate_resend() -> None:
     here, there = pair()
     here.post(1, 0)
     now_ms = 0
-    for _ in range(6):  # nothing arrives, so that the next try is far away
+    for _ in range(6):  # lose every resend, so that the backoff grows
         now_ms = here.link.deadline_ms() or 0
         here.pack(now_ms)
     now_ms += LAN.resend_ms * RESEND_MAX_TIMES // 2
@@ -80,7 +80,7 @@ def test_a_link_that_has_rested_goes_on_with_the_first_new_message() -> None:
     assert there.heard == [Ping(1), Ping(2)]
 
 
-def test_a_receipt_without_news_counts_only_when_it_can_have_crossed_nothing() -> None:
+def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
     here, _ = pair()
     here.post(1, 0)
     assert here.hear(receipt(0), STALE_MS - 1) == []
@@ -89,7 +89,7 @@ def test_a_receipt_without_news_counts_only_when_it_can_have_crossed_nothing() -
     assert [frame.numbered for frame in here.hear(receipt(0), 2 * STALE_MS)] == [[Ping(1)]]
 
 
-def test_a_receipt_with_news_leaves_the_rest_its_time_and_more_if_it_took_long() -> None:
+def test_new_ack_extends_timeout_by_measured_round_trip() -> None:
     here, _ = pair()
     here.post(1, 0)
     here.post(2, STALE_MS)
@@ -98,21 +98,21 @@ def test_a_receipt_with_news_leaves_the_rest_its_time_and_more_if_it_took_long()
     assert [frame.numbered for frame in here.hear(receipt(1), 3 * STALE_MS)] == [[Ping(2)]]
 
 
-def test_after_a_cut_what_was_lost_is_said_soon_though_the_first_receipt_took_as_long_as_the_cut() -> None:
+def test_slow_ack_after_outage_does_not_delay_resend() -> None:
     here, _ = pair()
     here.post(1, 0)
     here.post(2, 10)  # lost
     here.post(3, 20)
-    assert here.hear(receipt(1), 9_000) == []  # the link has taken that for the way there and back
-    assert here.hear(receipt(1), 9_000) == []  # the third came, and the second is missing: it may have crossed
+    assert here.hear(receipt(1), 9_000) == []  # the link measures the outage as a round trip
+    assert here.hear(receipt(1), 9_000) == []  # the ack for the third message shows the gap
     deadline_ms = here.link.deadline_ms()
     assert deadline_ms is not None
     assert deadline_ms <= 9_000 + LAN.resend_ms
     assert [frame.numbered for frame in here.pack(deadline_ms)] == [[Ping(2), Ping(3)]]
 
 
-def test_two_that_are_late_do_not_say_everything_again_and_again() -> None:
-    """Else the more they are late the more they have to do."""
+def test_slow_round_trips_cause_no_resends() -> None:
+    """Otherwise two overloaded nodes would add to each other's load."""
     here, _ = pair()
     now_ms = 0
     for number in range(1, 4):
@@ -122,7 +122,7 @@ def test_two_that_are_late_do_not_say_everything_again_and_again() -> None:
         assert here.hear(receipt(number), now_ms) == []
 
 
-def test_messages_the_other_way_show_a_loss_only_after_the_usual_time() -> None:
+def test_ack_on_data_frame_triggers_resend_only_after_timeout() -> None:
     here, there = pair()
     here.post(1, 0)
     assert not any(frame.numbered for frame in here.hear(there.post(1, 0), LAN.resend_ms - 1))
@@ -130,8 +130,8 @@ def test_messages_the_other_way_show_a_loss_only_after_the_usual_time() -> None:
     assert [frame.numbered for frame in here.pack(LAN.resend_ms)] == [[Ping(1)]]
 
 
-def test_what_is_said_loosely_comes_after_all_that_was_posted_however_many_frames_that_takes() -> None:
-    """A farewell is the last that anybody hears."""
+def test_unreliable_messages_follow_all_reliable_frames() -> None:
+    """A leave message must be the last message that a peer receives."""
     here = pair()[0]
     for number in range(3):
         here.outbox.post(here.other, Ping(number), LINK_FRAME_BYTES)
@@ -140,13 +140,13 @@ def test_what_is_said_loosely_comes_after_all_that_was_posted_however_many_frame
     assert [(len(it.numbered), it.messages) for it in frames] == [(1, []), (1, []), (1, [Pong(7)])]
 
 
-def test_what_is_said_to_all_is_no_receipt() -> None:
+def test_frame_without_receiver_carries_no_ack() -> None:
     here, _ = pair()
     here.post(1, 0)
     assert here.hear([Frame(THERE, None, [Ping(9)])], LAN.resend_ms - 1) == []
 
 
-def test_a_receipt_without_news_is_nothing_to_one_that_has_said_nothing() -> None:
+def test_repeated_ack_is_ignored_when_nothing_is_in_flight() -> None:
     here, _ = pair()
     assert here.hear(receipt(0), 10_000) == []
     here.post(1, 10_000)
@@ -155,7 +155,7 @@ def test_a_receipt_without_news_is_nothing_to_one_that_has_said_nothing() -> Non
     assert here.link.deadline_ms() is None
 
 
-def test_a_question_right_after_a_cut_is_answered_by_all() -> None:
+def test_query_right_after_outage_reaches_all_members() -> None:
     cluster = Cluster()
     a, _, _ = cluster.start("a"), cluster.start("b", "a"), cluster.start("c", "a")
     cluster.run(3_000)
@@ -174,7 +174,7 @@ def test_a_question_right_after_a_cut_is_answered_by_all() -> None:
 SETTLED = Settled(ShardId("own", HERE, 1), [JobId(7)])
 
 
-def test_what_only_lets_the_other_forget_rides_on_the_next_frame() -> None:
+def test_report_ack_is_piggybacked_on_next_frame() -> None:
     here, there = pair()
     here.outbox.post(THERE, SETTLED)
     assert here.pack(0) == []
@@ -183,7 +183,7 @@ def test_what_only_lets_the_other_forget_rides_on_the_next_frame() -> None:
     assert there.heard == [SETTLED, Ping(1)]
 
 
-def test_it_leaves_by_itself_where_no_frame_follows() -> None:
+def test_report_ack_is_sent_alone_after_ack_delay() -> None:
     here, _ = pair()
     for now_ms in (0, 10):
         here.outbox.post(THERE, SETTLED)
@@ -192,7 +192,7 @@ def test_it_leaves_by_itself_where_no_frame_follows() -> None:
     assert [frame.numbered for frame in here.pack(ACK_MS)] == [[SETTLED, SETTLED]]
 
 
-def test_it_leaves_with_a_farewell() -> None:
+def test_report_ack_is_piggybacked_on_unreliable_message() -> None:
     here, _ = pair()
     here.outbox.post(THERE, SETTLED)
     here.outbox.send(THERE, Pong(1))

@@ -1,4 +1,4 @@
-"""Who is a member: joining, three ways to notice a death, refuting, leaving, and how views become one again."""
+"""Membership: joining, failure detection, refuting suspicions, leaving, and merging member lists."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ HELLO = TaskSpec("hello")
 
 
 def three() -> tuple[Cluster, Peer, Peer, Peer]:
-    """A cluster of three that has stood for a while."""
+    """Return a stable cluster of three, and its members."""
     cluster = Cluster()
     peers = cluster.start("a"), cluster.start("b", "a"), cluster.start("c", "a")
     cluster.run(3_000)
@@ -73,14 +73,14 @@ def three() -> tuple[Cluster, Peer, Peer, Peer]:
 # --- joining ------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_knows_nobody_begins_at_once() -> None:
+def test_node_without_seeds_starts_at_once() -> None:
     cluster = Cluster()
     alone = cluster.start("a")
     assert alone.engine.joined
     assert alone.engine.deadline_ms() is None
 
 
-def test_a_node_joins_by_one_seed_and_knows_everybody() -> None:
+def test_node_joining_through_one_seed_learns_all_members() -> None:
     cluster = Cluster()
     cluster.start("a")
     cluster.start("b", "a")
@@ -94,11 +94,11 @@ def test_a_node_joins_by_one_seed_and_knows_everybody() -> None:
 
 @pytest.mark.parametrize("has_disk", [False, True])
 @pytest.mark.parametrize("seeds", ["a", "silent a"])
-def test_a_newcomer_begins_a_waiting_job_before_anything_is_said_again(seeds: str, has_disk: bool) -> None:
+def test_new_member_starts_waiting_job_without_any_resend(seeds: str, has_disk: bool) -> None:
     cluster = Cluster()
     home = cluster.start("a", slots=0, has_disk=has_disk)
     home.define(HELLO)
-    jobs = home.put("hello")  # with their copy, what a newcomer is told takes several frames
+    jobs = home.put("hello")  # with the replica, the messages to a new member need several frames
     cluster.run(1_000)
     worker = cluster.start("b", *seeds.split(), has_disk=has_disk)
     worker.define(HELLO)
@@ -106,7 +106,7 @@ def test_a_newcomer_begins_a_waiting_job_before_anything_is_said_again(seeds: st
     assert [run.job for run in worker.runs] == jobs
 
 
-def test_nodes_that_start_together_are_one_cluster_with_one_founder() -> None:
+def test_nodes_starting_together_form_one_cluster() -> None:
     cluster = Cluster()
     names = [f"n{number}" for number in range(20)]
     peers = [cluster.start(name, *(other for other in names if other != name)) for name in names]
@@ -117,14 +117,14 @@ def test_nodes_that_start_together_are_one_cluster_with_one_founder() -> None:
     assert peers[0].told(Joined)[0].joined == 1  # it was started first
 
 
-def test_a_node_whose_seeds_do_not_answer_begins_alone_and_is_found_later() -> None:
+def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
     cluster = Cluster()
     early = cluster.start("a", "b")
     early.define(HELLO)
     ref = early.ask(Enqueue("hello", [(JobId(7), NO_PARAMS)]))
     cluster.run(SOLO_AFTER_MS - 10)
     assert not early.engine.joined
-    assert ref not in early.replies  # it waits: another may hold the same id already
+    assert ref not in early.replies  # another member may already have a job with this id
     cluster.run(20)
     assert early.engine.joined
     assert early.replies[ref] == Accepted([JobId(7)])
@@ -133,7 +133,7 @@ def test_a_node_whose_seeds_do_not_answer_begins_alone_and_is_found_later() -> N
     assert early.view == late.view == ["a", "b"]
 
 
-def test_a_leaving_node_that_has_not_joined_answers_those_who_wait() -> None:
+def test_leaving_before_joining_refuses_waiting_callers() -> None:
     cluster = Cluster()
     early = cluster.start("a", "b")
     early.define(HELLO)
@@ -143,7 +143,7 @@ def test_a_leaving_node_that_has_not_joined_answers_those_who_wait() -> None:
     assert early.replies[leave] == Left(0)
 
 
-def test_two_clusters_that_meet_are_one() -> None:
+def test_two_clusters_merge_through_common_member() -> None:
     cluster = Cluster()
     one = [cluster.start("a"), cluster.start("b", "a")]
     other = [cluster.start("x"), cluster.start("y", "x")]
@@ -153,7 +153,7 @@ def test_two_clusters_that_meet_are_one() -> None:
     assert {tuple(sorted(peer.view)) for peer in [*one, *other, link]} == {("a", "b", "m", "x", "y")}
 
 
-def test_task_tables_are_known_to_all() -> None:
+def test_task_table_reaches_other_members() -> None:
     cluster, a, b, _ = three()
     b.define(HELLO, TaskSpec("bye"))
     cluster.run(1_500)
@@ -164,11 +164,11 @@ def test_task_tables_are_known_to_all() -> None:
     }
 
 
-# --- death --------------------------------------------------------------------------------------------------------
+# --- failure detection ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
-def test_a_killed_node_is_dead_within_half_a_second(size: int) -> None:
+def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
     cluster = Cluster()
     names = [f"n{number}" for number in range(size)]
     peers = [cluster.start(name, *names[: min(1, number)]) for number, name in enumerate(names)]
@@ -180,16 +180,16 @@ def test_a_killed_node_is_dead_within_half_a_second(size: int) -> None:
         assert {fact.how for fact in peer.told(PeerDied)} <= {Death.REFUSED, Death.TOLD}
 
 
-def test_a_second_opinion_that_does_not_come_does_not_count() -> None:
+def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
     cluster, a, b, c = three()
-    b.stopped = True  # it would be asked, and can't answer
+    b.stopped = True  # b would be asked to confirm, and cannot reply
     cluster.kill("c")
     cluster.run(LAN.refused_ms + 20)
     assert [fact.how for fact in a.told(PeerDied)] == [Death.REFUSED]
     assert c.life not in a.links
 
 
-def test_a_second_opinion_against_it_counts() -> None:
+def test_successful_probe_by_another_member_overrules_refusal() -> None:
     cluster, a, _, c = three()
     a.hear_lost(c.life)
     a.do(lambda now_ms: a.engine.probed(c.life, Listener.GONE, now_ms))
@@ -201,8 +201,8 @@ def test_a_second_opinion_against_it_counts() -> None:
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("span_ms", [100, 900])
-def test_a_firewall_that_refuses_for_a_moment_kills_nobody(size: int, span_ms: int) -> None:
-    """As when its rules are loaded anew: connections break, and each new one is refused."""
+def test_briefly_refusing_firewall_causes_no_death(size: int, span_ms: int) -> None:
+    """While firewall rules are reloaded, connections break and new ones are refused."""
     cluster = Cluster()
     names = [f"n{number}" for number in range(size)]
     peers = [cluster.start(name, *names[: min(1, number)]) for number, name in enumerate(names)]
@@ -223,7 +223,7 @@ def test_a_firewall_that_refuses_for_a_moment_kills_nobody(size: int, span_ms: i
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_node_that_is_killed_on_another_host_is_dead_soon_after_a_second(size: int) -> None:
+def test_kill_on_another_host_is_detected_in_about_a_second(size: int) -> None:
     cluster = Cluster()
     cluster.is_one_host = False
     names = [f"n{number}" for number in range(size)]
@@ -236,7 +236,7 @@ def test_a_node_that_is_killed_on_another_host_is_dead_soon_after_a_second(size:
         assert peer.view == names[:-1]
 
 
-def test_a_refused_connect_shows_nothing_where_no_beat_ever_came() -> None:
+def test_refused_probe_is_ignored_before_first_heartbeat() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -245,10 +245,10 @@ def test_a_refused_connect_shows_nothing_where_no_beat_ever_came() -> None:
     assert a.view == ["a", "b"]
     a.hear_lost(b.life)
     cluster.run(10)
-    assert a.told(PeerDied) == []  # its address may be one that only it can dial
+    assert a.told(PeerDied) == []  # its address may be reachable only from its own host
 
 
-def test_what_a_newcomer_says_beside_its_join_is_heard_from_a_member() -> None:
+def test_messages_in_same_frame_as_join_request_are_handled() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -261,7 +261,7 @@ def test_what_a_newcomer_says_beside_its_join_is_heard_from_a_member() -> None:
 
 
 @pytest.mark.parametrize("text", ["c\n! died a", "\x1b[31mc", "c\u2028d", "c" * (MEMBER_TEXT_MAX_LENGTH + 1)])
-def test_a_member_whose_texts_nobody_should_be_shown_is_not_taken_in_whoever_tells_of_it(text: str) -> None:
+def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> None:
     cluster = Cluster()
     cluster.mad.update("bc")
     a = cluster.start("a")
@@ -281,7 +281,7 @@ def test_a_member_whose_texts_nobody_should_be_shown_is_not_taken_in_whoever_tel
 
 @pytest.mark.parametrize("number", [-1, NUMBER_MAX + 1, 2**63, 2**64 - 1])
 @pytest.mark.parametrize("field", ["joined", "count", "boot", "life", "pid"])
-def test_numbers_that_no_member_has_are_not_taken_in_whoever_says_them(field: str, number: int) -> None:
+def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int) -> None:
     cluster = Cluster()
     cluster.mad.update("bc")
     a = cluster.start("a")
@@ -305,7 +305,7 @@ def test_numbers_that_no_member_has_are_not_taken_in_whoever_says_them(field: st
 
 
 @pytest.mark.parametrize("field", ["joined", "slots", "held", "age_ms", "at_ms", "full"])
-def test_a_beat_with_numbers_that_no_member_has_is_not_heard(field: str) -> None:
+def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     cluster, a, b, _ = three()
     cluster.mad.add("b")
     beat = b.engine.beat(cluster.now_ms).messages[0]
@@ -316,7 +316,7 @@ def test_a_beat_with_numbers_that_no_member_has_is_not_heard(field: str) -> None
     assert a.engine.beat(cluster.now_ms).messages
 
 
-def test_who_joins_after_the_highest_number_gets_it_too() -> None:
+def test_node_can_join_after_highest_possible_join_number() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
@@ -337,7 +337,7 @@ def _rumour_of(peer: Peer) -> Rumour:
     return Rumour(peer.engine.me, Standing.ALIVE, 0, 0)
 
 
-def test_a_stopped_node_is_suspected_and_given_up() -> None:
+def test_stopped_node_is_suspected_then_declared_dead() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.beat_ms)
@@ -347,7 +347,7 @@ def test_a_stopped_node_is_suspected_and_given_up() -> None:
     assert {fact.how for fact in a.told(PeerDied) + b.told(PeerDied)} <= {Death.SILENT, Death.TOLD}
 
 
-def test_a_node_that_was_stopped_for_less_refutes() -> None:
+def test_briefly_stopped_node_refutes_suspicion() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(4_500)
@@ -361,7 +361,7 @@ def test_a_node_that_was_stopped_for_less_refutes() -> None:
     assert [type(fact) for fact in c.facts if isinstance(fact, Paused | Confirmed)] == [Paused, Confirmed]
 
 
-def test_the_doubt_after_a_pause_ends_also_where_an_answer_takes_longer_than_to_ask_again() -> None:
+def test_paused_node_is_confirmed_despite_slow_ping_replies() -> None:
     cluster, _, _, c = three()
     cluster.way_ms = LAN.ping_ms
     c.stopped = True
@@ -371,7 +371,7 @@ def test_the_doubt_after_a_pause_ends_also_where_an_answer_takes_longer_than_to_
     assert [type(fact) for fact in c.facts if isinstance(fact, Paused | Confirmed)] == [Paused, Confirmed]
 
 
-def test_a_node_that_was_given_up_comes_back_under_its_next_life() -> None:
+def test_node_declared_dead_rejoins_as_next_incarnation() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(12_000)
@@ -384,7 +384,7 @@ def test_a_node_that_was_given_up_comes_back_under_its_next_life() -> None:
     assert a.life.life == b.life.life == 0
 
 
-def test_what_a_reborn_node_runs_it_goes_on_running() -> None:
+def test_rejoined_node_keeps_its_running_job() -> None:
     cluster, a, b, c = three()
     c.define(HELLO, TaskSpec("tell", scope="all"))
     c.ask(Enqueue("hello", [(JobId(7), NO_PARAMS)]))
@@ -400,7 +400,7 @@ def test_what_a_reborn_node_runs_it_goes_on_running() -> None:
     cluster.run(50)
     listed = a.replies[ref]
     assert isinstance(listed, Listed)
-    (info,) = listed.jobs  # what each member was to run is lost with the member
+    (info,) = listed.jobs  # a broadcast's child job is lost with its member
     assert (info.job, info.node, info.home, info.state) == (JobId(7), c.life, a.life, State.LENT)
     assert len(c.runs) == 2
     said = len(cluster.frames)
@@ -413,7 +413,7 @@ def test_what_a_reborn_node_runs_it_goes_on_running() -> None:
     assert b.replies[ref] == Ended(JobId(7), SUCCEEDED)
 
 
-def test_a_blocked_loop_is_lagging_and_not_dead() -> None:
+def test_node_with_blocked_loop_is_lagging_not_dead() -> None:
     cluster, a, b, c = three()
     c.age_from_ms = cluster.now_ms
     cluster.run(30_000)
@@ -422,10 +422,10 @@ def test_a_blocked_loop_is_lagging_and_not_dead() -> None:
     c.age_from_ms = None
     cluster.run(3_000)
     assert [fact.lagging for fact in a.told(PeerLagging)] == [True, False]
-    assert c.told(PeerSuspected) == []  # its own pause is not the silence of others
+    assert c.told(PeerSuspected) == []  # a local pause does not count as the silence of others
 
 
-def test_a_loop_that_is_late_turn_after_turn_is_lagging_all_the_time() -> None:
+def test_repeatedly_blocked_loop_is_reported_as_lagging_once() -> None:
     cluster, a, _, c = three()
     for _ in range(10):
         c.age_from_ms = cluster.now_ms
@@ -435,7 +435,7 @@ def test_a_loop_that_is_late_turn_after_turn_is_lagging_all_the_time() -> None:
     assert [fact.lagging for fact in a.told(PeerLagging)] == [True]
 
 
-def test_a_new_process_on_the_port_of_a_dead_one_takes_its_place() -> None:
+def test_new_process_on_same_port_replaces_old_member() -> None:
     cluster, a, b, c = three()
     new = cluster.restart("c", "a")
     cluster.run(1_000)
@@ -444,15 +444,15 @@ def test_a_new_process_on_the_port_of_a_dead_one_takes_its_place() -> None:
     assert new.life in a.links
 
 
-def test_a_new_process_that_knows_nobody_is_found_by_those_who_miss_the_one_before() -> None:
+def test_restarted_node_without_seeds_is_found_by_former_peers() -> None:
     cluster, _, b, _ = three()
     new = cluster.restart("a")
-    cluster.run(4_000)  # less than it takes to give that one up
+    cluster.run(4_000)  # less than the time to declare the old process dead
     assert new.view == b.view
     assert sorted(b.view) == ["a", "b", "c"]
 
 
-def test_fifty_restarts_leave_no_row_behind() -> None:
+def test_fifty_restarts_leave_no_stale_members() -> None:
     cluster, a, b, _ = three()
     for _ in range(50):
         cluster.kill("c")
@@ -466,7 +466,7 @@ def test_fifty_restarts_leave_no_row_behind() -> None:
 # --- suspicion ----------------------------------------------------------------------------------------------------
 
 
-def test_one_that_missed_the_refutation_is_told_again() -> None:
+def test_refutation_is_repeated_to_member_that_missed_it() -> None:
     cluster, a, b, c = three()
     _accuse(a, b, count=1)
     assert {(to, told.count) for to, told in _refutations(a)} == {(b.life, 2), (c.life, 2)}
@@ -478,7 +478,7 @@ def test_one_that_missed_the_refutation_is_told_again() -> None:
     assert {(to, told.count) for to, told in _refutations(a)} == {(b.life, 3), (c.life, 3)}
 
 
-def test_one_that_is_not_known_here_is_answered_and_met() -> None:
+def test_suspicion_from_unknown_node_triggers_introduction() -> None:
     cluster, a, b, c = three()
     alone = cluster.start("x")
     cluster.cut("a", "x")
@@ -496,7 +496,7 @@ def test_one_that_is_not_known_here_is_answered_and_met() -> None:
     assert "x" in a.view
 
 
-def test_whoever_suspects_a_member_says_who_it_is() -> None:
+def test_suspicion_sent_to_suspect_identifies_the_sender() -> None:
     cluster, a, _, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.beat_ms)
@@ -528,10 +528,10 @@ def _refutations(of: Peer) -> list[tuple[Life | None, Rumour]]:
     ]
 
 
-# --- splits -------------------------------------------------------------------------------------------------------
+# --- network partitions -----------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_one_other_still_hears_is_not_given_up() -> None:
+def test_node_reachable_through_another_member_stays_alive() -> None:
     cluster, a, b, c = three()
     cluster.cut("a", "c")
     cluster.run(60_000)
@@ -539,7 +539,7 @@ def test_a_node_that_one_other_still_hears_is_not_given_up() -> None:
     assert a.view == b.view == c.view == ["a", "b", "c"]
 
 
-def test_a_one_way_cut_between_two_heals() -> None:
+def test_two_nodes_recover_from_one_way_partition() -> None:
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b", "a")
     cluster.run(2_000)
@@ -550,7 +550,7 @@ def test_a_one_way_cut_between_two_heals() -> None:
     assert a.view == b.view == ["a", "b"]
 
 
-def test_a_healed_split_ends_in_one_view() -> None:
+def test_member_lists_converge_after_partition_heals() -> None:
     cluster = Cluster()
     names = ["a", "b", "c", "d", "e"]
     peers = [cluster.start(name, *names[: min(1, number)]) for number, name in enumerate(names)]
@@ -569,7 +569,7 @@ def test_a_healed_split_ends_in_one_view() -> None:
 # --- leaving, identity --------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_leaves_has_left_and_is_not_tried_again() -> None:
+def test_node_that_left_is_not_contacted_again() -> None:
     cluster, a, b, c = three()
     ref = c.ask(Leave(0))
     cluster.run(10)
@@ -583,7 +583,7 @@ def test_a_node_that_leaves_has_left_and_is_not_tried_again() -> None:
     assert len(cluster.frames) == said
 
 
-def test_a_copy_of_a_living_node_is_told_that_its_identity_is_taken() -> None:
+def test_duplicate_of_live_node_is_rejected() -> None:
     cluster, a, b, c = three()
     copy = _copy(cluster, c)
     cluster.run(2_000)
@@ -593,7 +593,7 @@ def test_a_copy_of_a_living_node_is_told_that_its_identity_is_taken() -> None:
     assert c.told(IdentityTaken) == []
 
 
-def test_a_copy_that_began_alone_goes_when_they_meet_whatever_its_clock_says() -> None:
+def test_duplicate_that_started_alone_loses_despite_earlier_boot_time() -> None:
     cluster, a, b, c = three()
     copy = Peer(cluster, "again", [], c.life.boot - 1, node=c.life.node)
     cluster.peers["again"] = copy
@@ -606,9 +606,9 @@ def test_a_copy_that_began_alone_goes_when_they_meet_whatever_its_clock_says() -
     assert c.told(IdentityTaken) == []
 
 
-def test_a_dead_node_that_starts_again_with_its_identity_takes_its_place() -> None:
+def test_restart_with_same_id_replaces_undetected_dead_node() -> None:
     cluster, a, b, c = three()
-    c.running = False  # and nobody noticed yet
+    c.running = False  # the others have not noticed yet
     again = _copy(cluster, c)
     cluster.run(3_000)
     assert again.told(IdentityTaken) == []
@@ -617,7 +617,7 @@ def test_a_dead_node_that_starts_again_with_its_identity_takes_its_place() -> No
     assert c.life not in a.links
 
 
-def test_what_was_on_its_way_when_a_node_ended_does_not_speak_for_it_against_its_successor() -> None:
+def test_late_frames_of_dead_node_do_not_block_its_restart() -> None:
     cluster, a, b, c = three()
     c.running = False
     again = _copy(cluster, c)
@@ -631,16 +631,16 @@ def test_what_was_on_its_way_when_a_node_ended_does_not_speak_for_it_against_its
 
 
 def _copy(cluster: Cluster, of: Peer) -> Peer:
-    """A process with the node id of another, on ports of its own, started later."""
+    """Start a second process with the node id of another, on its own ports."""
     copy = Peer(cluster, "again", ["tcp://a:1"], cluster.now_ms, node=of.life.node)
     cluster.peers["again"] = copy
     return copy
 
 
-# --- questions to all ---------------------------------------------------------------------------------------------
+# --- cluster-wide queries ---------------------------------------------------------------------------------------------
 
 
-def test_a_question_is_answered_for_all() -> None:
+def test_queries_cover_all_members() -> None:
     cluster, a, b, c = three()
     for number, peer in enumerate((a, b, c)):
         peer.define(HELLO)
@@ -659,7 +659,7 @@ def test_a_question_is_answered_for_all() -> None:
     assert sum(member.busy for member in status.members) == 3
 
 
-def test_an_answer_names_who_did_not_answer() -> None:
+def test_query_result_names_members_that_did_not_reply() -> None:
     cluster, a, _, c = three()
     c.stopped = True
     ref = a.ask(CountJobs())
@@ -671,7 +671,7 @@ def test_an_answer_names_who_did_not_answer() -> None:
     assert counted.silent == ["c"]
 
 
-def test_a_member_that_dies_meanwhile_is_named_at_once() -> None:
+def test_query_finishes_early_when_awaited_member_dies() -> None:
     cluster, a, _, c = three()
     c.stopped = True
     ref = a.ask(CountJobs())
@@ -682,14 +682,14 @@ def test_a_member_that_dies_meanwhile_is_named_at_once() -> None:
     assert counted.silent == ["c"]
 
 
-def test_an_idle_cluster_says_nothing_but_beats() -> None:
+def test_idle_cluster_sends_only_heartbeats() -> None:
     cluster, _, _, _ = three()
     said = len(cluster.frames)
     cluster.run(60_000)
     assert len(cluster.frames) == said
 
 
-def test_a_ping_of_a_stranger_is_not_answered() -> None:
+def test_ping_from_non_member_is_ignored() -> None:
     cluster, a, _, _ = three()
     stranger = Life(NodeId(b"s" * 16), 1, 0)
     said = len(cluster.frames)
@@ -697,32 +697,32 @@ def test_a_ping_of_a_stranger_is_not_answered() -> None:
     assert len(cluster.frames) == said
 
 
-def test_how_long_a_node_looks_for_others_before_it_works_alone_can_be_set() -> None:
+def test_delay_before_starting_alone_is_configurable() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
-    alone = cluster.start("a", "nobody")
+    alone = cluster.start("a", "absent")
     cluster.run(900)
     assert not alone.engine.joined
     cluster.run(200)
     assert alone.engine.joined
 
 
-def test_one_whose_loop_did_not_turn_reads_what_others_said_before_it_works_alone() -> None:
+def test_blocked_node_reads_replies_before_starting_alone() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
     cluster.start("a")
     cluster.run(1_500)
     late = cluster.start("b", "a")
     cluster.run(1)
-    late.age_from_ms = cluster.now_ms  # what "a" answers is there, but not read
+    late.age_from_ms = cluster.now_ms  # the reply from a arrives but is not read
     cluster.run(3_000)
     late.age_from_ms = None
-    late.do(late.engine.tick)  # before what has come
+    late.do(late.engine.tick)  # before it reads the reply
     assert not late.engine.joined
     cluster.run(500)
     assert late.view == ["a", "b"]
 
 
-def test_whom_a_node_hears_it_does_not_suspect_because_others_do() -> None:
-    """Else every exchange of views spreads a suspicion again, and many that start at once never agree."""
+def test_suspicion_of_recently_seen_member_is_not_adopted() -> None:
+    """Otherwise each member list exchange would spread it again, and a large cluster would never converge."""
     cluster, a, b, c = three()
     told = Rumour(b.engine.me, Standing.SUSPECT, 1, 0)
     frame = Frame(a.life, c.life, [Rumours([told])])
@@ -730,7 +730,7 @@ def test_whom_a_node_hears_it_does_not_suspect_because_others_do() -> None:
     assert not c.told(PeerSuspected)
     cluster.run(10)
     assert c.engine.members(c.clock_ms)[1].standing is Standing.ALIVE
-    assert {to for to, it in _refutations(b) if it.count == 2} >= {a.life, c.life}  # it was told, and refutes it
+    assert {to for to, it in _refutations(b) if it.count == 2} >= {a.life, c.life}  # b was notified, and refuted it
 
 
 def test_node_that_leaves_before_its_join_is_answered_is_not_declared_dead() -> None:

@@ -1,4 +1,4 @@
-"""The network side of a node, without an engine: what it is asked to do, and what it tells."""
+"""`Network` without an engine: the effects that it executes and the events that it reports."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LOGGER = logging.getLogger("zhero.test")
 
 
 class Heard:
-    """An engine's ears."""
+    """A network handler that records what it receives."""
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
@@ -61,7 +61,7 @@ class Heard:
 
 
 class Side:
-    """An open network, its ears, and the node as others see it."""
+    """An open network with its handler, its member details and its initial seeds."""
 
     def __init__(self, network: Network, heard: Heard, me: Member, seeds: list[str]) -> None:
         self.network, self.heard, self.me, self.seeds = network, heard, me, seeds
@@ -85,7 +85,7 @@ async def side(number: int, **given: Any) -> AsyncIterator[Side]:
         me, seeds = await network.open(stack)
         network.listen()
         ended = threading.Event()
-        door = threading.Thread(target=answer_at, args=[network.gate, ended], name="zhero-door")
+        door = threading.Thread(target=answer_at, args=[network.gate, ended], name="zhero-gate")
         door.start()
         try:
             yield Side(network, heard, me, seeds)
@@ -95,8 +95,8 @@ async def side(number: int, **given: Any) -> AsyncIterator[Side]:
             door.join()
 
 
-def test_a_node_that_knows_whom_to_join_needs_no_directory_and_any_other_one_says_so() -> None:
-    """As in a container in which nothing can be written."""
+def test_runtime_dir_is_optional_only_with_seeds_and_secret() -> None:
+    """This is the situation in a container with a read-only file system."""
 
     async def main() -> None:
         nowhere, secret = Path("/proc/none/zhero"), Secret(("a passphrase for all",))
@@ -122,7 +122,7 @@ def free_port() -> int:
     raise AssertionError("no two adjacent ports are free")
 
 
-def test_of_neighbours_with_one_port_the_first_has_it_and_the_next_one_after_it() -> None:
+def test_shared_port_passes_to_another_local_node() -> None:
     async def main() -> None:
         known = f"tcp://127.0.0.1:{free_port()}"
         async with side(9) as stranger, AsyncExitStack() as first:
@@ -135,13 +135,13 @@ def test_of_neighbours_with_one_port_the_first_has_it_and_the_next_one_after_it(
                     while not [it for it in (two, three) if it.heard.frames]:
                         stranger.network.carry_out(Knock(known, stranger.ping(None)))
                         await asyncio.sleep(0.1)
-                async with side(4, bind=known) as four:  # whoever has it now has told so
+                async with side(4, bind=known) as four:  # the new holder has registered the port
                     assert four.me.endpoint != known
 
     asyncio.run(main())
 
 
-def test_a_port_that_a_stranger_has_or_that_only_one_can_be_led_to_is_refused() -> None:
+def test_port_is_not_shared_if_foreign_or_advertised() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(BindFailed):
             async with side(1, bind=f"tcp://127.0.0.1:{taken.getsockname()[1]}"):
@@ -156,14 +156,14 @@ def test_a_port_that_a_stranger_has_or_that_only_one_can_be_led_to_is_refused() 
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until the condition holds, or fail after a timeout."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.01)
 
 
 def name_server(known: dict[str, str], asked: list[str]) -> Any:
-    """Name -> address; whatever else is asked for is not known."""
+    """Return a fake `getaddrinfo` that resolves only the given names, and records each request."""
 
     async def getaddrinfo(host: str, port: int, **options: object) -> list[object]:
         asked.append(host)
@@ -175,13 +175,13 @@ def name_server(known: dict[str, str], asked: list[str]) -> Any:
 
 
 def named(member: Member, name: str) -> Member:
-    """The same member, as one that has advertised a name."""
+    """Return the member with a host name in its advertised endpoints."""
     _, port = address_of(member.endpoint) or ("", 0)
     _, beats_port = address_of(member.beats) or ("", 0)
     return replace(member, endpoint=f"tcp://{name}:{port}", beats=f"tcp://{name}:{beats_port}", advertised=True)
 
 
-def test_it_says_where_the_node_is_and_shows_it_to_neighbours_until_it_leaves(own_runtime_dir: Path) -> None:
+def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path) -> None:
     async def main() -> None:
         async with side(1) as one:
             assert one.seeds == []
@@ -196,7 +196,7 @@ def test_it_says_where_the_node_is_and_shows_it_to_neighbours_until_it_leaves(ow
     asyncio.run(main())
 
 
-def test_what_the_engine_wants_is_done() -> None:
+def test_each_network_effect_is_executed() -> None:
     async def main() -> None:
         async with side(1) as one, side(2) as two:
             one.network.carry_out(Knock(two.me.endpoint, one.ping(None, 1)))
@@ -216,7 +216,7 @@ def test_what_the_engine_wants_is_done() -> None:
             await until(lambda: one.heard.lost == [two.me.life])
             one.network.carry_out(Disconnect(two.me.life))
             one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 3)))
-            # The probe looked whether the port is open, and went.
+            # The probe connected and disconnected without a handshake.
             await until(lambda: two.network.dropped().get("denied: unfinished handshake"))
             assert one.network.dropped()["unknown receiver"] == 1
         async with side(1) as one:
@@ -226,7 +226,7 @@ def test_what_the_engine_wants_is_done() -> None:
     asyncio.run(main())
 
 
-def test_a_member_with_a_name_is_reached_once_the_name_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_member_is_reached_once_its_host_name_resolves(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         known: dict[str, str] = {}
         asked: list[str] = []
@@ -235,7 +235,7 @@ def test_a_member_with_a_name_is_reached_once_the_name_is_known(monkeypatch: pyt
         async with side(1) as one, side(2) as two:
             one.network.carry_out(Connect(named(two.me, "two.internal")))
             await until(lambda: len(asked) >= 3)
-            one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 1)))  # lost, as it may be
+            one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 1)))  # lost, which is allowed
             known["two.internal"] = "127.0.0.1"
 
             def arrived() -> bool:
@@ -250,7 +250,7 @@ def test_a_member_with_a_name_is_reached_once_the_name_is_known(monkeypatch: pyt
     asyncio.run(main())
 
 
-def test_a_name_is_looked_up_no_longer_than_its_member_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_resolution_stops_when_member_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         asked: list[str] = []
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", name_server({}, asked))
@@ -260,8 +260,8 @@ def test_a_name_is_looked_up_no_longer_than_its_member_is_wanted(monkeypatch: py
             await until(lambda: len(asked) >= 2)
             one.network.carry_out(Disconnect(two.me.life))
             tasks = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-network"]
-            await until(lambda: sum(not task.done() for task in tasks) <= 2)  # each side looks for seeds
-            # A member that has moved to an address needs no name any more.
+            await until(lambda: sum(not task.done() for task in tasks) <= 2)  # one discovery task per node
+            # A member that moves to an IP address needs no more lookups.
             one.network.carry_out(Connect(named(two.me, "gone.internal")))
             one.network.carry_out(Connect(two.me))
             one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 1)))
@@ -270,7 +270,7 @@ def test_a_name_is_looked_up_no_longer_than_its_member_is_wanted(monkeypatch: py
     asyncio.run(main())
 
 
-def test_after_the_end_nothing_is_done_and_no_task_is_left() -> None:
+def test_closed_network_ignores_effects_and_leaves_no_tasks() -> None:
     async def main() -> None:
         async with side(1) as one, side(2) as two:
             pass
@@ -288,7 +288,7 @@ def test_after_the_end_nothing_is_done_and_no_task_is_left() -> None:
     asyncio.run(main())
 
 
-def test_where_a_start_fails_nothing_is_left(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))
 

@@ -1,4 +1,4 @@
-"""Who owns the delayed queue: one member, that all know, whatever comes and goes."""
+"""Owner election: the delayed shard has one owner that all members know, however members come and go."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from zhero.core.schema.values import Life, Member, NodeId, Rumour, ShardId, Stan
 
 
 def owners(cluster: Cluster) -> set[str]:
-    """Who is believed to be the owner, by all that are here."""
+    """Return the names of the nodes that the running members consider the owner."""
     names = {peer.life: name for name, peer in cluster.peers.items()}
     living = [peer for peer in cluster.peers.values() if peer.running]
-    return {"nobody" if peer.engine.owner is None else names[peer.engine.owner] for peer in living}
+    return {"none" if peer.engine.owner is None else names[peer.engine.owner] for peer in living}
 
 
 def term(peer: Peer) -> int:
@@ -33,23 +33,23 @@ def term(peer: Peer) -> int:
     return log.term
 
 
-def test_a_node_that_is_alone_owns_the_queue_from_the_beginning() -> None:
+def test_single_node_is_owner_from_the_start() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     assert a.owns
     assert [(fact.epoch, fact.mine) for fact in a.told(OwnerChanged)] == [(1, True)]
 
 
-def test_a_node_that_looks_for_others_owns_nothing_until_it_has_found_them() -> None:
+def test_node_claims_no_ownership_while_looking_for_seeds() -> None:
     cluster = Cluster()
     a = cluster.start("a", "b")
     cluster.run(4_000)
     assert a.engine.owner is None
-    cluster.run(2_000)  # solo_after
+    cluster.run(2_000)  # past `solo_after_ms`
     assert a.owns
 
 
-def test_a_join_does_not_move_it() -> None:
+def test_joining_nodes_do_not_change_the_owner() -> None:
     cluster = formed("a", "b")
     for name in "cde":
         cluster.start(name, "a")
@@ -69,7 +69,7 @@ def test_nodes_that_start_together_have_one_owner() -> None:
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
-def test_when_the_owner_dies_its_standby_goes_on_with_the_next_term(names: str) -> None:
+def test_backup_replaces_dead_owner_with_next_term(names: str) -> None:
     cluster = formed(*names)
     for number in range(2, len(names) + 1):
         (before,) = owners(cluster)
@@ -80,7 +80,7 @@ def test_when_the_owner_dies_its_standby_goes_on_with_the_next_term(names: str) 
         assert term(cluster.peers[now]) == number
 
 
-def test_an_owner_that_leaves_hands_it_to_the_oldest() -> None:
+def test_leaving_owner_hands_off_to_oldest_member() -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     a = cluster.peers["a"]
     ref = a.ask(Leave(5_000))
@@ -90,7 +90,7 @@ def test_an_owner_that_leaves_hands_it_to_the_oldest() -> None:
     assert owners(cluster) == {"b"}
 
 
-def test_where_nobody_has_a_copy_the_oldest_begins_anew() -> None:
+def test_oldest_member_becomes_owner_when_no_replica_survives() -> None:
     cluster = formed("a", "b", "c", "d")
     cluster.kill("a")
     cluster.kill("b")  # the owner and its only backup
@@ -102,7 +102,7 @@ def test_where_nobody_has_a_copy_the_oldest_begins_anew() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_of_two_owners_that_meet_one_stays_and_has_what_both_had() -> None:
+def test_two_owners_merge_their_jobs_after_partition() -> None:
     cluster = formed("a", "b", "c", "d")
     for one in "ab":
         for other in "cd":
@@ -122,7 +122,7 @@ def test_of_two_owners_that_meet_one_stays_and_has_what_both_had() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
-def test_two_clusters_that_meet_have_one_owner_and_one_schedule() -> None:
+def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster = Cluster()
     for name, seed in (("a", "a"), ("b", "a"), ("c", "c"), ("d", "c")):
         peer = cluster.start(name, *([seed] if seed != name else []))
@@ -143,7 +143,7 @@ def test_two_clusters_that_meet_have_one_owner_and_one_schedule() -> None:
     assert 8 <= len(ticks) <= 10
 
 
-def test_who_joins_a_running_cluster_yields_what_it_had_alone() -> None:
+def test_joining_node_hands_its_delayed_jobs_to_owner() -> None:
     cluster = formed("a", "b")
     late = cluster.start("c")
     late.define(T)
@@ -159,8 +159,8 @@ def test_who_joins_a_running_cluster_yields_what_it_had_alone() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_who_joins_later_is_told_which_queues_were_taken_in() -> None:
-    """Among many that start at once it may have heard of the owner of one of them, and of no other since."""
+def test_new_member_learns_which_delayed_shards_were_merged() -> None:
+    """When many nodes start together, a new member may know only the owner of a shard that no longer exists."""
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b")
     (yields,) = (peer for peer in (a, b) if peer.life == max(a.life, b.life))
@@ -175,7 +175,7 @@ def test_who_joins_later_is_told_which_queues_were_taken_in() -> None:
     assert queue.id in [it.shard_id for it in cluster.said(ShardMoved) if isinstance(it, ShardMoved)]
 
 
-def test_its_standby_is_the_next_oldest() -> None:
+def test_backup_of_owner_is_next_oldest_member() -> None:
     cluster = formed("a", "b", "c", "d")
     log = cluster.peers["a"].engine.shards.delayed
     assert log is not None
@@ -186,7 +186,7 @@ def test_its_standby_is_the_next_oldest() -> None:
     assert cluster.said(Copied)
 
 
-def test_everybody_shows_the_same_owner() -> None:
+def test_all_members_report_the_same_owner() -> None:
     cluster = formed("a", "b", "c")
     for peer in cluster.peers.values():
         status = peer.hear(AskStatus())
@@ -195,7 +195,7 @@ def test_everybody_shows_the_same_owner() -> None:
 
 
 def hearer(*others: Member) -> tuple[Roster, dict[ShardId, ShardId], Ownership]:
-    """A member that knows these, and owns nothing."""
+    """Return the ownership state of a member that knows the given members and is not the owner."""
     roster = Roster(member(1))
     for it in others:
         roster.add(Rumour(it, Standing.ALIVE, 1, 1), 0)
@@ -210,20 +210,20 @@ def member(n: int) -> Member:
     return Member(Life(NodeId(bytes([n]) * 16), 1, 0), f"n{n}", f"tcp://n{n}:1", n, "0", "")
 
 
-def test_what_an_owner_had_said_before_it_handed_its_queue_over_is_not_believed_later() -> None:
-    """What two members say comes in any order: the one that took the queue is heard before the one that gave it."""
+def test_late_announcement_from_former_owner_is_ignored() -> None:
+    """Messages from two members arrive in any order, so the successor's announcement can come before the source's."""
     gave, took = member(2), member(3)
     _, moved, ownership = hearer(gave, took)
     before, into = ShardId("delayed", gave.life, 1), ShardId("delayed", took.life, 1)
     ownership.on_owns(took.life, Owns(into), 1)
     moved[before] = into
     ownership.on_shard_moved(before, into, 2)
-    ownership.on_owns(gave.life, Owns(before), 3)  # of the two it would be the one that stays
+    ownership.on_owns(gave.life, Owns(before), 3)  # this shard would otherwise win the comparison
     assert ownership.owner == took.life
 
 
-def test_of_two_owners_the_one_that_yields_is_the_owner_if_the_other_dies_first() -> None:
-    """It has said so once, when nobody believed it, and has no reason to say it again."""
+def test_losing_owner_remains_owner_if_winner_dies_first() -> None:
+    """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     roster, _, ownership = hearer(best, other)
     ownership.on_owns(best.life, Owns(ShardId("delayed", best.life, 2)), 1)

@@ -1,4 +1,4 @@
-"""A home is back from a restart, and others have more of its shard, or are about to take it over."""
+"""A primary restarts while a backup has a longer replica of its shard, or is about to take it over."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from zhero.sim.surroundings.disk import Disk
 
 SLOW_MS = 60_000
 LITTLE = 1
-"""With this seed little of a disk is damaged."""
+"""A seed with which only a small part of a disk is damaged."""
 
 
 def start(cluster: Cluster, name: str, *seeds: str, disk: Disk | None = None, works_ms: int = 20) -> Peer:
@@ -39,7 +39,7 @@ def crash(cluster: Cluster, *names: str) -> None:
 
 
 def home_with_less() -> tuple[Cluster, Peer, Peer, list[JobId]]:
-    """Both were killed, and the journal of `a` has lost 20 jobs that `b` has copies of; both come back at once."""
+    """Restart two nodes together, after the journal of `a` has lost 20 jobs that the replica on `b` still has."""
     cluster = formed("a", "b", works_ms=None, disks=True)
     a = cluster.peers["a"]
     assert a.disk is not None
@@ -54,7 +54,7 @@ def home_with_less() -> tuple[Cluster, Peer, Peer, list[JobId]]:
 
 
 def homes(cluster: Cluster, jobs: list[JobId]) -> set[str]:
-    """Who decides about any of these."""
+    """Return the names of the nodes that serve any of the jobs as primary."""
     return {
         peer.name
         for peer in cluster.peers.values()
@@ -62,7 +62,7 @@ def homes(cluster: Cluster, jobs: list[JobId]) -> set[str]:
     }
 
 
-def test_two_homes_with_the_longer_copy_of_one_another_do_not_wait_for_one_another() -> None:
+def test_primaries_holding_each_others_longer_replica_do_not_deadlock() -> None:
     cluster = Cluster()
     a = start(cluster, "a", "b", disk=journal_of(A, slice_of(A, 1, 1), slice_of(B, 11, 3)))
     b = start(cluster, "b", "a", disk=journal_of(B, slice_of(B, 11, 1), slice_of(A, 1, 3)))
@@ -73,7 +73,7 @@ def test_two_homes_with_the_longer_copy_of_one_another_do_not_wait_for_one_anoth
     assert a.told(TookOver) + b.told(TookOver) == []
 
 
-def test_a_home_gets_back_what_its_journal_has_lost_and_goes_on_with_it() -> None:
+def test_primary_recovers_lost_journal_entries_from_backup() -> None:
     cluster, a, b, jobs = home_with_less()
     cluster.until(lambda: homes(cluster, jobs) == {"a"}, 5_000)
     assert b.told(TookOver) == []
@@ -82,11 +82,11 @@ def test_a_home_gets_back_what_its_journal_has_lost_and_goes_on_with_it() -> Non
     cluster.begun.clear()
     for name in "ab":
         start(cluster, name, *"ab".replace(name, ""))
-    assert cluster.peers["b"].outcomes(jobs, 60_000) == {"succeeded": 20}  # it is in the journal of `a`
+    assert cluster.peers["b"].outcomes(jobs, 60_000) == {"succeeded": 20}  # the jobs are in the journal of `a`
     assert cluster.repeats(jobs) == set()
 
 
-def test_a_copy_is_kept_until_the_journal_of_its_home_has_it() -> None:
+def test_backup_keeps_replica_until_primary_has_journaled_it() -> None:
     cluster, a, b, jobs = home_with_less()
     a.writes = False
     cluster.until(lambda: any(jobs[0] in it.shard for it in a.engine.shards), 5_000)
@@ -96,7 +96,7 @@ def test_a_copy_is_kept_until_the_journal_of_its_home_has_it() -> None:
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
-def test_a_home_that_dies_before_it_goes_on_is_taken_over() -> None:
+def test_primary_dying_before_it_resumes_is_taken_over() -> None:
     cluster, a, b, jobs = home_with_less()
     cluster.until(lambda: any(isinstance(it, Offer) for it in cluster.said(Offer)), 5_000)
     cluster.kill("a")
@@ -105,7 +105,7 @@ def test_a_home_that_dies_before_it_goes_on_is_taken_over() -> None:
     assert a.runs == []
 
 
-def test_a_home_of_an_earlier_version_ignores_what_it_is_sent_and_is_taken_over(
+def test_old_release_primary_ignoring_returned_replica_is_taken_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Returns, "on_offer", lambda *args: None)
@@ -117,7 +117,7 @@ def test_a_home_of_an_earlier_version_ignores_what_it_is_sent_and_is_taken_over(
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
-def test_a_copy_at_a_member_of_an_earlier_version_is_taken_over_by_that_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_release_backup_takes_over_instead_of_returning_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Takeover, "_return", lambda self, shard_id, home, now_ms: self.begin(shard_id, now_ms))
     cluster, a, b, jobs = home_with_less()
     cluster.until(lambda: homes(cluster, jobs) == {"b"}, 10_000)
@@ -126,7 +126,7 @@ def test_a_copy_at_a_member_of_an_earlier_version_is_taken_over_by_that_one(monk
     assert cluster.repeats(jobs) == set()
 
 
-def test_a_home_that_still_waits_for_others_is_not_taken_over() -> None:
+def test_restarted_primary_waiting_for_peers_is_not_taken_over() -> None:
     cluster = formed("a", "b", "c", works_ms=None, limits=Limits(backups=2), disks=True)
     jobs = cluster.peers["a"].put("t", 20)
     cluster.run(200)
@@ -134,13 +134,13 @@ def test_a_home_that_still_waits_for_others_is_not_taken_over() -> None:
     b = start(cluster, "b", "a", works_ms=1_000)
     cluster.run(8_000)
     a = start(cluster, "a", "b", works_ms=1_000)
-    cluster.until(lambda: homes(cluster, jobs) == {"a"}, 4_000)  # it waits no longer for `c` than `b` does
+    cluster.until(lambda: homes(cluster, jobs) == {"a"}, 4_000)  # `a` stops waiting for `c` when `b` does
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
     assert [fact for fact in b.told(TookOver) if fact.jobs] == []
     assert cluster.repeats(jobs) == set()
 
 
-def test_of_two_damaged_journals_one_of_which_had_taken_in_the_other_each_job_gets_one_home() -> None:
+def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
     cluster = formed("a", "b", works_ms=None, disks=True)
     a, b = cluster.peers.values()
     jobs: list[JobId] = []
@@ -162,7 +162,7 @@ def test_of_two_damaged_journals_one_of_which_had_taken_in_the_other_each_job_ge
 
 
 def returned(pieces: list[Offer]) -> Returns:
-    """What a node has that was sent these."""
+    """Return the state of a node that has received these chunks."""
     returns = Returns(Roster(Member(replace_boot(A), "a", "", 1, "0")), Limits())
     for piece in pieces:
         returns.on_offer(B, piece)
@@ -173,7 +173,7 @@ def replace_boot(life: Life) -> Life:
     return Life(life.node, life.boot + 1, 0)
 
 
-def test_a_slice_comes_back_whole_or_not_at_all() -> None:
+def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
     shard, shard_id = slice_of(A, 1, 3), ShardId("own", A, 1)
     piece = Offer(shard_id, next(export_all(shard)), False, 0, 3)
     last = replace(piece, chunk=export_plans(shard), last=True)
@@ -184,5 +184,5 @@ def test_a_slice_comes_back_whole_or_not_at_all() -> None:
     assert returned([piece, last]).take(ShardId("own", B, 1)) is None
     with pytest.raises(Exception, match="is here already"):
         returned([piece, piece, last])
-    with pytest.raises(ValueError, match="no shard has such pieces"):
+    with pytest.raises(ValueError, match="do not form a valid shard"):
         returned([piece, replace(last, number=-1)])

@@ -1,4 +1,4 @@
-"""What was the home of a member that is gone: each of its jobs ends, and only what was running there runs again."""
+"""Takeover from a dead primary: all its jobs finish, and only those that were running on it run again."""
 
 from __future__ import annotations
 
@@ -39,15 +39,13 @@ def owner(cluster: Cluster) -> Peer:
 
 
 def quiet(cluster: Cluster) -> bool:
-    """No living member has a live job."""
+    """Return whether no running member has an unfinished job."""
     return not any(peer.engine.shards.jobs_count for peer in survivors(cluster))
 
 
 @pytest.mark.parametrize("after_ms", [1, 3, 5, 20, 60, 200])
 @pytest.mark.parametrize("home", ["a", "b"])
-def test_when_a_home_is_killed_each_of_its_jobs_ends_and_only_what_it_ran_itself_runs_again(
-    home: str, after_ms: int
-) -> None:
+def test_primary_kill_repeats_only_jobs_running_on_it(home: str, after_ms: int) -> None:
     cluster = formed("a", "b", "c", works_ms=30)
     peer = cluster.peers[home]
     jobs = peer.put("t", 200)
@@ -66,7 +64,7 @@ def test_when_a_home_is_killed_each_of_its_jobs_ends_and_only_what_it_ran_itself
         assert begun.run.attempt <= 2
 
 
-def test_tokens_of_runs_grow_with_a_takeover() -> None:
+def test_fencing_tokens_increase_across_takeover() -> None:
     cluster = formed("a", "b", "c", works_ms=500)
     a = cluster.peers["a"]
     jobs = a.put("t", 30)
@@ -78,10 +76,10 @@ def test_tokens_of_runs_grow_with_a_takeover() -> None:
     for job in again:
         first, second = cluster.runs_of([job])
         assert (first.run.epoch, first.run.attempt) < (second.run.epoch, second.run.attempt)
-        assert second.run.tries == 1  # the death of a member is no try
+        assert second.run.tries == 1  # the death of a member does not use up a retry
 
 
-def test_one_survivor_takes_over_and_says_so() -> None:
+def test_exactly_one_survivor_takes_over_and_reports_it() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=2_000)
     jobs = cluster.peers["b"].put("t", 60)
     cluster.run(100)
@@ -94,14 +92,14 @@ def test_one_survivor_takes_over_and_says_so() -> None:
     assert len(homes) == 1
 
 
-def test_between_the_death_of_a_home_and_its_takeover_its_jobs_are_shown_and_said_to_lack_copies() -> None:
+def test_jobs_awaiting_takeover_are_listed_as_under_replicated() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     a = cluster.peers["a"]
     jobs = a.put("t", 60)
     cluster.run(100)
     (follower,) = a.engine.shards.own.followers
     keeper, other = sorted(survivors(cluster)[1:], key=lambda it: it.life != follower)
-    other.stopped = True  # who takes over waits for what it holds
+    other.stopped = True  # the recovery query waits for this member
     cluster.kill("a")
     cluster.until(lambda: len(keeper.view) == 2)
     assert not any(job in keeper.engine.shards.own.shard for job in jobs)
@@ -120,7 +118,7 @@ def test_between_the_death_of_a_home_and_its_takeover_its_jobs_are_shown_and_sai
     assert [it.degraded for it in keeper.engine.members(keeper.clock_ms)] == [0, 0]
 
 
-def test_who_waits_for_a_result_is_answered_by_the_next_home() -> None:
+def test_new_primary_answers_caller_waiting_for_result() -> None:
     cluster = formed("a", "b", "c", works_ms=3_000)
     c = cluster.peers["c"]
     (job,) = cluster.peers["a"].put("t")
@@ -134,7 +132,7 @@ def test_who_waits_for_a_result_is_answered_by_the_next_home() -> None:
     assert answer.outcome.status is Status.SUCCEEDED
 
 
-def test_when_an_executor_is_killed_only_what_it_ran_runs_again() -> None:
+def test_worker_kill_repeats_only_jobs_running_on_it() -> None:
     cluster = formed("a", "b", "c", works_ms=40)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 200)
@@ -147,7 +145,7 @@ def test_when_an_executor_is_killed_only_what_it_ran_runs_again() -> None:
     assert cluster.repeats(jobs) <= it_ran
 
 
-def test_a_job_that_three_members_died_of_is_not_run_again() -> None:
+def test_job_that_crashed_three_members_is_not_run_again() -> None:
     poison = TaskSpec("poison")
     cluster = formed("a", "b", "c", "d", "e", specs=(poison,), works_ms=60_000)
     a = cluster.peers["a"]
@@ -168,7 +166,7 @@ def test_a_job_that_three_members_died_of_is_not_run_again() -> None:
     assert job in a.engine.shards.own.shard.dead
 
 
-def test_poison_is_counted_also_when_it_takes_its_home_with_it() -> None:
+def test_crash_count_survives_death_of_the_primary() -> None:
     poison = TaskSpec("poison")
     cluster = formed("a", "b", "c", "d", "e", specs=(poison,), works_ms=60_000)
     (job,) = cluster.peers["c"].put("poison")
@@ -184,11 +182,11 @@ def test_poison_is_counted_also_when_it_takes_its_home_with_it() -> None:
     assert one.outcomes([job]) == {"crashed": 1}
 
 
-@pytest.mark.parametrize("victim", ["home", "executor"])
-def test_what_may_run_at_most_once_is_lost_with_whoever_ran_it(victim: str) -> None:
+@pytest.mark.parametrize("victim", ["primary", "worker"])
+def test_at_most_once_job_is_lost_with_its_worker(victim: str) -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
-    if victim == "executor":
+    if victim == "worker":
         a.do(partial(a.engine.capacity, 0))
     else:
         for peer in (b, cluster.peers["c"]):
@@ -197,7 +195,7 @@ def test_what_may_run_at_most_once_is_lost_with_whoever_ran_it(victim: str) -> N
     (job,) = a.put("once")
     cluster.until(lambda: bool(cluster.runs_of([job])))
     ran = cluster.runs_of([job])[0].peer
-    assert (ran == "a") is (victim == "home")
+    assert (ran == "a") is (victim == "primary")
     cluster.run(10)
     cluster.kill(ran)
     cluster.run(5_000)
@@ -206,7 +204,7 @@ def test_what_may_run_at_most_once_is_lost_with_whoever_ran_it(victim: str) -> N
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_what_may_run_at_most_once_runs_if_it_had_not_begun() -> None:
+def test_unstarted_at_most_once_jobs_run_after_takeover() -> None:
     cluster = formed("a", "b", "c", works_ms=50)
     a = cluster.peers["a"]
     jobs = a.put("once", 60)
@@ -223,7 +221,7 @@ def test_what_may_run_at_most_once_runs_if_it_had_not_begun() -> None:
     assert other.outcomes(jobs) == ends
 
 
-def test_of_an_all_job_the_part_of_a_killed_member_is_lost_and_the_others_run() -> None:
+def test_broadcast_loses_only_the_child_of_killed_member() -> None:
     cluster = formed("a", "b", "c", works_ms=300)
     a = cluster.peers["a"]
     (job,) = a.put("all")
@@ -241,7 +239,7 @@ def test_of_an_all_job_the_part_of_a_killed_member_is_lost_and_the_others_run() 
     assert len(cluster.begun) == 3
 
 
-def test_of_an_all_job_whose_home_is_killed_the_others_parts_run_once() -> None:
+def test_broadcast_children_run_once_after_primary_is_killed() -> None:
     cluster = formed("a", "b", "c", works_ms=300)
     (job,) = cluster.peers["a"].put("all")
     cluster.run(100)
@@ -261,14 +259,13 @@ def test_of_an_all_job_whose_home_is_killed_the_others_parts_run_once() -> None:
 
 @pytest.mark.parametrize(("away_ms", "status"), [(1_500, Status.SUCCEEDED), (15_000, Status.LOST)])
 @pytest.mark.parametrize("after_ms", [0, 100])
-def test_a_target_of_an_all_job_that_is_cut_off_has_its_part_once_if_it_is_back_before_it_is_given_up(
-    after_ms: int, away_ms: int, status: Status
-) -> None:
+def test_isolated_broadcast_target_succeeds_only_if_back_in_time(after_ms: int, away_ms: int, status: Status) -> None:
+    """The child job is lost if its member is declared dead first, and it never runs twice."""
     cluster = formed("a", "b", "c", works_ms=300)
     a = cluster.peers["a"]
     (job,) = a.put("all")
     ref = a.ask(AwaitResult(job))
-    cluster.run(after_ms)  # its part is on its way, or runs
+    cluster.run(after_ms)  # the child job is in transit or running
     for name in "ab":
         cluster.cut(name, "c")
     cluster.run(away_ms)
@@ -285,7 +282,7 @@ def test_a_target_of_an_all_job_that_is_cut_off_has_its_part_once_if_it_is_back_
     assert sorted(it.peer for it in cluster.begun) == ["a", "b", "c"][: 2 + has_begun]
 
 
-def test_a_target_of_an_all_job_that_is_killed_and_starts_again_has_no_second_part() -> None:
+def test_restarted_broadcast_target_gets_no_second_child_job() -> None:
     cluster = formed("a", "b", "c", works_ms=300)
     a = cluster.peers["a"]
     (job,) = a.put("all")
@@ -302,7 +299,7 @@ def test_a_target_of_an_all_job_that_is_killed_and_starts_again_has_no_second_pa
     assert sorted(it.peer for it in cluster.begun) == ["a", "b", "c"]
 
 
-def test_delayed_jobs_survive_their_owner_and_are_not_early() -> None:
+def test_delayed_jobs_survive_owner_and_do_not_run_early() -> None:
     cluster = formed("a", "b", "c")
     first = owner(cluster)
     (other, *_) = (peer for peer in survivors(cluster) if peer is not first)
@@ -319,7 +316,7 @@ def test_delayed_jobs_survive_their_owner_and_are_not_early() -> None:
     assert owner(cluster) is not first
 
 
-def test_an_owner_is_killed_again_and_again_and_no_round_comes_twice_or_is_left_out() -> None:
+def test_repeated_owner_kills_skip_and_duplicate_no_scheduled_run() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=20, specs=(TICK,))
     for _ in range(3):
         cluster.run(4_700)
@@ -327,13 +324,13 @@ def test_an_owner_is_killed_again_and_again_and_no_round_comes_twice_or_is_left_
     cluster.run(6_000)
     rounds = [it.run.number for it in cluster.begun if it.run.header.task == "tick"]
     killed = {it.run.number for it in cluster.begun if it.run.attempt > 1}
-    assert len(rounds) - len(set(rounds)) <= len(killed)  # but where a member died while it ran one
+    assert len(rounds) - len(set(rounds)) <= len(killed)  # only a run whose member died may repeat
     numbers = sorted(set(rounds))
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
     assert len(numbers) >= 14
 
 
-def test_a_new_owner_is_known_to_all_within_a_second_or_two() -> None:
+def test_all_members_learn_of_new_owner_quickly() -> None:
     cluster = formed("a", "b", "c", "d")
     first = owner(cluster)
     cluster.kill(first.name)
@@ -345,8 +342,8 @@ def test_a_new_owner_is_known_to_all_within_a_second_or_two() -> None:
         assert (last.owner.name, last.mine, last.epoch) == (new.name, peer is new, 2)
 
 
-def test_a_home_and_its_only_backup_are_lost_together_and_the_rest_works_on() -> None:
-    """Beyond the promise: nobody hangs on what nobody has any more."""
+def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
+    """Jobs may be lost in this case, but no caller may wait for ever for one of them."""
     cluster = formed("a", "b", "c", "d", works_ms=300)
     b = cluster.peers["b"]
     jobs = b.put("t", 40)
@@ -364,8 +361,8 @@ def test_a_home_and_its_only_backup_are_lost_together_and_the_rest_works_on() ->
     assert one.outcomes([job]) == {"succeeded": 1}
 
 
-def test_a_job_that_ended_with_its_home_gone_is_told_to_the_next_home() -> None:
-    """The executor keeps how a run ended until a home knows."""
+def test_result_missed_by_dead_primary_reaches_new_primary() -> None:
+    """A worker keeps each result until a primary has acknowledged it."""
     cluster = formed("a", "b", "c", works_ms=400)
     a = cluster.peers["a"]
     a.do(partial(a.engine.capacity, 0))
@@ -373,7 +370,7 @@ def test_a_job_that_ended_with_its_home_gone_is_told_to_the_next_home() -> None:
     jobs = a.put("t", 8)
     cluster.run(380)
     assert len(cluster.runs_of(jobs)) == 8
-    a.stopped = True  # nothing that is said reaches it any more
+    a.stopped = True  # no more reports reach it
     cluster.run(100)
     cluster.kill("a")
     cluster.run(10_000)
@@ -382,7 +379,7 @@ def test_a_job_that_ended_with_its_home_gone_is_told_to_the_next_home() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
-def test_a_retry_wait_and_a_dead_letter_survive() -> None:
+def test_retry_delay_and_dead_letter_survive_takeover() -> None:
     cluster = formed("a", "b", "c", works_ms=None)
     a = cluster.peers["a"]
     for peer in (cluster.peers["b"], cluster.peers["c"]):
@@ -415,7 +412,7 @@ def _finish(peer: Peer, job: JobId, retry_in_ms: int = 0) -> None:
     peer.do(partial(peer.engine.finished, [report]))
 
 
-def test_two_homes_are_killed_at_once() -> None:
+def test_jobs_survive_two_primaries_killed_together() -> None:
     cluster = formed("a", "b", "c", "d", "e", works_ms=30)
     jobs = {name: cluster.peers[name].put("t", 80) for name in "abc"}
     cluster.run(40)
@@ -433,7 +430,7 @@ def test_two_homes_are_killed_at_once() -> None:
     assert quiet(cluster)
 
 
-def test_every_end_is_told_where_its_job_was_at_home() -> None:
+def test_each_job_emits_one_finished_event_across_takeover() -> None:
     cluster = formed("a", "b", "c", works_ms=30)
     jobs = cluster.peers["a"].put("t", 60)
     cluster.run(20)
@@ -443,7 +440,7 @@ def test_every_end_is_told_where_its_job_was_at_home() -> None:
     assert sorted(told) == sorted(jobs)
 
 
-def test_a_takeover_brings_periodic_tasks_that_only_one_member_can_run() -> None:
+def test_periodic_task_known_to_one_member_survives_takeover() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     first = owner(cluster)
     runner = next(peer for peer in survivors(cluster) if peer is not first)
@@ -458,7 +455,7 @@ def test_a_takeover_brings_periodic_tasks_that_only_one_member_can_run() -> None
 
 @pytest.mark.parametrize("skew_ms", [-400_000, -1, 1, 400_000])
 @pytest.mark.parametrize("leaves", [False, True])
-def test_with_clocks_that_differ_nothing_is_early_nor_much_too_late(skew_ms: int, leaves: bool) -> None:
+def test_clock_skew_does_not_shift_due_times_in_failover(skew_ms: int, leaves: bool) -> None:
     cluster = formed("a", "b", "c", works_ms=5, ahead_ms={"b": skew_ms, "c": 2 * skew_ms}, specs=(TICK,))
     put_at_ms = cluster.now_ms
     jobs = cluster.peers["c"].put("t", 10, delay_ms=12_000)
@@ -481,17 +478,17 @@ def test_with_clocks_that_differ_nothing_is_early_nor_much_too_late(skew_ms: int
 
 
 TINY = Limits(at_once_count=5, piece_bytes=300)
-"""Few jobs are many."""
+"""Limits under which a few jobs count as a large shard."""
 
 
-@pytest.mark.parametrize("pieces", ["come back", "one more dies", "nothing more"])
-def test_a_large_slice_comes_in_piece_by_piece_and_nobody_meets_half_of_it(pieces: str) -> None:
+@pytest.mark.parametrize("pieces", ["primary returns", "successor dies", "no second event"])
+def test_gradual_import_of_large_shard_survives_interruptions(pieces: str) -> None:
     cluster = formed("a", "b", "c", "d", works_ms=30, limits=replace(TINY, backups=2))
     a = cluster.peers["a"]
     jobs = a.put("t", 400)
     cluster.run(200)
     ended = {job for job in jobs if job not in a.engine.shards.own.shard}
-    if pieces == "come back":
+    if pieces == "primary returns":
         a.stopped = True
     else:
         cluster.kill("a")
@@ -506,9 +503,9 @@ def test_a_large_slice_comes_in_piece_by_piece_and_nobody_meets_half_of_it(piece
 
     while not has_some():
         cluster.run(1)
-    if pieces == "come back":
+    if pieces == "primary returns":
         a.stopped = False
-    elif pieces == "one more dies":
+    elif pieces == "successor dies":
         cluster.kill(has_some()[0].name)
     cluster.run(40_000)
     for peer in survivors(cluster):
@@ -517,7 +514,7 @@ def test_a_large_slice_comes_in_piece_by_piece_and_nobody_meets_half_of_it(piece
     assert quiet(cluster)
 
 
-def test_a_home_that_comes_back_learns_that_all_of_a_large_slice_has_come_in() -> None:
+def test_returning_primary_learns_that_large_shard_was_imported() -> None:
     cluster = formed("a", "b", works_ms=30, limits=TINY)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 200)
@@ -529,12 +526,12 @@ def test_a_home_that_comes_back_learns_that_all_of_a_large_slice_has_come_in() -
     assert any(it.into == b.engine.shards.own.id for it in cluster.said(LoansHeld) if isinstance(it, LoansHeld))
     for peer in (a, b):
         assert peer.outcomes(jobs) == {"succeeded": 200}
-    assert len(cluster.repeats(jobs)) <= 4  # what a ran itself
+    assert len(cluster.repeats(jobs)) <= 4  # the jobs that were running on a
     assert quiet(cluster)
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_whoever_starts_again_half_way_through_a_large_slice_goes_on_with_the_rest(names: str) -> None:
+def test_restart_during_import_of_large_shard_loses_no_jobs(names: str) -> None:
     cluster = formed(*names, works_ms=30, disks=True, limits=replace(TINY, backups=len(names) - 1))
     a = cluster.peers["a"]
     jobs = a.put("t", 400)
@@ -558,7 +555,7 @@ def test_whoever_starts_again_half_way_through_a_large_slice_goes_on_with_the_re
 
 
 def half_way(cluster: Cluster, jobs: list[JobId]) -> Peer:
-    """Who is taking over a delayed queue with these jobs, when some of them have come in."""
+    """Run until a node has imported some, but less than half, of the delayed jobs. Return that node."""
     while True:
         cluster.run(1)
         for peer in survivors(cluster):
@@ -567,7 +564,7 @@ def half_way(cluster: Cluster, jobs: list[JobId]) -> Peer:
                 return peer
 
 
-def test_a_long_delayed_queue_comes_in_piece_by_piece_and_what_is_due_first_first() -> None:
+def test_large_delayed_shard_is_imported_in_due_time_order() -> None:
     cluster = formed("a", "b", "c", limits=TINY)
     first = owner(cluster)
     late, soon = first.put("t", 200, delay_ms=60_000), first.put("t", 200, delay_ms=20_000)
@@ -582,7 +579,7 @@ def test_a_long_delayed_queue_comes_in_piece_by_piece_and_what_is_due_first_firs
     assert quiet(cluster)
 
 
-def test_an_id_of_a_queue_that_is_still_coming_in_is_not_used_again() -> None:
+def test_job_ids_stay_reserved_during_gradual_import() -> None:
     cluster = formed("a", "b", "c", limits=TINY)
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=20_000)
@@ -597,7 +594,7 @@ def test_an_id_of_a_queue_that_is_still_coming_in_is_not_used_again() -> None:
 
 
 @pytest.mark.parametrize("back", [True, False])
-def test_the_rest_of_a_delayed_queue_is_taken_over_when_its_heir_dies_half_way(back: bool) -> None:
+def test_delayed_jobs_survive_successor_death_during_import(back: bool) -> None:
     cluster = formed("a", "b", "c", "d", limits=replace(TINY, backups=2))
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=5_000)
@@ -615,8 +612,8 @@ def test_the_rest_of_a_delayed_queue_is_taken_over_when_its_heir_dies_half_way(b
 
 
 @pytest.mark.parametrize("count", [3, 200])
-def test_other_copies_stay_until_what_came_in_has_its_own(count: int) -> None:
-    """The heir has a long queue, and a new backup that is still being sent its first copy of that."""
+def test_old_replicas_remain_until_import_is_replicated(count: int) -> None:
+    """The successor has a large shard, and a new backup that is still receiving its snapshot."""
     cluster = formed("a", "b", "c", slots=0, limits=replace(TINY, piece_bytes=20))
     a = cluster.peers["a"]
     (life,) = a.engine.shards.own.followers
@@ -625,7 +622,7 @@ def test_other_copies_stay_until_what_came_in_has_its_own(count: int) -> None:
     jobs = a.put("t", count) + heir.put("t", 400)
     cluster.run(1_000)
     cluster.kill("a")
-    heir.engine.shards.own.followers.pop(last.life, None)  # whoever has followed it, it begins anew
+    heir.engine.shards.own.followers.pop(last.life, None)  # force a new snapshot
     cluster.until(lambda: bool(heir.told(TookOver)))
     cluster.kill(heir.name)
     last.do(partial(last.engine.capacity, 4))
@@ -633,7 +630,7 @@ def test_other_copies_stay_until_what_came_in_has_its_own(count: int) -> None:
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
 
 
-def test_jobs_that_may_run_once_come_in_at_once() -> None:
+def test_at_most_once_jobs_are_imported_in_one_step() -> None:
     cluster = formed("a", "b", "c", slots=0, limits=replace(TINY, backups=2))
     a = cluster.peers["a"]
     cluster.run(100)

@@ -1,4 +1,4 @@
-"""Real sockets on loopback: what arrives, what is dropped and counted, and who is told that a connection is lost."""
+"""The transport on real loopback sockets: delivery, dropped frames, heartbeats and lost connections."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CLUSTER = "transport-test"
 TAG = wire.cluster_tag(CLUSTER)
 PATIENCE_S = 10.0
 ESTABLISHED = "01"
-"""In `/proc/net/tcp`."""
+"""The code for an established connection in `/proc/net/tcp`."""
 ANY_PORT = "tcp://127.0.0.1:0"
 BEAT = Heartbeat(number=1, joined=1, view=2, tasks=3, slots=4, held=5, age_ms=6)
 
@@ -45,14 +45,14 @@ def life(number: int, boot: int = 1) -> Life:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until the condition holds, or fail after a timeout."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.005)
 
 
 class Place:
-    """A transport with its publisher, and what it has heard."""
+    """A transport with its publisher, and the frames and events that it has received."""
 
     def __init__(self, number: int, cluster: str = CLUSTER, keyring: Keyring = PLAIN) -> None:
         self.life = life(number)
@@ -86,7 +86,7 @@ class Place:
         return [message for frame in self.heard for message in frame.messages]
 
     def connections(self) -> int:
-        """How many have come to the inbox, and stand."""
+        """Count the established connections to the inbox."""
         port = f":{int(self.inbox.rpartition(':')[2]):04X}"
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
         return sum(row[1].endswith(port) and row[3] == ESTABLISHED for row in rows)
@@ -99,7 +99,7 @@ class Place:
 
 
 class Raw:
-    """A bare socket that says what it likes, and hears what comes back."""
+    """A plain ZeroMQ socket for sending arbitrary bytes and reading replies."""
 
     def __init__(self, kind: int) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -116,7 +116,7 @@ class Raw:
 
 
 def run(main: Callable[[Callable[[Any], Any]], Coroutine[Any, Any, None]]) -> None:
-    """Run a test on a loop; what it hands to `keep` is closed in the end, the newest first."""
+    """Run a test on an event loop. Objects that it passes to `keep` are closed afterwards, newest first."""
 
     async def whole() -> None:
         kept: list[Any] = []
@@ -137,7 +137,7 @@ def run(main: Callable[[Callable[[Any], Any]], Coroutine[Any, Any, None]]) -> No
 # --- frames -------------------------------------------------------------------------------------------------------
 
 
-def test_members_speak_over_connections_of_their_own_in_order() -> None:
+def test_frames_between_members_arrive_in_order() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
@@ -153,7 +153,7 @@ def test_members_speak_over_connections_of_their_own_in_order() -> None:
     run(main)
 
 
-def test_a_frame_keeps_all_that_stands_in_it() -> None:
+def test_frame_arrives_with_all_fields_unchanged() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
@@ -167,7 +167,7 @@ def test_a_frame_keeps_all_that_stands_in_it() -> None:
     run(main)
 
 
-def test_a_knock_reaches_whoever_listens_there() -> None:
+def test_send_to_endpoint_reaches_unknown_node() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         for ref in range(3):
@@ -179,7 +179,7 @@ def test_a_knock_reaches_whoever_listens_there() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/net/tcp")
-def test_the_connection_that_has_knocked_is_the_member_s_from_then_on() -> None:
+def test_temporary_connection_is_reused_for_new_member() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.knock(two.inbox, one.frame(None, Ping(0)))
@@ -196,7 +196,7 @@ def test_the_connection_that_has_knocked_is_the_member_s_from_then_on() -> None:
     run(main)
 
 
-def test_knocks_at_many_doors_keep_few_connections() -> None:
+def test_number_of_temporary_connections_is_limited() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
         before = len(os.listdir("/proc/self/fd"))
@@ -208,7 +208,7 @@ def test_knocks_at_many_doors_keep_few_connections() -> None:
     run(main)
 
 
-def test_a_client_is_answered_on_its_own_connection_and_a_stranger_is_not_known() -> None:
+def test_reply_reaches_client_and_unknown_receiver_is_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, client = keep(Place(1)), keep(Raw(zmq.DEALER))
         client.socket.connect(one.inbox)
@@ -222,7 +222,7 @@ def test_a_client_is_answered_on_its_own_connection_and_a_stranger_is_not_known(
     run(main)
 
 
-def test_what_is_too_large_for_one_frame_goes_in_several_and_what_is_too_large_alone_is_dropped() -> None:
+def test_oversized_frame_is_split_and_oversized_message_dropped() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
@@ -240,8 +240,8 @@ def test_what_is_too_large_for_one_frame_goes_in_several_and_what_is_too_large_a
     run(main)
 
 
-def test_the_largest_frame_arrives_encrypted_too() -> None:
-    """libzmq counts what encryption adds: a connection that brings more than it takes is cut, again and again."""
+def test_largest_allowed_frame_arrives_when_encrypted() -> None:
+    """libzmq's size limit includes the encryption overhead, and it closes a connection that exceeds the limit."""
 
     async def main(keep: Callable[[Any], Any]) -> None:
         keyring = Keyring((keys_of(generate(), CLUSTER),))
@@ -255,7 +255,7 @@ def test_the_largest_frame_arrives_encrypted_too() -> None:
             connection.send([call])
             async with asyncio.timeout(PATIENCE_S):
                 while not one.heard:
-                    await asyncio.to_thread(one.transport.gate.wait, 0.02)  # as the heart does: it lets strangers in
+                    await asyncio.to_thread(one.transport.gate.wait, 0.02)  # run the gate, as the heartbeat thread does
             assert one.messages() == [call]
             with pytest.raises(wire.WireInvalid):
                 connection.send([Request(1, StopTask("x" * (100_001 + room)))])
@@ -266,7 +266,7 @@ def test_the_largest_frame_arrives_encrypted_too() -> None:
     run(main)
 
 
-def test_nothing_is_lost_of_many_large_frames_while_the_loop_has_other_things_to_do() -> None:
+def test_many_large_frames_arrive_complete_and_in_order() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
@@ -279,7 +279,7 @@ def test_nothing_is_lost_of_many_large_frames_while_the_loop_has_other_things_to
     run(main)
 
 
-def test_a_member_that_moves_is_spoken_to_at_its_new_place() -> None:
+def test_frames_follow_member_to_its_new_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
         one.transport.connect(two.member)
@@ -297,7 +297,7 @@ def test_a_member_that_moves_is_spoken_to_at_its_new_place() -> None:
     run(main)
 
 
-# --- what makes no sense ------------------------------------------------------------------------------------------
+# --- invalid input ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -312,14 +312,12 @@ def test_a_member_that_moves_is_spoken_to_at_its_new_place() -> None:
         ([b"1", b"2", b"3", b"4"], "extra parts"),
     ],
 )
-def test_bytes_that_are_no_frame_are_counted_and_dropped_and_the_next_one_is_heard(
-    parts: list[bytes], why: str
-) -> None:
+def test_invalid_frame_is_counted_and_next_frame_is_delivered(parts: list[bytes], why: str) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Place(1)), keep(Raw(zmq.DEALER))
         raw.socket.connect(one.inbox)
         raw.socket.send_multipart(parts)
-        raw.socket.send_multipart([b""])  # an empty one is how some sockets say hello
+        raw.socket.send_multipart([b""])  # some sockets send an empty message on connect
         raw.socket.send(wire.encode(Frame(life(7), None, [Hello()]), TAG))
         await until(lambda: one.heard)
         assert one.messages() == [Hello()]
@@ -328,7 +326,7 @@ def test_bytes_that_are_no_frame_are_counted_and_dropped_and_the_next_one_is_hea
     run(main)
 
 
-def test_who_breaks_off_one_handshake_may_be_about_to_end_and_who_does_so_again_is_told_of() -> None:
+def test_rejection_is_reported_only_after_second_failed_handshake() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, writers = keep(Place(1)), list[asyncio.StreamWriter]()
         async with await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0) as server:
@@ -346,7 +344,7 @@ def test_who_breaks_off_one_handshake_may_be_about_to_end_and_who_does_so_again_
     run(main)
 
 
-def test_bytes_that_are_not_even_zeromq_and_frames_over_the_limit_do_no_harm() -> None:
+def test_transport_survives_random_bytes_and_oversized_frames() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Place(1)), keep(Raw(zmq.DEALER))
         with socket.create_connection(address_of(one.inbox), PATIENCE_S) as stranger:
@@ -363,7 +361,7 @@ def test_bytes_that_are_not_even_zeromq_and_frames_over_the_limit_do_no_harm() -
     run(main)
 
 
-def test_a_knock_at_another_cluster_is_answered_with_what_is_wrong_and_told_once() -> None:
+def test_rejection_by_another_cluster_is_reported_once() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, other = keep(Place(1)), keep(Place(2, "another"))
         for ref in range(3):
@@ -377,7 +375,7 @@ def test_a_knock_at_another_cluster_is_answered_with_what_is_wrong_and_told_once
     run(main)
 
 
-def test_what_strangers_say_of_themselves_is_cut_and_can_be_shown() -> None:
+def test_rejection_reason_is_escaped_and_truncated() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Place(1)), keep(Raw(zmq.ROUTER))
         port = raw.socket.bind_to_random_port("tcp://127.0.0.1")
@@ -394,7 +392,7 @@ def test_what_strangers_say_of_themselves_is_cut_and_can_be_shown() -> None:
     run(main)
 
 
-def test_endpoints_that_can_not_be_are_counted() -> None:
+def test_invalid_endpoints_are_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
         one.transport.knock("tcp://127.0.0.1", one.frame(None, Ping(1)))
@@ -406,11 +404,11 @@ def test_endpoints_that_can_not_be_are_counted() -> None:
     run(main)
 
 
-# --- beats --------------------------------------------------------------------------------------------------------
+# --- heartbeats -------------------------------------------------------------------------------------------------------
 
 
 async def hear_beats(listener: Place, publisher: Place, count: int = 1) -> None:
-    """Publish until that many beats have been heard: the first ones come before the subscription."""
+    """Publish until `count` heartbeats have arrived. The first ones are lost before the subscription is active."""
     wanted = len(listener.heard) + count
     async with asyncio.timeout(PATIENCE_S):
         while len(listener.heard) < wanted:
@@ -418,7 +416,7 @@ async def hear_beats(listener: Place, publisher: Place, count: int = 1) -> None:
             await asyncio.sleep(0.01)
 
 
-def test_beats_of_all_members_are_heard_on_one_socket() -> None:
+def test_heartbeats_of_several_members_are_received() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
         one.transport.connect(two.member)
@@ -442,7 +440,7 @@ def test_beats_of_all_members_are_heard_on_one_socket() -> None:
         ([wire.encode(Frame(life(2), None, [BEAT]), TAG), b"more"], "extra parts"),
     ],
 )
-def test_what_is_published_and_is_no_beat_is_counted_and_dropped(parts: list[bytes], why: str) -> None:
+def test_non_heartbeat_on_heartbeat_socket_is_counted_and_dropped(parts: list[bytes], why: str) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Place(1)), keep(Raw(zmq.PUB))
         raw.socket.bind(ANY_PORT)
@@ -460,7 +458,7 @@ def test_what_is_published_and_is_no_beat_is_counted_and_dropped(parts: list[byt
     run(main)
 
 
-def test_a_lost_connection_is_a_hint_for_every_life_at_that_endpoint() -> None:
+def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
         again = Member(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
@@ -479,7 +477,7 @@ def test_a_lost_connection_is_a_hint_for_every_life_at_that_endpoint() -> None:
     run(main)
 
 
-def test_beats_that_arrive_together_are_read_together_and_before_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batched_heartbeats_are_delivered_before_connection_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         monkeypatch.setattr(beats, "REST_S", 1000.0)
         one = keep(Place(1))
@@ -493,7 +491,7 @@ def test_beats_that_arrive_together_are_read_together_and_before_a_hint(monkeypa
         last = replace(BEAT, number=99)
         two.publisher.publish(two.frame(None, last))
         await until(lambda: witness.messages()[-1] == last)
-        assert len(one.heard) == heard, "it rests"
+        assert len(one.heard) == heard, "the subscriber must wait for the next batch"
         two.publisher.close()
         await until(lambda: one.lost)
         assert one.messages()[-1] == last
@@ -501,19 +499,19 @@ def test_beats_that_arrive_together_are_read_together_and_before_a_hint(monkeypa
     run(main)
 
 
-def test_of_beats_that_have_waited_only_the_last_of_each_member_is_heard() -> None:
+def test_only_latest_queued_heartbeat_per_member_is_delivered() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
         for it in (two, three):
             one.transport.connect(it.member)
             await hear_beats(one, it)
-        await asyncio.sleep(0.2)  # it does not rest any more
+        await asyncio.sleep(0.2)  # let the batch interval end
         one.heard.clear()
         lives = [life(number, boot=1_700_000_000_000 + number) for number in (2, 3)]
-        for number in range(4, 8):  # a socket lets only a few wait
+        for number in range(4, 8):  # the socket queues only a few
             for it, sender in zip((two, three), lives, strict=True):
                 it.publisher.publish(Frame(sender, None, [replace(BEAT, number=number)]))
-        time.sleep(1)  # the loop is late, and what was published waits for it: on a busy machine maybe not all yet
+        time.sleep(1)  # block the loop so that heartbeats queue up; on a busy machine some may arrive later
         await until(lambda: one.messages().count(replace(BEAT, number=7)) == len(lives))
         assert {frame.sender for frame in one.heard} == set(lives)
         assert len(one.heard) < 4 * len(lives)
@@ -521,7 +519,7 @@ def test_of_beats_that_have_waited_only_the_last_of_each_member_is_heard() -> No
     run(main)
 
 
-def test_beats_are_heard_after_a_rest_and_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_arrive_during_and_after_batch_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         monkeypatch.setattr(beats, "REST_S", 0.01)
         one, two = keep(Place(1)), keep(Place(2))
@@ -536,7 +534,7 @@ def test_beats_are_heard_after_a_rest_and_after_a_pause(monkeypatch: pytest.Monk
     run(main)
 
 
-def test_a_life_that_is_disconnected_gives_no_hint_and_another_one_there_is_heard_on() -> None:
+def test_disconnecting_one_incarnation_keeps_other_at_same_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         again = Member(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
@@ -551,7 +549,7 @@ def test_a_life_that_is_disconnected_gives_no_hint_and_another_one_there_is_hear
     run(main)
 
 
-def test_hints_come_not_too_often_and_the_last_loss_is_never_swallowed() -> None:
+def test_last_of_repeated_connection_losses_is_always_reported() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
         inbox, port = ANY_PORT.replace(":0", ":1"), 0
@@ -574,30 +572,30 @@ def test_hints_come_not_too_often_and_the_last_loss_is_never_swallowed() -> None
             finally:
                 raw.close()
             if number == losses - 1:
-                await until(lambda told=told: len(one.lost) > told)  # the last one is told, if late
+                await until(lambda told=told: len(one.lost) > told)  # possibly after a delay
         assert 1 <= len(one.lost) <= losses
 
     run(main)
 
 
-# --- life ---------------------------------------------------------------------------------------------------------
+# --- opening and closing ----------------------------------------------------------------------------------------------
 
 
-def test_a_port_in_use_is_a_typed_error_and_leaves_nothing_behind() -> None:
+def test_port_in_use_raises_and_leaks_no_descriptors() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
         before = len(os.listdir("/proc/self/fd"))
         other = Transport(CLUSTER, lambda frame, more: None, rng=Random(2))
         with pytest.raises(BindFailed, match="can't listen at"):
             other.open(one.inbox, life(2))
-        with pytest.raises(BindFailed, match="can't publish beats"):
+        with pytest.raises(BindFailed, match="can't publish heartbeats"):
             one.transport.publisher(one.inbox)
         await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
     run(main)
 
 
-def test_a_closed_transport_takes_and_sends_nothing() -> None:
+def test_closed_transport_ignores_all_calls() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = Place(1), keep(Place(2))
         one.transport.connect(two.member)
@@ -611,7 +609,7 @@ def test_a_closed_transport_takes_and_sends_nothing() -> None:
     run(main)
 
 
-def test_what_was_said_last_still_leaves() -> None:
+def test_queued_frames_are_sent_after_close() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = Place(1), keep(Place(2))
         one.transport.connect(two.member)
@@ -623,7 +621,7 @@ def test_what_was_said_last_still_leaves() -> None:
     run(main)
 
 
-def test_fifty_lives_leave_no_descriptor() -> None:
+def test_repeated_open_and_close_leaks_no_descriptors() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         two = keep(Place(2))
         before = 0

@@ -1,4 +1,4 @@
-"""What is asked of a node that still looks for the others waits, within bounds."""
+"""Calls to a node that has not joined yet are queued, within limits."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from .cluster import Cluster, T
     [Limits(jobs_max=10), Limits(jobs_max_bytes=10), Limits(waiters_max_count=5)],
     ids=["jobs", "bytes", "calls"],
 )
-def test_while_a_node_looks_for_others_only_so_much_waits(limits: Limits) -> None:
+def test_calls_queued_before_joining_are_limited(limits: Limits) -> None:
     cluster = Cluster(limits)
-    a = cluster.start("a", "nobody")
+    a = cluster.start("a", "absent")
     a.define(T)
     for number in range(5):
         a.ask(Enqueue("t", [(JobId(2 * number + 1), NO_PARAMS), (JobId(2 * number + 2), NO_PARAMS)]))
@@ -29,17 +29,17 @@ def test_while_a_node_looks_for_others_only_so_much_waits(limits: Limits) -> Non
 
 
 @pytest.mark.parametrize("call", [StopTask("t" * 1_000_000), Enqueue("t" * 1_000_000, [(JobId(1), NO_PARAMS)])])
-def test_a_task_that_can_not_be_is_not_waited_for(call: Call) -> None:
-    a = Cluster().start("a", "nobody")
+def test_overlong_task_name_is_refused_before_joining(call: Call) -> None:
+    a = Cluster().start("a", "absent")
     a.ask(call)
     assert isinstance(a.answer, Refused)
     assert a.answer.why is Refusal.UNKNOWN_TASK
     assert len(a.answer.detail) < 1_000
 
 
-def test_when_it_is_alone_there_is_room_again() -> None:
+def test_queued_calls_release_capacity_after_node_starts_alone() -> None:
     cluster = Cluster(Limits(jobs_max=10, solo_after_ms=1_000))
-    a = cluster.start("a", "nobody")
+    a = cluster.start("a", "absent")
     a.define(T)
     a.works_ms = 1
     jobs = a.put("t", 10)

@@ -40,7 +40,7 @@ def bind_another(watched):
 
 def send_to_nobody(watched):
     with pytest.raises(zmq.ZMQError):
-        watched.send(b"lost", b"nobody")
+        watched.send(b"lost", b"unknown")
 
 
 @pytest.mark.parametrize("call", [bind_in_use, bind_another, send_to_nobody])
