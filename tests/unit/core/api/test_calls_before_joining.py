@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.cluster import Cluster, T
 from zhero.core.limits import Limits
 from zhero.core.schema.requests import AwaitResult, Call, Enqueue, Refusal, Refused, StopTask
 from zhero.core.schema.values import NO_PARAMS, JobId
-
-from .cluster import Cluster, T
 
 
 @pytest.mark.parametrize(
