@@ -1,10 +1,10 @@
-"""Storms over real processes, for as many rounds as are asked for.
+"""Run chaos trials on real processes for a number of rounds.
 
     python -m tests.chaos [--rounds n] [--seed n] [--profile name]
 
-A round is one storm of every kind of trouble, kills of each kind of node, and kills of all at once, who come back from
-their journals. One line per trial; the first broken promise ends it, with what had happened, and exit code 1. The seed
-decides what happens to whom; when it happens is the machine's, so a seed that failed once may pass.
+Each round injects every kind of fault once, kills a node in each role, and kills all nodes at once and restarts them
+from their journals. It prints one line per trial. The first violated guarantee ends the run with its history and exit
+code 1. The seed selects the faults and their targets but not the timing, so a seed that failed once may pass.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from .herd import Failed
 from .storm import storm
 
 TROUBLES = 11
-"""Of a storm: each kind once."""
+"""Number of faults in one storm, which is one of each kind."""
 KILLS = 3
 BLACKOUTS = 3
 
 
 async def blackouts(seed: int, profile: str) -> Darkened:
-    """All nodes are killed at once, and come back from their journals.
+    """Kill all nodes at once, and restart them from their journals.
 
     Raises:
-        Failed: a promise was broken.
+        TrialFailed: A guarantee was violated.
     """
     done = await darken(BLACKOUTS, seed, profile)
     if done.wrong:
@@ -44,12 +44,12 @@ async def blackouts(seed: int, profile: str) -> Darkened:
 
 
 def trials(seed: int, profile: str) -> dict[str, Callable[[], Coroutine[Any, Any, Any]]]:
-    """One round: name -> what is to be called and awaited."""
+    """Return the trials of one round, as coroutine functions by name."""
     return {
         "storm": partial(storm, TROUBLES, seed, profile),
-        "homes": partial(kills.kill_homes, 1, profile=profile),
+        "primaries": partial(kills.kill_homes, 1, profile=profile),
         "backups": partial(kills.kill_backups, 1, profile=profile),
-        "executors": partial(kills.kill_executors, 1, profile=profile),
+        "workers": partial(kills.kill_executors, 1, profile=profile),
         "owners": partial(kills.kill_owners, 1, profile=profile),
         "any": partial(kills.kill_any, KILLS, seed, profile=profile),
         "blackouts": partial(blackouts, seed, profile),
@@ -57,13 +57,13 @@ def trials(seed: int, profile: str) -> dict[str, Callable[[], Coroutine[Any, Any
 
 
 def main() -> int:
-    """Run them; returns the exit code."""
+    """Run the trials and return the exit code."""
     assert __doc__ is not None
     parser = argparse.ArgumentParser(
         prog="python -m tests.chaos", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=1)
-    parser.add_argument("--seed", type=int, default=1, help="of the first round; each next has one more")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first round; later rounds count up")
     parser.add_argument("--profile", choices=PROFILES, default="fast")
     args = parser.parse_args()
     for seed in range(args.seed, args.seed + args.rounds):

@@ -1,12 +1,13 @@
-"""All nodes are killed at once, again and again, and always start from the same journals, under load.
+"""Kill all nodes at once, repeatedly and under load, and restart them from the same journals.
 
     python -m tests.chaos.blackouts [--rounds n] [--nodes n] [--durability level] [--seed n] [--profile name]
 
-Nodes are `zhero run`; clients, which are no members, enqueue all the while and wait for some of the results. A round is
-SIGKILL to every node at a random moment, a start of all in any order, and a cluster that is whole again. At the end
-what handlers and clients wrote down is judged (`book.py`): nothing lost, no run but what a killed process explains,
-and nothing run again of which a client had heard before that it was done. The journals live through all rounds, so
-what one round leaves behind in them the next one meets.
+The nodes are `zhero run` processes. Clients enqueue continuously and wait for some of the results. Each round sends
+SIGKILL to every node at a random moment, restarts the nodes in random order, and waits until the cluster is healthy.
+The journals are kept across rounds.
+
+At the end, the logs (`run_log.py`) must show that no job was lost, that only killed runs were repeated, and that no job
+ran again after a client had received its result.
 """
 
 from __future__ import annotations
@@ -28,18 +29,23 @@ from .rolling import CLIENTS, LOOK_S, PAUSE_S, Rolling
 
 NODES = 3
 LOADED_S = (0.3, 2.0)
-"""So long after the cluster is whole all are killed, as soon as a client has heard of a result in that time."""
+"""Range of the time under load before the next blackout, which also waits until a client has received a result."""
 APART_S = 0.5
-"""Between two starts at most."""
+"""Maximum time between the starts of two nodes."""
 RESULT_S = 5.0
 SOON_S = 0.5
 LATEST_COUNT = 10
-"""Of so many jobs that were accepted last, results are waited for of those that were to begin within that span."""
+"""Number of most recently accepted jobs whose results are awaited, if they are due within `SOON_S`."""
 
 
 @dataclass(slots=True)
 class Darkened:
-    """What it came to. `heard`: jobs that a client was told are done; `mended_s`: the longest way back."""
+    """The result of a blackout trial.
+
+    Attributes:
+        result_count: The number of jobs whose result a client received.
+        recovery_s: The longest time until the cluster was healthy again.
+    """
 
     rounds: int = 0
     accepted: int = 0
@@ -49,15 +55,15 @@ class Darkened:
     wrong: list[str] = field(default_factory=list[str])
 
     def line(self) -> str:
-        """For people."""
-        came = f"{self.accepted} accepted, {self.repeated} killed runs came again, {self.heard} heard to be done"
-        return f"{self.rounds} rounds: {came}, whole again after {self.mended_s:.1f} s at most; " + (
-            "; ".join(self.wrong) or "0 lost, 0 done ones run again"
+        """Return a one-line summary."""
+        came = f"{self.accepted} accepted, {self.repeated} killed runs repeated, {self.heard} results received"
+        return f"{self.rounds} rounds: {came}, longest recovery {self.mended_s:.1f} s; " + (
+            "; ".join(self.wrong) or "0 lost, 0 finished jobs repeated"
         )
 
 
 async def listen(of: Rolling, book: Reader, heard: dict[str, float], enough: asyncio.Event) -> None:
-    """Wait for results of what was accepted last and is due soon, all at once; a result that was told is recorded."""
+    """Keep waiting for the results of the newest jobs that are due soon, and record when each result arrives."""
 
     async def one_of(one: zhero.Client, job: str) -> None:
         with contextlib.suppress(zhero.ZheroError, TimeoutError):
@@ -76,15 +82,15 @@ async def listen(of: Rolling, book: Reader, heard: dict[str, float], enough: asy
 
 
 async def hear_more(heard: dict[str, float], than: int) -> None:
-    """Until more results have been told than so many.
+    """Wait until more than `count` results have been received.
 
     Raises:
-        Failed: it takes too long.
+        TrialFailed: The timeout expired.
     """
     patience = Patience()
     while len(heard) <= than:
         if patience.is_over():
-            raise Failed("no client hears of a result any more")
+            raise Failed("clients no longer receive results")
         await asyncio.sleep(LOOK_S)
 
 
@@ -97,10 +103,10 @@ async def darken(
     durability: str = "power",
     loud: bool = False,
 ) -> Darkened:
-    """Kill all so many times.
+    """Kill and restart all nodes `rounds` times.
 
     Raises:
-        Failed: a node ended by itself, the cluster did not become whole, or no client heard of a result.
+        TrialFailed: A node exited unexpectedly, the cluster did not recover, or no client received a result.
     """
     chance, done, faults = random.Random(seed), Darkened(), dict[str, list[Fault]]()
     heard: dict[str, float] = {}
@@ -126,7 +132,7 @@ async def darken(
                 done.rounds += 1
                 done.mended_s = max(done.mended_s, time.monotonic() - began_s)
                 if loud:
-                    print(f"round {done.rounds}: whole after {time.monotonic() - began_s:.1f} s", flush=True)
+                    print(f"round {done.rounds}: healthy after {time.monotonic() - began_s:.1f} s", flush=True)
             it.end_load()
             enough.set()
             await asyncio.gather(*tasks)
@@ -144,12 +150,12 @@ async def darken(
         done.wrong = judgement.wrong
         again = [job for job, at_s in heard.items() if any(run.at_s > at_s for run in book.runs[job])]
         if again:
-            done.wrong.append(f"done and run again: {len(again)}, first {again[0]}")
+            done.wrong.append(f"repeated after finishing: {len(again)}, first {again[0]}")
     return done
 
 
 def main() -> int:
-    """Run it; returns the exit code."""
+    """Run the trial and return the exit code."""
     assert __doc__ is not None
     parser = argparse.ArgumentParser(
         prog="python -m tests.chaos.blackouts",

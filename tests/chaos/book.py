@@ -1,9 +1,9 @@
-"""What happened, for those who judge it: two append-only files that no node's memory has a part in.
+"""Two append-only files that record what happened in a chaos trial, independently of any node's memory.
 
-The *book* is written by the handlers of jobs: a line when a run starts, one when it ends. It is what really ran. The
-*receipts* are written by whoever enqueued, after it was told that a job is accepted. A line is one `write` to a file
-opened for appending, so lines of several processes never mix and a process that is killed leaves whole ones. Moments
-are of the system's monotonic clock, which all processes of the machine share.
+Task code writes a line to the *run log* when a run starts and when it ends. Callers write a line to the *enqueue log*
+when an enqueue call returns. Each line is a single `write` in append mode, so lines from several processes never mix,
+and a killed process leaves no partial line. Times come from the system's monotonic clock, which all processes on the
+machine share.
 """
 
 from __future__ import annotations
@@ -16,15 +16,20 @@ from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
-BOOK = "book"
-RECEIPTS = "receipts"
+BOOK = "runs"
+RECEIPTS = "enqueues"
 TOLD_S = 1.0
-"""So long after its end a run may still be one of which nobody else has heard."""
+"""Time after the end of a run during which its result may not have reached any other node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A start of a job. `node`: name of the process, never used again; `number`: the round, else 0."""
+    """One start of a job.
+
+    Attributes:
+        node: The name of the process, which is never reused.
+        number: The occurrence number of a scheduled run, or 0.
+    """
 
     job: str
     task: str
@@ -36,7 +41,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """A job that somebody was told is accepted. `run_in_s`: not before so long after `asked_at_s`."""
+    """A job whose enqueue call succeeded. It must not start earlier than `run_in_s` after `called_at_s`."""
 
     job: str
     task: str
@@ -46,12 +51,12 @@ class Receipt:
     run_in_s: float
 
 
-class Pen:
-    """Writes into both files, for one process.
+class LogWriter:
+    """The writer of both logs for one process.
 
     Args:
-        folder: where they are.
-        name: of the process.
+        folder: The directory of the logs.
+        name: The name of the process.
     """
 
     def __init__(self, folder: Path, name: str) -> None:
@@ -59,11 +64,11 @@ class Pen:
         self._book, self._receipts = (_opened(folder / file) for file in (BOOK, RECEIPTS))
 
     def started(self, task: str, job: str, number: int, token: tuple[int, int]) -> None:
-        """A run begins here."""
+        """Record the start of a run."""
         self._run("start", task, job, number, token)
 
     def ended(self, task: str, job: str, number: int, token: tuple[int, int]) -> None:
-        """It has come to its end."""
+        """Record the end of a run."""
         self._run("end", task, job, number, token)
 
     def _run(self, what: str, task: str, job: str, number: int, token: tuple[int, int]) -> None:
@@ -71,15 +76,15 @@ class Pen:
         os.write(self._book, line.encode())
 
     def accepted(self, task: str, jobs: Iterable[str], asked_at_s: float, run_in_s: float = 0.0) -> None:
-        """These were accepted, by one call."""
+        """Record the jobs that one enqueue call accepted."""
         self._tell("accepted", task, jobs, asked_at_s, run_in_s)
 
     def unsure(self, task: str, jobs: Iterable[str], asked_at_s: float, run_in_s: float = 0.0) -> None:
-        """These may run, as it was said; they do not have to."""
+        """Record jobs whose enqueue raised `NotAccepted`, so that they may or may not run."""
         self._tell("unsure", task, jobs, asked_at_s, run_in_s)
 
     def refused(self, task: str, why: str, asked_at_s: float) -> None:
-        """An enqueue raised."""
+        """Record that an enqueue call raised an error."""
         self._tell("refused", task, ["_".join(why.split()) or "-"], asked_at_s, 0.0)
 
     def _tell(self, what: str, task: str, jobs: Iterable[str], asked_at_s: float, run_in_s: float) -> None:
@@ -93,14 +98,14 @@ def _opened(file: Path) -> int:
 
 @dataclass(slots=True)
 class Reader:
-    """Both files as far as they have been read: `read` takes in what is new.
+    """The contents of both logs so far. Call `read` to load new lines.
 
     Attributes:
-        runs: job -> its starts, in the order in which they were written.
-        ends: job -> names of the processes in which a run of it came to its end -> when the last one did.
-        accepted: job -> its receipt.
-        unsure: jobs that may run or not.
-        refused: what enqueues raised.
+        runs: The starts of each job, in log order.
+        ends: For each job, the time at which it last finished in each process.
+        accepted: The enqueue record of each accepted job.
+        unsure: The jobs that may or may not run.
+        refused: The errors that enqueue calls raised.
     """
 
     folder: Path
@@ -113,7 +118,7 @@ class Reader:
     _open: set[str] = field(default_factory=set[str])
 
     def read(self) -> Reader:
-        """Take in what has been written since; returns itself."""
+        """Load the lines that were written since the last call, and return this reader."""
         for words in self._new(BOOK):
             what, task, job, node, number, epoch, attempt, at_s = words
             if what == "start":
@@ -134,7 +139,7 @@ class Reader:
         return self
 
     def has_begun(self, count: int) -> bool:
-        """Whether so many jobs have begun by now."""
+        """Return whether at least `count` jobs have started."""
         return len(self.read().runs) >= count
 
     def _new(self, name: str) -> Iterable[list[str]]:
@@ -151,38 +156,38 @@ class Reader:
 
     @property
     def missing(self) -> Collection[str]:
-        """Accepted jobs of which no run has come to its end."""
+        """The accepted jobs that have not finished."""
         return self._open
 
     def starts(self) -> list[Run]:
-        """All runs, by time."""
+        """Return all runs, sorted by start time."""
         return sorted((run for runs in self.runs.values() for run in runs), key=lambda it: it.at_s)
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """When a process was troubled: from its kill on, or as long as it stood still."""
+    """The period in which a process was faulty: from its kill onward, or while it was suspended."""
 
     since_s: float
     until_s: float = inf
 
     def explains(self, run: Run, ended_s: float) -> bool:
-        """Whether a run in that process may come again: it was under way, or nobody else knew yet that it was over."""
+        """Return whether this fault justifies repeating `run`, which was in progress or not yet reported."""
         return run.at_s <= self.until_s + TOLD_S and ended_s >= self.since_s - TOLD_S
 
 
 @dataclass(slots=True)
 class Judgement:
-    """What a trial came to; good as long as `wrong` is empty.
+    """The result of checking the logs. The trial has passed if `violations` is empty.
 
     Attributes:
-        accepted: jobs.
-        repeated: starts beyond one per job that a faulted process explains.
-        lost: accepted jobs without an end.
-        twice: jobs that started more often than faults explain, told with their runs.
-        early: jobs that started before they might.
-        stale: runs whose token is not above that of every earlier run of their job in another process.
-        unknown: jobs that ran and that nobody has a receipt of, though no process that enqueued was killed.
+        accepted: The number of accepted jobs.
+        repeated: The number of extra starts that a fault justifies.
+        lost: The accepted jobs that never finished.
+        twice: The jobs that started more often than faults justify, with their runs.
+        early: The jobs that started before they were due.
+        stale: The jobs whose fencing token did not increase from one run to the next.
+        unknown: The jobs that ran without an enqueue record, although no enqueueing process was killed.
     """
 
     accepted: int
@@ -195,20 +200,20 @@ class Judgement:
 
     @property
     def wrong(self) -> list[str]:
-        """Each broken promise, in words."""
+        """A description of each kind of violated guarantee."""
         kinds = {"lost": self.lost, "twice": self.twice, "early": self.early, "stale": self.stale}
         kinds["unknown"] = self.unknown
         return [f"{kind}: {len(them)}, first {them[0]}" for kind, them in kinds.items() if them]
 
 
 def judge(reader: Reader, faults: Mapping[str, Sequence[Fault]], enqueuers_faulted: bool) -> Judgement:
-    """Compare what ran with what was promised.
+    """Check the recorded runs against zhero's guarantees.
 
     Args:
-        reader: up to date.
-        faults: name of each process that was killed, or stopped for so long that it may have been given up -> when:
-            what it ran then may run once more elsewhere, and nothing else.
-        enqueuers_faulted: a process that enqueued was killed, so a receipt may have died with it.
+        reader: A reader that has loaded all lines.
+        faults: The faults of each process that was killed, or suspended for long enough to be declared dead. Only the
+            jobs that it was running then may run again.
+        enqueuers_faulted: Whether an enqueueing process was killed, so that enqueue records may be missing.
     """
     repeated = 0
     twice: list[str] = []

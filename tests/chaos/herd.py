@@ -1,7 +1,7 @@
-"""Processes of nodes under trial, started, killed, stopped and ended by a supervisor that is no member.
+"""A supervisor that starts, kills, suspends and stops the node processes of a chaos trial.
 
-It keeps which processes were faulted, so that `judge` knows what may have run again, and reads the book. Whatever
-happens, `close` ends all of them. Their wall clocks differ by an hour and more: nothing that is promised hangs on them.
+The supervisor is not a cluster member. It records the faults that it injects, so that `check_logs` knows which jobs may
+run again. The wall clocks of the processes differ by an hour or more, because no guarantee may depend on them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from .book import Fault, Judgement, Reader, judge
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 60.0
-"""How long anything is waited for; after that the trial has failed."""
+"""Default timeout for every wait. The trial fails when it expires."""
 LOOK_S = 0.02
 BEATS_HEARD = 3
-"""So many beats nodes get to connect: a connection that is not up yet cannot be lost, and only silence would tell."""
+"""Number of heartbeats to wait for nodes to connect. Without a connection, a death is detected only by timeout."""
 CLOCKS_S = (0.0, 3_600.0, -3_600.0)
-"""By so much the wall clocks of processes are ahead, in turn."""
+"""The wall clock offsets that are given to the processes in rotation."""
 MEMBER = """
 import runpy, sys, time
 
@@ -44,11 +44,11 @@ runpy.run_module("tests.chaos.member", run_name="__main__", alter_sys=True)
 
 
 class Failed(AssertionError):
-    """Something that was to happen did not."""
+    """A guarantee was violated, or an expected event did not happen in time."""
 
 
 class Told(Protocol):
-    """What a trial came to."""
+    """The result of a trial."""
 
     wrong: list[str]
 
@@ -56,8 +56,8 @@ class Told(Protocol):
 
 
 def verdict(trial: Coroutine[Any, Any, Told]) -> int:
-    """Run a trial of a command to its end and print what it came to; returns the exit code."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it ends what it has started then, too
+    """Run a trial from the command line, print its result, and return the exit code."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM also stops the child processes
     try:
         told = asyncio.run(trial)
     except Failed as error:
@@ -69,7 +69,7 @@ def verdict(trial: Coroutine[Any, Any, Told]) -> int:
 
 @contextlib.contextmanager
 def workplace(trial: str, told: Told | None = None) -> Iterator[Path]:
-    """A folder for what a trial writes. Unless all went well it stays, logs and journals too, and is told."""
+    """Provide a temporary directory for a trial. If the trial fails, keep the directory and print its path."""
     folder = Path(tempfile.mkdtemp(prefix=f"zhero-{trial}-"))
     is_well = False
     try:
@@ -79,18 +79,18 @@ def workplace(trial: str, told: Told | None = None) -> Iterator[Path]:
         if is_well:
             shutil.rmtree(folder)
         else:
-            print(f"what all of them wrote is in {folder}", flush=True)
+            print(f"logs and journals are kept in {folder}", flush=True)
 
 
 class Patience:
-    """So long something may take. A machine that stands still as a whole, as a suspended one does, takes none of it."""
+    """A timeout that does not count the time during which the whole machine is suspended."""
 
     def __init__(self, seconds: float = PATIENCE_S) -> None:
         self._left_s = seconds
         self._looked_at_s = time.monotonic()
 
     def is_over(self) -> bool:
-        """To be asked at least once a second."""
+        """Return whether the timeout has expired. Call this at least once per second."""
         now = time.monotonic()
         self._left_s -= min(now - self._looked_at_s, 1.0)
         self._looked_at_s = now
@@ -99,7 +99,7 @@ class Patience:
 
 @dataclass(eq=False, slots=True)
 class Child:
-    """A process with a node. `name`: of this process alone, never used again."""
+    """A child process that runs a node. Its `name` is never reused."""
 
     name: str
     process: asyncio.subprocess.Process
@@ -111,7 +111,7 @@ class Child:
     _last: int = 0
 
     def tell(self, what: str, **arguments: Any) -> asyncio.Future[Any]:
-        """Have it do something; the future has the answer, or raises when the process is gone."""
+        """Send a command, and return a future for the reply. The future raises if the process has exited."""
         self._last += 1
         answer = self.answers[self._last] = asyncio.get_running_loop().create_future()
         answer.add_done_callback(_looked_at)
@@ -119,22 +119,22 @@ class Child:
         if self.process.returncode is None:
             self.process.stdin.write(json.dumps([self._last, what, arguments]).encode() + b"\n")
         else:
-            answer.set_exception(Failed(f"{self.name} is gone"))
+            answer.set_exception(Failed(f"{self.name} has exited"))
         return answer
 
     async def ask(self, what: str, **arguments: Any) -> Any:
-        """The same, waiting.
+        """Send a command and wait for the reply.
 
         Raises:
-            Failed: no answer, or an error.
+            TrialFailed: The process did not reply in time, or replied with an error.
         """
         try:
             async with asyncio.timeout(PATIENCE_S):
                 answer = await self.tell(what, **arguments)
         except TimeoutError:
-            raise Failed(f"{self.name} does not answer {what}: {' | '.join(self.said[-3:])}") from None
+            raise Failed(f"{self.name} did not reply to {what}: {' | '.join(self.said[-3:])}") from None
         if isinstance(answer, dict) and "error" in answer:
-            raise Failed(f"{self.name}, asked to {what}: {answer['error']}")
+            raise Failed(f"{self.name} failed to run {what}: {answer['error']}")
         return answer
 
     async def listen(self) -> None:
@@ -148,7 +148,7 @@ class Child:
                 waited.set_result(answer)
         for waited in self.answers.values():
             if not waited.done():
-                waited.set_exception(Failed(f"{self.name} has ended"))
+                waited.set_exception(Failed(f"{self.name} has exited"))
 
     async def listen_to_errors(self) -> None:
         assert self.process.stderr is not None
@@ -157,18 +157,18 @@ class Child:
 
 
 def _looked_at(answer: asyncio.Future[Any]) -> None:
-    """Not everybody who tells waits for the answer."""
+    """Retrieve the exception of a reply, so that asyncio does not log it if no caller awaits the reply."""
     if not answer.cancelled():
         answer.exception()
 
 
 class Herd:
-    """The processes of one cluster.
+    """The supervisor of the processes of one cluster.
 
     Args:
-        folder: of the book, and where they find one another.
-        tasks: names of those that each node has.
-        settings: of each node, the profile among them.
+        folder: The directory for the logs and for node discovery.
+        tasks: The names of the tasks that each node defines.
+        settings: The settings of each node, including the profile.
     """
 
     def __init__(self, folder: Path, tasks: Iterable[str], settings: dict[str, Any]) -> None:
@@ -184,13 +184,13 @@ class Herd:
         self._all: list[Child] = []
 
     def note(self, what: str) -> None:
-        """For people who want to know how it came to that."""
+        """Add a line to the history that is shown when the trial fails."""
         self.history.append(f"{time.monotonic() - self._began_s:8.3f} {what}")
 
-    # --- starting and ending --------------------------------------------------------------------------------------
+    # --- starting and stopping ----------------------------------------------------------------------------------------
 
     async def start(self, tasks: Iterable[str] | None = None, **settings: Any) -> Child:
-        """A new process; returns when its node has begun."""
+        """Start a new process, and return it once its node is running."""
         self._count += 1
         name, ahead_s = f"n{self._count}", CLOCKS_S[self._count % len(CLOCKS_S)]
         given = {"name": name, "folder": str(self._folder), "settings": {**self._settings, **settings}}
@@ -210,47 +210,47 @@ class Herd:
         ready.add_done_callback(_looked_at)
         child.listening = [asyncio.create_task(child.listen()), asyncio.create_task(child.listen_to_errors())]
         try:
-            await self.until(ready.done, "it is not ready")
+            await self.until(ready.done, "the node is not ready")
             child.id = (await ready)["id"]
         except Failed:
-            raise Failed(f"{name} does not start: {' | '.join(child.said[-5:])}") from None
+            raise Failed(f"{name} did not start: {' | '.join(child.said[-5:])}") from None
         self.note(f"{name} has started")
         return child
 
     async def start_all(self, count: int, **settings: Any) -> None:
-        """So many, the first before the others."""
+        """Start `count` processes, the first one before the others."""
         await self.start(**settings)
         await asyncio.gather(*(self.start(**settings) for _ in range(count - 1)))
 
     async def kill(self, child: Child) -> float:
-        """SIGKILL; returns when it was sent, on the clock of the book."""
+        """Kill a process with SIGKILL, and return the monotonic time of the signal."""
         self.living.remove(child)
         at_s = time.monotonic()
         self.faults[child.name].append(Fault(at_s))
         child.process.kill()
         self.note(f"{child.name} is killed")
         if await child.process.wait() != -signal.SIGKILL:
-            raise Failed(f"{child.name} had ended before by itself: {' | '.join(child.said[-5:])}")
+            raise Failed(f"{child.name} had already exited: {' | '.join(child.said[-5:])}")
         return at_s
 
     def stop(self, child: Child, *, faulted: bool = True) -> None:
-        """SIGSTOP: it stands still, with its sockets open. `faulted`: so long that others may give it up."""
+        """Suspend a process with SIGSTOP. Pass `faulted=False` if it resumes before it can be declared dead."""
         if faulted:
             self.faults[child.name].append(Fault(time.monotonic()))
         child.stopped = True
         os.kill(child.process.pid, signal.SIGSTOP)
-        self.note(f"{child.name} is stopped")
+        self.note(f"{child.name} is suspended")
 
     def go_on(self, child: Child) -> None:
-        """SIGCONT."""
+        """Resume a suspended process with SIGCONT."""
         child.stopped = False
         if child.name in self.faults:
             self.faults[child.name][-1] = Fault(self.faults[child.name][-1].since_s, time.monotonic())
         os.kill(child.process.pid, signal.SIGCONT)
-        self.note(f"{child.name} goes on")
+        self.note(f"{child.name} is resumed")
 
     async def leave(self, child: Child) -> None:
-        """It ends as an application does, handing over what it has."""
+        """Shut a process down gracefully, and check that it handed off all its jobs."""
         self.living.remove(child)
         self.note(f"{child.name} leaves")
         lost = await child.ask("leave")
@@ -258,13 +258,13 @@ class Herd:
             async with asyncio.timeout(PATIENCE_S):
                 code = await child.process.wait()
         except TimeoutError:
-            raise Failed(f"{child.name} has left and does not end: {' | '.join(child.said[-5:])}") from None
+            raise Failed(f"{child.name} left the cluster but did not exit: {' | '.join(child.said[-5:])}") from None
         if lost or code:
             raise Failed(f"{child.name} left {lost} jobs behind, exit code {code}: {' | '.join(child.said[-5:])}")
         self.note(f"{child.name} has left")
 
     async def close(self) -> None:
-        """End all that are left, however they are; what they said goes to the folder."""
+        """Kill all remaining processes, and write their stderr and the history to the trial's directory."""
         for child in self._all:
             if child.process.returncode is None:
                 child.process.kill()
@@ -277,10 +277,10 @@ class Herd:
     # --- waiting --------------------------------------------------------------------------------------------------
 
     async def until(self, condition: Callable[[], Any], otherwise: str, patience_s: float = PATIENCE_S) -> None:
-        """Wait until something is so; the condition may be a coroutine function.
+        """Wait until `condition`, a function or coroutine function, returns true.
 
         Raises:
-            Failed: it is not, for too long.
+            TrialFailed: The timeout expired.
         """
         patience = Patience(patience_s)
         while True:
@@ -292,11 +292,11 @@ class Herd:
             await asyncio.sleep(LOOK_S)
 
     def words(self) -> list[str]:
-        """The last that each process said on stderr."""
+        """Return the last lines that each process wrote to stderr."""
         return [f"{child.name}: {line}" for child in self._all for line in child.said[-6:]]
 
     async def whole(self) -> None:
-        """Until all that live know one another and their tasks, agree on an owner, and no job lacks a copy."""
+        """Wait until all nodes know each other and their tasks, agree on an owner, and are fully replicated."""
 
         async def so() -> bool:
             states = await self.states()
@@ -308,42 +308,42 @@ class Herd:
                 and owners <= set(names)
             )
 
-        await self.until(so, "copies do not become whole")
-        self.note("whole")
+        await self.until(so, "the cluster did not become healthy")
+        self.note("healthy")
 
     async def settled(self) -> None:
-        """Whole, and for so long that each death will be noticed at once."""
+        """Wait until the cluster is healthy and connected, so that the next death is detected immediately."""
         await self.whole()
         await asyncio.sleep(BEATS_HEARD * PROFILES[self._settings["profile"]].beat_ms / 1000)
 
     async def states(self) -> list[dict[str, Any]]:
-        """How each living process sees itself and the others."""
+        """Return each running node's view of the cluster."""
         return list(await asyncio.gather(*(child.ask("state") for child in self.living if not child.stopped)))
 
     async def owner(self) -> Child:
-        """The process that owns the delayed queue."""
+        """Return the process that is the owner."""
         (name,) = {it["owner"] for it in await self.states()}
         return next(child for child in self.living if child.name == name)
 
     async def done(self, patience_s: float = PATIENCE_S) -> None:
-        """Until every job that was accepted so far has come to an end."""
+        """Wait until every job that was accepted so far has finished."""
 
         def so() -> bool:
             self.book.read()
             return not self.book.missing
 
-        await self.until(so, "accepted jobs do not end", patience_s)
+        await self.until(so, "accepted jobs did not finish", patience_s)
 
     def judge(self, *, enqueuers_faulted: bool = True) -> Judgement:
-        """What happened so far, against what was promised."""
+        """Check the logs so far against the guarantees, and return the result."""
         self.book.read()
         return judge(self.book, self.faults, enqueuers_faulted)
 
     def check(self, *, ended: bool = True, enqueuers_faulted: bool = True) -> Judgement:
-        """The same. `ended`: all that was accepted is to have come to its end.
+        """Check the logs, and raise on a violation. If `ended` is true, every accepted job must have finished.
 
         Raises:
-            Failed: a promise was broken.
+            TrialFailed: A guarantee was violated.
         """
         judgement = self.judge(enqueuers_faulted=enqueuers_faulted)
         if not ended:
@@ -355,7 +355,7 @@ class Herd:
 
 @contextlib.asynccontextmanager
 async def herd(tasks: Iterable[str] = ("work",), **settings: Any) -> AsyncGenerator[Herd]:
-    """A cluster without processes yet. What it wrote stays where the trial ends in an error."""
+    """Provide a supervisor without processes. Its files are kept if the trial raises an exception."""
     with workplace("chaos") as folder:
         (folder / "runtime").mkdir(mode=0o700)
         made = Herd(folder, tasks, {"cluster": "chaos", "drain_timeout": 20, "profile": "lan", **settings})

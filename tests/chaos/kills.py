@@ -1,7 +1,7 @@
-"""Trials in which processes are killed: of each kind of node one, the owner again and again, one of two, any of five.
+"""Chaos trials that kill node processes in each role: primary, backup, worker and owner.
 
-Each returns what it measured, and raises `Failed` when a promise was broken: an accepted job lost, or run again though
-no killed process was running it.
+Each trial returns its measurements. It raises `TrialFailed` if an accepted job is lost, or runs again although no
+killed process was running it.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from .herd import Child, Failed, Herd, herd
 HOME_JOBS = 10_000
 DELAYED_JOBS = 1_000
 STALL_MAX_S = 1.0
-"""What an enqueue may take while a backup is killed."""
+"""Maximum duration of an enqueue call while a backup is killed."""
 LOAD_MS = 20
 ONE_BY_ONE_COUNT = 60
-"""So many jobs at least a home takes before its backup is killed, and as many afterwards, however slow it all is."""
+"""Minimum number of jobs that the primary accepts before its backup is killed, and again afterwards."""
 OWNERS_COUNT = 2
-"""So many owners at least are killed, however long that takes."""
+"""Minimum number of owners to kill, however long that takes."""
 
 
 @dataclass(slots=True)
 class Deaths:
-    """What some kills of one kind came to; spans in seconds, one per kill unless it is said otherwise.
+    """The measurements of a kill trial. Durations are in seconds, one per kill unless the trial documents otherwise.
 
     Attributes:
-        elsewhere_s: from the kill to the first job that the death had held up and another process started.
-        late_s: how late the latest job was (delayed jobs), or how long the longest enqueue took.
-        repeated: runs that were killed and came again.
+        recovery_s: The time from the kill until another process started the first affected job.
+        late_s: The lateness of the latest delayed job, or the duration of the longest enqueue call.
+        repeated: The number of killed runs that were repeated.
     """
 
     elsewhere_s: list[float] = field(default_factory=list[float])
@@ -44,13 +44,13 @@ class Deaths:
     repeated: int = 0
 
     def total(self, of: Herd) -> None:
-        """Judge the whole trial."""
+        """Check the logs of the whole trial, and store the job counts."""
         judgement = of.check()
         self.accepted, self.repeated = judgement.accepted, judgement.repeated
 
 
 def first_after(runs: Iterable[Run], at_s: float) -> float:
-    """Seconds from a moment to the first of these runs after it."""
+    """Return the seconds from `at_s` to the first of `runs` that started after it."""
     moments = [run.at_s for run in runs if run.at_s > at_s]
     if not moments:
         raise Failed("no job started elsewhere after a kill")
@@ -58,9 +58,9 @@ def first_after(runs: Iterable[Run], at_s: float) -> float:
 
 
 def taken_over(of: Herd, jobs: Iterable[str], victim: str, at_s: float) -> list[Run]:
-    """Runs elsewhere, after a kill, of those of these jobs whose home the victim was.
+    """Return the runs of `jobs` that started on other nodes after their primary, `victim`, was killed.
 
-    Their tokens show it, if one of these jobs had begun before the kill.
+    They are recognized by a higher epoch in their token, so at least one of the jobs must have started before the kill.
     """
     runs = [run for job in jobs for run in of.book.runs.get(job, ())]
     before = max((run.token[0] for run in runs if run.at_s <= at_s), default=1 << 62)
@@ -68,21 +68,21 @@ def taken_over(of: Herd, jobs: Iterable[str], victim: str, at_s: float) -> list[
 
 
 def by(of: Herd, name: str, task: str = "work") -> list[str]:
-    """Jobs that a process has enqueued."""
+    """Return the jobs of `task` that the named process enqueued."""
     return [job for job, it in of.book.accepted.items() if (it.by, it.task) == (name, task)]
 
 
 async def three(of: Herd) -> list[Child]:
-    """Three processes of which the second has the copies of the first."""
+    """Start three processes, of which the second is the backup of the first."""
     first, second = await of.start(), await of.start()
     await of.settled()
     return [first, second, await of.start()]
 
 
 async def kill_homes(rounds: int, jobs: int = HOME_JOBS, profile: str = "lan") -> Deaths:
-    """A home is killed as soon as a batch of its jobs is accepted, often before any of them has begun.
+    """Kill a primary as soon as it has accepted a batch of jobs, often before any of them has started.
 
-    One job runs before them: its token is what those of the jobs that are taken over are compared with.
+    One job runs before the batch, to provide the token with which the later runs are compared.
     """
     deaths = Deaths()
     async with herd(profile=profile) as of:
@@ -104,7 +104,7 @@ async def kill_homes(rounds: int, jobs: int = HOME_JOBS, profile: str = "lan") -
 
 
 async def kill_backups(rounds: int, seconds: float = 2.0, profile: str = "lan") -> Deaths:
-    """A backup is killed while its home takes jobs, one by one."""
+    """Kill a backup while its primary accepts jobs one at a time."""
     deaths = Deaths()
     async with herd(profile=profile) as of:
 
@@ -112,7 +112,7 @@ async def kill_backups(rounds: int, seconds: float = 2.0, profile: str = "lan") 
             before = len(of.book.read().accepted)
             await asyncio.sleep(after_s)
             await of.until(
-                lambda: len(of.book.read().accepted) >= before + ONE_BY_ONE_COUNT, "the home takes no more jobs"
+                lambda: len(of.book.read().accepted) >= before + ONE_BY_ONE_COUNT, "the primary stopped accepting jobs"
             )
 
         home, victim, _ = await three(of)
@@ -122,14 +122,15 @@ async def kill_backups(rounds: int, seconds: float = 2.0, profile: str = "lan") 
             await takes(seconds / 2)
             at_s = await of.kill(victim)
             await takes(seconds)
-            await home.ask("rest")
+            await home.ask("stop_load")
             await of.done()
             receipts = [it for it in of.book.accepted.values() if it.by == home.name and it.told_at_s > at_s]
             deaths.late_s.append(max(it.told_at_s - it.asked_at_s for it in receipts))
             accepted = sorted(it.told_at_s for it in receipts if it.asked_at_s > at_s)
             deaths.elsewhere_s.append(accepted[0] - at_s)
             of.check()
-            victim = next(child for child in of.living if child is not home)  # it was chosen when it was alone
+            # it became the backup as the only candidate
+            victim = next(child for child in of.living if child is not home)
             await of.start()
         deaths.total(of)
         if of.book.refused or of.book.unsure:
@@ -138,7 +139,7 @@ async def kill_backups(rounds: int, seconds: float = 2.0, profile: str = "lan") 
 
 
 async def kill_executors(rounds: int, profile: str = "lan") -> Deaths:
-    """A process is killed that runs jobs of a home that has no workers."""
+    """Kill a worker while it runs the jobs of a primary that has no slots."""
     deaths = Deaths()
     async with herd(profile=profile) as of:
         home = await of.start(workers=0)
@@ -152,7 +153,7 @@ async def kill_executors(rounds: int, profile: str = "lan") -> Deaths:
                 of.book.read()
                 return any(run.node == name and job not in of.book.ends for job, (run, *_) in of.book.runs.items())
 
-            await of.until(runs, "the executor runs nothing")
+            await of.until(runs, "the worker started no job")
             at_s = await of.kill(victim)
             await of.done()
             again = [runs[-1] for runs in of.book.runs.values() if runs[0].node == victim.name and len(runs) > 1]
@@ -165,7 +166,7 @@ async def kill_executors(rounds: int, profile: str = "lan") -> Deaths:
 
 
 async def kill_owners(rounds: int, jobs: int = DELAYED_JOBS, profile: str = "lan") -> Deaths:
-    """The owner of the delayed queue is killed in the middle of the time in which jobs become due."""
+    """Kill the owner while delayed jobs are becoming due."""
     deaths = Deaths()
     async with herd(profile=profile) as of:
         await of.start_all(3)
@@ -178,7 +179,7 @@ async def kill_owners(rounds: int, jobs: int = DELAYED_JOBS, profile: str = "lan
             if count != jobs:
                 raise Failed(f"{count} of {jobs} delayed jobs were accepted")
             await asyncio.sleep(1.5)
-            await of.until(partial(of.book.has_begun, len(before) + 1), "no delayed job begins")
+            await of.until(partial(of.book.has_begun, len(before) + 1), "no delayed job started")
             at_s = await of.kill(owner)
             await of.done()
             new = {job: it for job, it in of.book.accepted.items() if job not in before}
@@ -191,15 +192,16 @@ async def kill_owners(rounds: int, jobs: int = DELAYED_JOBS, profile: str = "lan
 
 
 async def kill_owner_every(gap_s: float, seconds: float, profile: str = "lan") -> Deaths:
-    """The owner is killed again and again, beside a periodic task of 1 s.
+    """Kill the owner repeatedly while a periodic task runs every second.
 
-    `elsewhere_s`: from each kill to the next round elsewhere; `late_s`: between any two rounds, beyond the period.
+    In the result, `recovery_s` is the time from each kill to the next occurrence on another node, and `late_s` is the
+    amount by which each gap between occurrences exceeded the period.
     """
     deaths = Deaths()
     async with herd(("tick",), profile=profile) as of:
         await of.start_all(3)
         await of.settled()
-        await of.until(partial(of.book.has_begun, 2), "no rounds")
+        await of.until(partial(of.book.has_begun, 2), "the periodic task did not start")
         kills: list[tuple[str, float]] = []
         until_s = time.monotonic() + seconds
         while time.monotonic() < until_s or len(kills) < OWNERS_COUNT:
@@ -211,25 +213,25 @@ async def kill_owner_every(gap_s: float, seconds: float, profile: str = "lan") -
             await asyncio.sleep(max(0.0, next_s - time.monotonic()))
         await of.whole()
         seen = len(of.book.runs)
-        await of.until(partial(of.book.has_begun, seen + 2), "rounds have ended")
+        await of.until(partial(of.book.has_begun, seen + 2), "the periodic task stopped running")
         starts = of.book.starts()
         for name, at_s in kills:
             deaths.elsewhere_s.append(first_after((run for run in starts if run.node != name), at_s))
         numbers = sorted({run.number for run in starts})
         if numbers != list(range(numbers[0], numbers[0] + len(numbers))):
-            raise Failed(f"rounds were left out: {numbers}")
+            raise Failed(f"occurrences were skipped: {numbers}")
         firsts = sorted(min(run.at_s for run in runs) for runs in of.book.runs.values())
         deaths.late_s = [max(0.0, later - sooner - 1.0) for sooner, later in itertools.pairwise(firsts)]
         early = [span for span in map(float.__sub__, firsts[1:], firsts) if span < 0.99]
         if early:
-            raise Failed(f"rounds came too soon: {early}")
+            raise Failed(f"occurrences ran too early: {early}")
         deaths.total(of)
         deaths.accepted = len(numbers)
     return deaths
 
 
 async def two_one_two(rounds: int, profile: str = "lan") -> Deaths:
-    """One of two is killed and comes back, under load. `elsewhere_s`: until the one that is left shows `degraded`."""
+    """Kill and replace one of two nodes under load. `recovery_s` is the time until the other shows `degraded`."""
     deaths = Deaths()
     async with herd(profile=profile) as of:
         await of.start()
@@ -248,11 +250,11 @@ async def two_one_two(rounds: int, profile: str = "lan") -> Deaths:
             await of.until(shows, "degraded is not shown")
             deaths.elsewhere_s.append(time.monotonic() - at_s)
             begun = len(of.book.runs)
-            await of.until(partial(of.book.has_begun, begun + 51), "alone it stands still")
+            await of.until(partial(of.book.has_begun, begun + 51), "the remaining node stopped running jobs")
             await of.start()
-            await of.whole()  # so degraded is cleared, under load
+            await of.whole()  # `degraded` must clear while the load continues
             deaths.late_s.append(time.monotonic() - at_s)
-            await left.ask("rest")
+            await left.ask("stop_load")
             await of.done()
             of.check()
         deaths.total(of)
@@ -260,7 +262,7 @@ async def two_one_two(rounds: int, profile: str = "lan") -> Deaths:
 
 
 async def kill_any(kills: int, seed: int, nodes: int = 5, profile: str = "lan") -> Deaths:
-    """Under load, any process is killed, every third time the owner; a new one comes and copies become whole."""
+    """Kill and replace random nodes under load. Every third victim is the owner."""
     deaths, chance = Deaths(), random.Random(seed)
     async with herd(("work", "other"), profile=profile) as of:
 
@@ -282,7 +284,7 @@ async def kill_any(kills: int, seed: int, nodes: int = 5, profile: str = "lan") 
             over = taken_over(of, by(of, victim.name), victim.name, at_s)
             if over:
                 deaths.elsewhere_s.append(first_after(over, at_s))
-        await asyncio.gather(*(child.ask("rest") for child in of.living))
+        await asyncio.gather(*(child.ask("stop_load") for child in of.living))
         await of.done()
         deaths.total(of)
     return deaths

@@ -1,8 +1,8 @@
-"""A node under trial: one process, started by `herd.Herd`, with a wall clock of its own.
+"""The program of one node in a chaos trial. The supervisor starts it with its own wall clock offset.
 
-It is told what to do by lines of JSON on stdin, `[number, what, {arguments}]`, and answers each with a line on stdout,
-`[number, answer]`. It ends when stdin does, which is also when whoever started it is gone; `leave` ends it as an
-application would. What it runs and what it was told accepted stands in the book (`book.py`).
+It reads commands as JSON lines, `[number, command, {arguments}]`, from stdin, and writes each reply, `[number, reply]`,
+to stdout. It exits when stdin closes, so it cannot outlive the supervisor. The `leave` command shuts it down
+gracefully. It records its runs and enqueues in the logs of `run_log.py`.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from typing import Any
 
 import zhero
 
-from .book import Pen
+from .book import LogWriter
 
 LINE_MAX_BYTES = 1024 * 1024
-pen: Pen
-"""Of this process; the handlers write with it."""
+pen: LogWriter
+"""The log writer of this process, which the tasks use."""
 
 
 async def write_down(ms: float) -> None:
-    """Be a run: told in the book, `ms` long."""
+    """Sleep for `ms` milliseconds, and record the start and the end in the run log."""
     it = zhero.current()
     pen.started(it.task, it.job_id, it.number, it.token)
     if ms:
@@ -42,7 +42,7 @@ async def work(ms: float = 0) -> None:
 
 @zhero.task(announce=False)
 async def other(ms: float = 0) -> None:
-    """As work, for a second kind of job."""
+    """Do the same work as `work`, under a second task name."""
     await write_down(ms)
 
 
@@ -65,14 +65,14 @@ async def everywhere(ms: float = 0) -> str:
 
 @zhero.task(announce=False)
 async def block(seconds: float, in_c: bool = False) -> None:
-    """Hold up the loop of whoever runs this; `in_c`: with the interpreter's lock held, so that no thread runs."""
+    """Block the event loop. With `in_c`, also hold the GIL, so that no other thread runs."""
     it = zhero.current()
     pen.started(it.task, it.job_id, it.number, it.token)
-    hold_up(seconds, in_c)
+    block_loop(seconds, in_c)
     pen.ended(it.task, it.job_id, it.number, it.token)
 
 
-def hold_up(seconds: float, in_c: bool) -> None:
+def block_loop(seconds: float, in_c: bool) -> None:
     if in_c:
         ctypes.PyDLL(None).usleep(int(seconds * 1e6))
         return
@@ -85,7 +85,7 @@ TASKS = {it.name: it for it in (work, other, tick, quick_tick, everywhere, block
 
 
 class Member:
-    """What one process can be told to do: its methods, by name."""
+    """The commands that the supervisor can send. Each method is one command."""
 
     def __init__(self, node: zhero.Node) -> None:
         self._node = node
@@ -93,7 +93,7 @@ class Member:
         self._rests = False
 
     async def enqueue(self, task: str, params: dict[str, Any], run_in: float = 0.0, priority: int = 0) -> str | None:
-        """One job; its id, or None if it was not surely accepted."""
+        """Enqueue one job, and return its id, or None if it was not accepted for certain."""
         asked_at_s = time.monotonic()
         try:
             job = await self._node.enqueue(task, params, run_in=run_in or None, priority=priority)
@@ -107,7 +107,7 @@ class Member:
         return job.id
 
     async def enqueue_many(self, task: str, params: dict[str, Any], count: int) -> int:
-        """As one batch; how many were accepted."""
+        """Enqueue `count` jobs as one batch, and return how many were accepted."""
         asked_at_s = time.monotonic()
         try:
             jobs = await self._node.enqueue_many(task, [params] * count)
@@ -121,7 +121,7 @@ class Member:
         return len(jobs)
 
     async def delayed(self, task: str, params: dict[str, Any], count: int, first: float, last: float) -> int:
-        """So many jobs that become due at even distances, `first` to `last` seconds from when each is enqueued."""
+        """Enqueue `count` jobs with delays spread evenly from `first` to `last` seconds. Count those accepted."""
         step = (last - first) / max(1, count - 1)
         ids: list[str | None] = []
         for begin in range(0, count, 100):
@@ -130,7 +130,7 @@ class Member:
         return sum(it is not None for it in ids)
 
     async def load(self, task: str, params: dict[str, Any], gap: float, at_once: int = 1) -> None:
-        """Go on enqueueing until `rest`: so many callers, each waiting `gap` seconds after each job."""
+        """Start `at_once` callers that each enqueue a job every `gap` seconds, until `stop_load` is called."""
 
         async def caller() -> None:
             while not self._rests:
@@ -140,14 +140,14 @@ class Member:
         self._rests = False
         self._loads += [asyncio.create_task(caller()) for _ in range(at_once)]
 
-    async def rest(self) -> None:
-        """No more of that; returns when the last enqueue has."""
+    async def stop_load(self) -> None:
+        """Stop the callers that `load` started, and wait for their last enqueue calls."""
         self._rests = True
         await asyncio.gather(*self._loads)
         self._loads.clear()
 
     async def state(self) -> dict[str, Any]:
-        """How this node sees itself and the others."""
+        """Return this node's view of the cluster."""
         members = self._node.members()
         owner = self._node.owner
         return {
@@ -158,23 +158,23 @@ class Member:
         }
 
     async def queues(self) -> dict[str, int]:
-        """Lengths of the queues, of the whole cluster."""
+        """Return the cluster-wide length of each queue."""
         return {name: await self._node.queue_length(name) for name in ("global", "delayed", "processing")}
 
     async def outcomes(self, job: str, timeout: float) -> dict[str, str]:
-        """Of an "all" job: name of each member -> what became of it there."""
+        """Wait for a broadcast job, and return its status by member name."""
         told: zhero.Outcomes[str] = await self._node.result(job, timeout)
         return {name: it.status for name, it in told.items()}
 
-    async def hold_up(self, seconds: float, in_c: bool = False) -> None:
-        """Block this process's loop, or all of its threads, soon."""
-        asyncio.get_running_loop().call_later(0.01, hold_up, seconds, in_c)
+    async def block_loop(self, seconds: float, in_c: bool = False) -> None:
+        """Block this process's event loop just after the reply is sent. With `in_c`, block all its threads."""
+        asyncio.get_running_loop().call_later(0.01, block_loop, seconds, in_c)
 
 
 async def serve(name: str, folder: str, settings: dict[str, Any], tasks: list[str]) -> None:
-    """Be a node until stdin ends."""
+    """Run a node and execute commands until stdin closes."""
     global pen
-    pen = Pen(Path(folder), name)
+    pen = LogWriter(Path(folder), name)
     lines = asyncio.StreamReader(LINE_MAX_BYTES)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     settings = {"data_dir": "none", "runtime_dir": Path(folder, "runtime"), **settings}
@@ -187,13 +187,13 @@ async def serve(name: str, folder: str, settings: dict[str, Any], tasks: list[st
         while line := await lines.readline():
             number, what, arguments = json.loads(line)
             if what == "leave":
-                await member.rest()
+                await member.stop_load()
                 _tell([number, await node.aclose()])
                 return
             task = asyncio.create_task(_do(number, getattr(member, what), arguments))
             doing.add(task)
             task.add_done_callback(doing.discard)
-        await node.aclose(0)  # nobody waits for what is left
+        await node.aclose(0)  # the supervisor is gone, so do not wait for running jobs
 
 
 async def _do(number: int, what: Callable[..., Awaitable[Any]], arguments: dict[str, Any]) -> None:
@@ -207,7 +207,7 @@ async def _do(number: int, what: Callable[..., Awaitable[Any]], arguments: dict[
 def _tell(what: list[Any]) -> None:
     try:
         print(json.dumps(what), flush=True)
-    except OSError:  # whoever listened is gone: the end of stdin comes too
+    except OSError:  # the supervisor is gone, so stdin will close too
         pass
 
 

@@ -1,24 +1,25 @@
-"""What is promised of real processes, each at the size at which it is promised, with a verdict.
+"""Verify zhero's quantitative guarantees on real processes, at the documented scale.
 
-    python -m tests.chaos.promises [name]... [--size n] [--profile name]
+    python -m tests.chaos.guarantees [name]... [--size n] [--profile name]
 
-Without names all are tried, one after another; that takes an hour or two, and wants a machine that does nothing else.
-`--size` is of those that are named, else each has its own:
+Without names, all trials run in sequence. That takes one to two hours and needs an idle machine. `--size` overrides the
+size of the named trials. The trials, and what their size counts:
 
-- `home`, `backup`, `executor`, `owner`: kills. The work goes on elsewhere within a second, in the median; an enqueue
-  takes at most a second; delayed jobs are late by the failover time, and what it takes to start those that it held up.
-- `any`: kills of any of five under load, every third time the owner, each when copies are whole again.
-- `rounds`: seconds in which the owner is killed every 3 s, beside a task of 1 s: nothing is left out or comes twice,
-  and no gap is longer than the longest failover.
-- `two`: times that one of two is killed and comes back: degraded is shown, and cleared.
-- `shares`: rounds of 300 jobs, for each kind of load and of workers. `lone`: times 30 rounds of one periodic task.
-- `flood`: times that an urgent and a due job come into a flood: both start within 200 ms.
-- `drain`: jobs at one node that nine idle ones join. `once`: jobs, while nodes join and leave. Both: each exactly once.
-- `all`: times that an "all" job meets a kill, a blocked loop and a join.
+- `primary`, `backup`, `worker`, `owner`: kills of a node in that role. Work resumes within a second (median), and an
+  enqueue takes at most a second. Delayed jobs are late by at most the failover time plus the time to start them.
+- `any`: kills of one of five nodes under load, each after full replication. Every third victim is the owner.
+- `periodic`: seconds during which the owner is killed every 3 s while a task runs every second. No occurrence is
+  skipped or repeated, and no gap exceeds the longest failover.
+- `two`: restarts of one of two nodes. The degraded state is shown and then cleared.
+- `shares`: rounds of 300 jobs for each load level and distribution of slots.
+- `single`: repetitions of 30 occurrences of one periodic task.
+- `flood`: floods into which an immediate and a delayed job are enqueued. Both start within 200 ms.
+- `drain`: jobs on one node that nine idle nodes then join. Each job runs exactly once.
+- `once`: jobs that are enqueued while nodes join and leave. Each job runs exactly once.
+- `all`: broadcasts during which one node is killed, one is blocked and one joins.
 
-What each measured and what is wrong with it is printed; the exit code is 1 if anything is. That no job is lost, and
-none repeated without a kill that explains it, is judged by each trial itself. Figures beside others: `bench.kills`,
-`bench.spread`.
+The command prints measurements and violations, and exits with 1 if there is a violation. Every trial also checks that
+no job is lost, or repeated without a kill. `bench.kills` and `bench.spread` report more detailed figures.
 """
 
 from __future__ import annotations
@@ -36,34 +37,34 @@ from . import kills, spread
 from .herd import Failed
 
 ELSEWHERE_S = 1.0
-"""Median of the spans from a kill to the first job elsewhere."""
+"""Limit for the median time from a kill until another node starts the first affected job."""
 OWNER_EVERY_S = 3.0
 HELD_UP_S = 0.5
-"""To start all the delayed jobs that a failover has held up takes so long at most."""
+"""Maximum time to start all delayed jobs that became due during a failover."""
 WORKERS = ((8, 8, 8), (1, 2, 4))
 JOINERS = 9
 
 Trial = Callable[[int, str], Awaitable[list[str]]]
-"""Size and profile -> what is wrong; prints its figures."""
+"""A trial: it takes a size and a profile, prints its measurements, and returns the violations."""
 
 
 def told(what: str, values: Sequence[float], unit: str = "s") -> None:
-    """Print how values lie."""
+    """Print the median and the maximum of `values`."""
     print(f"  {what}: median {statistics.median(values):.3f}, worst {max(values):.3f} {unit}, of {len(values)}")
 
 
 def late(deaths: kills.Deaths) -> list[str]:
-    """What is wrong with how soon the work went on."""
+    """Print the recovery times, and return a violation if their median is too long."""
     print(f"  {deaths.accepted} accepted, {deaths.repeated} runs of killed processes repeated")
-    if not deaths.elsewhere_s:  # of `any`, where nothing waited at a home that was killed
+    if not deaths.elsewhere_s:  # in the `any` trial, the killed primaries may have had no queued jobs
         return []
-    told("until it goes on elsewhere", deaths.elsewhere_s)
+    told("recovery time", deaths.elsewhere_s)
     median_s = statistics.median(deaths.elsewhere_s)
-    return [f"it takes {median_s:.3f} s in the median"] if median_s >= ELSEWHERE_S else []
+    return [f"median recovery time is {median_s:.3f} s"] if median_s >= ELSEWHERE_S else []
 
 
 def uneven(it: spread.Spread) -> list[str]:
-    """What is wrong with what was to lie within bounds."""
+    """Return a violation if any measured value was out of bounds."""
     return [f"{it.beyond} of {len(it.values)} beyond the bounds"] if it.beyond else []
 
 
@@ -102,7 +103,7 @@ async def any_of_five(size: int, profile: str) -> list[str]:
 async def rounds(size: int, profile: str) -> list[str]:
     deaths = await kills.kill_owner_every(OWNER_EVERY_S, size, profile)
     told("gap beyond the period", deaths.late_s)
-    told("from a kill to the next round", deaths.elsewhere_s)
+    told("from a kill to the next occurrence", deaths.elsewhere_s)
     worst_s, failover_s = max(deaths.late_s), max(deaths.elsewhere_s)
     wrong = [f"a gap was {worst_s:.3f} s longer than the period"] if worst_s > failover_s else []
     return wrong
@@ -121,14 +122,14 @@ async def shares(size: int, profile: str) -> list[str]:
         for full in (False, True):
             it = await spread.shares(size, workers, full=full, profile=profile)
             name = f"{'/'.join(map(str, workers))} workers, {'full' if full else 'low'} load"
-            told(f"{name}: furthest share through fair", [abs(value - 1) + 1 for value in it.values], "")
+            told(f"{name}: worst ratio to the fair share", [abs(value - 1) + 1 for value in it.values], "")
             wrong += [f"{name}: {what}" for what in uneven(it)]
     return wrong
 
 
 async def lone(size: int, profile: str) -> list[str]:
     found = [(await spread.lone_rounds(profile)).values[0] for _ in range(size)]
-    print(f"  processes that had one of {spread.ROUNDS_SEEN} rounds: {min(found):.0f} at least")
+    print(f"  at least {min(found):.0f} processes ran one of {spread.ROUNDS_SEEN} occurrences")
     return []
 
 
@@ -140,7 +141,7 @@ async def flood(size: int, profile: str) -> list[str]:
 
 async def drain(size: int, profile: str) -> list[str]:
     it = await spread.drain(size, JOINERS, profile=profile)
-    print(f"  shares through fair: {' '.join(f'{value:.2f}' for value in it.values)}; {it.jobs} jobs, each once")
+    print(f"  ratios to the fair share: {' '.join(f'{value:.2f}' for value in it.values)}; {it.jobs} jobs, each once")
     return uneven(it)
 
 
@@ -152,30 +153,30 @@ async def once(size: int, profile: str) -> list[str]:
 
 async def everywhere(size: int, profile: str) -> list[str]:
     it = await spread.everywhere(size, profile)
-    told("until its end is told", it.values)
+    told("time until the result", it.values)
     return []
 
 
 TRIALS: dict[str, tuple[Trial, int]] = {
-    "home": (home, 20),
+    "primary": (home, 20),
     "backup": (backup, 20),
-    "executor": (executor, 20),
+    "worker": (executor, 20),
     "owner": (owner, 20),
     "any": (any_of_five, 100),
-    "rounds": (rounds, 60),
+    "periodic": (rounds, 60),
     "two": (two, 5),
     "shares": (shares, 20),
-    "lone": (lone, 1),
+    "single": (lone, 1),
     "flood": (flood, 20),
     "drain": (drain, 100_000),
     "once": (once, 200_000),
     "all": (everywhere, 200),
 }
-"""Name -> what is tried, and at which size it is promised."""
+"""Each trial and its documented size, by name."""
 
 
 def attempt(name: str, size: int | None, profile: str) -> list[str]:
-    """Try one promise, and print what came of it; returns what is wrong."""
+    """Run one trial, print its result, and return the violations."""
     trial, promised = TRIALS[name]
     its_size, began_s = promised if size is None else size, time.monotonic()
     print(f"{name}, size {its_size}", flush=True)
@@ -188,26 +189,28 @@ def attempt(name: str, size: int | None, profile: str) -> list[str]:
     except (Failed, TimeoutError) as error:
         wrong = [str(error) or type(error).__name__]
     verdict = "; ".join(wrong)
-    print(f"  {'BROKEN: ' + verdict if wrong else 'kept'}, {time.monotonic() - began_s:.0f} s", flush=True)
+    print(f"  {'FAILED: ' + verdict if wrong else 'passed'}, {time.monotonic() - began_s:.0f} s", flush=True)
     return wrong
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Try those that are named, or all; returns the exit code."""
+    """Run the named trials, or all of them, and return the exit code."""
     assert __doc__ is not None
     parser = argparse.ArgumentParser(
-        prog="python -m tests.chaos.promises", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="python -m tests.chaos.guarantees",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("names", nargs="*", metavar="name", help=f"of {', '.join(TRIALS)}; default: all")
-    parser.add_argument("--size", type=int, help="of those that are named; default: as promised")
-    parser.add_argument("--profile", choices=PROFILES, default="lan", help="of the nodes; default lan")
+    parser.add_argument("names", nargs="*", metavar="name", help=f"any of {', '.join(TRIALS)}; default: all")
+    parser.add_argument("--size", type=int, help="size of the named trials; default: the documented size")
+    parser.add_argument("--profile", choices=PROFILES, default="lan", help="network profile; default: lan")
     args = parser.parse_args(argv)
     names = args.names or list(TRIALS)
     unknown = [name for name in names if name not in TRIALS]
     if unknown or (args.size is not None and (args.size < 1 or not args.names)):
-        parser.error(f"no such promise: {', '.join(unknown)}" if unknown else "--size is one or more, of what is named")
+        parser.error(f"unknown trial: {', '.join(unknown)}" if unknown else "--size must be positive and needs a name")
     broken = [name for name in names if attempt(name, args.size, args.profile)]
-    print(f"{len(names) - len(broken)} of {len(names)} kept" + (f"; broken: {', '.join(broken)}" if broken else ""))
+    print(f"{len(names) - len(broken)} of {len(names)} passed" + (f"; failed: {', '.join(broken)}" if broken else ""))
     return 1 if broken else 0
 
 

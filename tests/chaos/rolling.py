@@ -26,29 +26,29 @@ import zhero
 from zhero.cluster.secrets import generate
 from zhero.core.limits import PROFILES
 
-from .book import Pen, Reader, judge
+from .book import LogWriter, Reader, judge
 from .herd import PATIENCE_S, ROOT, Failed, Patience, verdict, workplace
 
 NODES = 3
 CLIENTS = 4
 PAUSE_S = 0.02
-"""Between two enqueues of one client."""
+"""Pause between two enqueue calls of one client."""
 CLIENT_S = 10.0
 CLUSTER = "rolling"
 LOOK_S = 0.05
 TASKS = """
 import asyncio, os, pathlib
 import zhero
-from tests.chaos.book import Pen
+from tests.chaos.book import LogWriter
 
-pen = Pen(pathlib.Path(os.environ["BOOK"]), os.environ["PROCESS"])
+writer = LogWriter(pathlib.Path(os.environ["LOG_DIR"]), os.environ["PROCESS"])
 
 @zhero.task(announce=False, result_ttl=float(os.environ["RESULT_S"]))
 async def note(ms: float = 0) -> None:
-    it = zhero.current()
-    pen.started(it.task, it.job_id, it.number, it.token)
+    job = zhero.current()
+    writer.started(job.task, job.job_id, job.number, job.token)
     await asyncio.sleep(ms / 1000)
-    pen.ended(it.task, it.job_id, it.number, it.token)
+    writer.ended(job.task, job.job_id, job.number, job.token)
 
 @zhero.task(announce=False, frequency=1000)
 async def tick() -> None:
@@ -58,7 +58,12 @@ async def tick() -> None:
 
 @dataclass(slots=True)
 class Rolled:
-    """What it came to. `stall_s`: the longest time in which no job began; `waited_s`: how long one waited at most."""
+    """The result of a secret rotation trial.
+
+    Attributes:
+        stall_s: The longest time during which no job started.
+        waited_s: The longest time that a due job waited before it started.
+    """
 
     rounds: int
     accepted: int = 0
@@ -72,7 +77,7 @@ class Rolled:
     wrong: list[str] = field(default_factory=list[str])
 
     def line(self) -> str:
-        """For people."""
+        """Return a one-line summary."""
         came = f"{self.accepted} accepted, {self.unsure} unsure, {self.refused} refused, {self.unanswered} unanswered"
         most = f"longest stall {self.stall_s:.2f} s, wait {self.waited_s:.2f} s, enqueue {self.enqueue_s:.2f} s"
         wrong = "; ".join(self.wrong) or "0 lost, 0 repeated"
@@ -80,16 +85,16 @@ class Rolled:
 
 
 class Rolling:
-    """The processes, and those who enqueue.
+    """A cluster of `zhero run` processes, and the clients that enqueue jobs into it.
 
     Args:
-        folder: of everything.
-        durability: what the journals survive.
-        result_s: how long results are kept.
+        folder: The directory for all files of the trial.
+        durability: The durability level of the journals.
+        result_s: How long results are kept.
 
     Attributes:
-        secrets: of nodes that are started from now on; none: that of the user on this host.
-        secret: of clients that connect from now on.
+        secrets: The secrets for nodes that are started from now on. If empty, they use the user's default secret.
+        secret: The secrets for clients that connect from now on.
     """
 
     def __init__(
@@ -105,18 +110,18 @@ class Rolling:
         self._durability = durability
         self._result_s = result_s
         self._nodes: dict[int, asyncio.subprocess.Process] = {}
-        self._names: dict[int, str] = {}  # of the processes, each used once
+        self._names: dict[int, str] = {}  # process names are never reused
         self._count = 0
         self._enough = False
         self.secrets: tuple[str, ...] = ()
         self.secret: list[str] | None = None
-        self._pen = Pen(folder, "clients")
+        self._pen = LogWriter(folder, "clients")
         self.rolled = Rolled(0)
         (folder / "runtime").mkdir(mode=0o700)
         (folder / "rolling_tasks.py").write_text(TASKS)
 
     async def start(self, number: int) -> None:
-        """A new process in the place of that number."""
+        """Start a new process for node `number`."""
         self._count += 1
         name = self._names[number] = f"n{number}-{self._count}"
         data: tuple[str, ...] = ("--no-data",)
@@ -132,7 +137,7 @@ class Rolling:
                 env={
                     **os.environ,
                     "PYTHONPATH": str(ROOT),
-                    "BOOK": str(self._folder),
+                    "LOG_DIR": str(self._folder),
                     "PROCESS": name,
                     "RESULT_S": str(self._result_s),
                     "ZHERO_RUNTIME_DIR": str(self._folder / "runtime"),
@@ -141,10 +146,10 @@ class Rolling:
             )
 
     async def stop(self, number: int) -> None:
-        """SIGTERM; returns when it is gone.
+        """Send SIGTERM to node `number`, and wait until it exits.
 
         Raises:
-            Failed: it takes too long, or its exit code is not 0.
+            TrialFailed: The node did not exit in time, or its exit code is not 0.
         """
         process = self._nodes[number]
         process.send_signal(signal.SIGTERM)
@@ -152,41 +157,41 @@ class Rolling:
             async with asyncio.timeout(PATIENCE_S):
                 code = await process.wait()
         except TimeoutError:
-            raise Failed(f"n{number} does not end\n{self.words(number)}") from None
+            raise Failed(f"n{number} did not exit\n{self.words(number)}") from None
         if code:
-            raise Failed(f"n{number} ended with {code}\n{self.words(number)}")
+            raise Failed(f"n{number} exited with {code}\n{self.words(number)}")
 
     async def kill_all(self) -> list[str]:
-        """SIGKILL to each at the same moment; returns the names of the processes when they are gone.
+        """Send SIGKILL to all nodes at once, wait until they exit, and return the process names.
 
         Raises:
-            Failed: one had ended before by itself.
+            TrialFailed: A node had already exited.
         """
         return list(await asyncio.gather(*map(self.kill, self._nodes)))
 
     async def kill(self, number: int) -> str:
-        """SIGKILL to that one; returns the name of its process when it is gone.
+        """Send SIGKILL to node `number`, wait until it exits, and return its process name.
 
         Raises:
-            Failed: it had ended before by itself.
+            TrialFailed: The node had already exited.
         """
         process = self._nodes[number]
         if process.returncode is None:
             process.kill()
         if await process.wait() != -signal.SIGKILL:
-            raise Failed(f"n{number} had ended before by itself\n{self.words(number)}")
+            raise Failed(f"n{number} had already exited\n{self.words(number)}")
         return self._names[number]
 
     def pid(self, number: int) -> int:
-        """Of the process in the place of that number."""
+        """Return the process id of node `number`."""
         return self._nodes[number].pid
 
     def words(self, number: int) -> str:
-        """The last that it said."""
+        """Return the last lines of the log of node `number`."""
         return "\n".join((self._folder / f"log-{number}").read_text(errors="replace").splitlines()[-15:])
 
     async def close(self) -> None:
-        """End all that are left."""
+        """Stop the clients and kill all remaining nodes."""
         self._enough = True
         for process in self._nodes.values():
             if process.returncode is None:
@@ -197,10 +202,10 @@ class Rolling:
         return zhero.Client(CLUSTER, runtime_dir=self._folder / "runtime", timeout=CLIENT_S, secret=self.secret)
 
     async def whole(self, count: int) -> None:
-        """Until there are so many, with one owner, and no job lacks copies.
+        """Wait until `count` nodes are alive, have an owner, and are fully replicated.
 
         Raises:
-            Failed: it takes too long.
+            TrialFailed: The timeout expired.
         """
         patience, shown = Patience(), ""
         while not patience.is_over():
@@ -213,12 +218,12 @@ class Rolling:
                         return
             await asyncio.sleep(LOOK_S)
         said = (f"--- n{number}\n{self.words(number)}" for number in self._nodes)
-        raise Failed("\n".join([f"{count} nodes do not become whole: {shown}", *said]))
+        raise Failed("\n".join([f"{count} nodes did not become healthy: {shown}", *said]))
 
     # --- load -----------------------------------------------------------------------------------------------------
 
     async def enqueue(self, seed: int) -> None:
-        """One client: it goes on until it is enough, and begins anew where it is to have another secret."""
+        """Run one client that enqueues until `end_load` is called. It reconnects when the secret changes."""
         chance = random.Random(seed)
         while not self._enough:
             with contextlib.suppress(zhero.NotReached):
@@ -236,7 +241,7 @@ class Rolling:
         except zhero.NotAccepted as error:
             self.rolled.unsure += 1
             self._pen.unsure("note", [error.job_id], asked_at_s, run_in)
-        except zhero.NotReached:  # the node has ended: it may have taken the job, or not
+        except zhero.NotReached:  # the node has exited, and may or may not have accepted the job
             self.rolled.unanswered += 1
         except zhero.ZheroError as error:
             self.rolled.refused += 1
@@ -292,7 +297,7 @@ async def roll(rounds: int, profile: str = "fast", *, nodes: int = NODES, loud: 
 
 
 def rotation(times: int) -> Iterator[tuple[tuple[str, ...], list[str] | None]]:
-    """What nodes are started with, and what clients have: to begin with, then in each round."""
+    """Yield the secrets for nodes and for clients: first the initial ones, then those of each rolling restart."""
     old = generate()
     yield (old,), [old]
     for _ in range(times):
@@ -316,12 +321,12 @@ def _judge(rolled: Rolled, book: Reader, began_s: float, ended_s: float) -> None
         if waited_s > rolled.waited_s:
             rolled.waited_s = waited_s
             rolled.slowest = (
-                f"{job}, wanted in {told.run_in_s:.2f} s, at {told.asked_at_s - began_s:.2f} s, ran at {runs[0].node}"
+                f"{job}, due in {told.run_in_s:.2f} s, at {told.asked_at_s - began_s:.2f} s, ran at {runs[0].node}"
             )
 
 
 def main() -> int:
-    """Run it; returns the exit code."""
+    """Run the trial and return the exit code."""
     assert __doc__ is not None
     parser = argparse.ArgumentParser(
         prog="python -m tests.chaos.rolling", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter

@@ -1,6 +1,7 @@
-"""Trials without a fault (but one of "all"): who runs what, how soon, and that each job runs once.
+"""Trials of load distribution on real processes: which node runs each job, how soon, and exactly once.
 
-Each returns what it measured, and raises `Failed` where a promise of evenness, promptness or "once" was broken.
+Only the broadcast trial injects faults. Each trial returns its measurements, and raises `TrialFailed` if a guarantee is
+violated.
 """
 
 from __future__ import annotations
@@ -18,26 +19,26 @@ from .herd import Child, Failed, Herd, herd
 JOBS = 300
 JOB_MS = 10
 EVEN = (0.25, 0.42)
-"""Least and most of the jobs that each of three equal nodes runs."""
+"""The smallest and largest fraction of the jobs that each of three equal nodes may run."""
 TOLERANCE = 0.25
-"""How far shares may be from what the workers of a node are of all workers."""
+"""Maximum relative deviation of a node's share of the jobs from its share of the slots."""
 ROUNDS_SEEN = 30
 PROMPT_S = 0.2
-"""Within which an urgent and a due job start, whatever flood there is."""
+"""Time within which an immediate job and a due job must start during a flood."""
 FLOOD_JOBS = 4_000
 BATCH = 1_000
 BACKLOG = 4_000
-"""Jobs per process that enqueues: more are not accepted before some have ended."""
+"""Maximum number of unfinished jobs per enqueueing process. The trial waits before it enqueues more."""
 
 
 @dataclass(slots=True)
 class Spread:
-    """What a trial came to.
+    """The measurements of a distribution trial.
 
     Attributes:
-        values: what its docstring says, one per round.
-        jobs: that were accepted, and ended.
-        beyond: rounds in which something was not within its bounds.
+        values: One measurement per round. The docstring of each trial defines it.
+        jobs: The number of jobs that were accepted and finished.
+        out_of_bounds: The number of rounds in which a measurement was out of bounds.
     """
 
     values: list[float] = field(default_factory=list[float])
@@ -45,7 +46,7 @@ class Spread:
     beyond: int = 0
 
     def total(self, of: Herd) -> None:
-        """Judge the whole trial, in which nothing but a kill may have made a job run twice."""
+        """Check the logs of the whole trial, in which only a kill may cause a job to run twice."""
         judgement = of.check(enqueuers_faulted=False)
         if judgement.repeated and not of.faults:
             raise Failed(f"{judgement.repeated} runs were repeated without a fault")
@@ -53,14 +54,14 @@ class Spread:
 
 
 def counted(of: Herd, jobs: Iterable[str]) -> Counter[str]:
-    """Process -> how many of these it started first."""
+    """Count, by process, where each of `jobs` first started."""
     return Counter(of.book.runs[job][0].node for job in jobs)
 
 
 async def shares(rounds: int, workers: Sequence[int], *, full: bool, profile: str = "lan") -> Spread:
-    """One process enqueues 300 jobs of 10 ms, at once or as they can be run.
+    """Enqueue 300 jobs of 10 ms on one node, as a batch if `full` is true and one at a time otherwise.
 
-    `values`: of each round, the share that is furthest from what it should be, through that.
+    Each value is the ratio of actual to fair share for the node that deviated most in that round.
     """
     spread = Spread()
     async with herd(profile=profile) as of:
@@ -93,27 +94,27 @@ async def shares(rounds: int, workers: Sequence[int], *, full: bool, profile: st
 
 
 async def lone_rounds(profile: str = "lan") -> Spread:
-    """A periodic task that is alone, over 30 rounds. `values`: of how many processes each had one."""
+    """Run a single periodic task 30 times. The value is the number of processes that ran it."""
     spread = Spread()
     async with herd(("quick_tick",), profile=profile) as of:
         await of.start_all(3)
         await of.settled()
         of.book.read()
         before = len(of.book.ends)
-        await of.until(lambda: len(of.book.read().ends) >= before + ROUNDS_SEEN, "rounds have ended")
+        await of.until(lambda: len(of.book.read().ends) >= before + ROUNDS_SEEN, "the periodic task stopped running")
         starts = of.book.starts()[before : before + ROUNDS_SEEN]
         spread.values.append(len({run.node for run in starts}))
         if spread.values[-1] < 2:
-            raise Failed("all rounds ran on one process")
+            raise Failed("all occurrences ran on one process")
         spread.total(of)
         spread.jobs = len(starts)
     return spread
 
 
 async def flood(rounds: int, within_s: float = PROMPT_S, profile: str = "lan") -> Spread:
-    """Jobs of 10 ms, more than can be run, at one process; then one job at another and one that becomes due.
+    """Flood one node with jobs of 10 ms, then enqueue an immediate job and a delayed job on another node.
 
-    `values`: seconds until the later of the two started, from when it was accepted or due.
+    Each value is the longer wait of those two jobs in seconds, counted from when it was accepted or due.
     """
     spread = Spread()
     async with herd(("work", "other"), profile=profile) as of:
@@ -142,7 +143,7 @@ async def flood(rounds: int, within_s: float = PROMPT_S, profile: str = "lan") -
 
 
 async def drain(jobs: int, joiners: int, ms: float = 50, profile: str = "lan") -> Spread:
-    """So many jobs at one process; then idle ones join. `values`: of each, its share of what ran then, through fair."""
+    """Enqueue a backlog on one node, then let idle nodes join. Each value is a node's ratio to its fair share."""
     spread = Spread()
     async with herd(profile=profile) as of:
         home = await of.start()
@@ -162,10 +163,10 @@ async def drain(jobs: int, joiners: int, ms: float = 50, profile: str = "lan") -
 
 
 async def come_and_go(jobs: int, gap_s: float = 2.0, ms: float = 1.0, nodes: int = 3, profile: str = "lan") -> Spread:
-    """Without a fault, processes enqueue, and others come and go in turn. `values`: microseconds per job.
+    """Enqueue jobs while other nodes join and leave gracefully. The value is the time per job in microseconds.
 
     Args:
-        nodes: that enqueue; 1: nobody comes, either.
+        nodes: The number of enqueueing nodes. With 1, no other node joins.
     """
     spread = Spread()
     async with herd(profile=profile) as of:
@@ -198,7 +199,7 @@ async def come_and_go(jobs: int, gap_s: float = 2.0, ms: float = 1.0, nodes: int
 
 
 async def _while(work: Coroutine[Any, Any, None], passing: asyncio.Task[None]) -> None:
-    """Until the work is done; what passes by has to go well meanwhile."""
+    """Wait for `work` to finish, and raise if the `churn` task fails first."""
     working = asyncio.create_task(work)
     await asyncio.wait([working, passing], return_when=asyncio.FIRST_COMPLETED)
     if not working.done():
@@ -209,7 +210,7 @@ async def _while(work: Coroutine[Any, Any, None], passing: asyncio.Task[None]) -
 
 
 async def _pass_by(of: Herd, gap_s: float) -> None:
-    """A process comes and works, then leaves, again and again."""
+    """Repeatedly start a node, let it work for a while, and make it leave."""
     while True:
         await of.start()
         await asyncio.sleep(gap_s)
@@ -218,7 +219,7 @@ async def _pass_by(of: Herd, gap_s: float) -> None:
 
 
 async def everywhere(rounds: int, profile: str = "lan") -> Spread:
-    """An "all" job on five: one is killed, one blocked, and a sixth joins. `values`: seconds to its end."""
+    """Broadcast to five nodes while one is killed, one is blocked and a sixth joins. Values are in seconds."""
     spread = Spread()
     async with herd(("everywhere",), profile=profile) as of:
         await of.start_all(5)
@@ -227,11 +228,11 @@ async def everywhere(rounds: int, profile: str = "lan") -> Spread:
             asker, victim, blocked, *_ = of.living
             expected = {child.name: "succeeded" for child in of.living if child is not victim}
             of.book.read()
-            seen = len(of.book.runs)  # each part is a job of its own
+            seen = len(of.book.runs)  # each child job counts as one job
             began_s = time.monotonic()
             job = await asker.ask("enqueue", task="everywhere", params={"ms": 1500})
-            await of.until(partial(of.book.has_begun, seen + 5), "not all parts began")
-            await blocked.ask("hold_up", seconds=2.0)
+            await of.until(partial(of.book.has_begun, seen + 5), "not all child jobs started")
+            await blocked.ask("block_loop", seconds=2.0)
             joining = asyncio.create_task(of.start())
             await of.kill(victim)
             told = await asker.ask("outcomes", job=job, timeout=30)
@@ -244,6 +245,6 @@ async def everywhere(rounds: int, profile: str = "lan") -> Spread:
             of.book.read()
             ran = Counter(run.node for run in of.book.starts()[seen:])
             if ran.keys() != told.keys() or set(ran.values()) != {1}:
-                raise Failed(f"parts ran more than once: {ran}")
+                raise Failed(f"child jobs ran more than once: {ran}")
         spread.jobs = rounds
     return spread

@@ -1,12 +1,13 @@
-"""A cluster at steady work for long, one node of which is killed every 20 s: nothing is lost, and nothing grows.
+"""Run a cluster under steady load, kill a node every 20 s, and check for lost jobs and resource leaks.
 
     python -m tests.chaos.steady [--minutes n] [--nodes n] [--every seconds] [--seed n] [--profile name]
 
-Nodes are `zhero run`, with a journal each; clients, which are no members, enqueue all the while. The first node is
-never killed: its memory, descriptors and threads, and the journals of all, are looked at every second. Of these the
-first third is left out, in which caches fill and results come of age; then the least of the last third may not be
-above that of the middle one by more than `BOUNDS` allows: what comes and goes leaves that alone, and what stays does
-not. What ran is judged as in all such trials (`book.py`).
+The nodes are `zhero run` processes with journals, and clients enqueue continuously. The first node is never killed. Its
+memory, file descriptors and threads, and the size of all journals, are sampled every second.
+
+The first third of the samples is ignored as warm-up. The minimum of the last third may exceed the minimum of the middle
+third by at most `BOUNDS`. Comparing minimums ignores temporary peaks but detects leaks. The runs are checked as in
+every chaos trial (`run_log.py`).
 """
 
 from __future__ import annotations
@@ -30,20 +31,20 @@ from .rolling import CLIENTS, LOOK_S, Rolling
 NODES = 4
 EVERY_S = 20.0
 RESULT_S = 10.0
-"""How long results are kept, so that as many go as come from early on."""
+"""How long results are kept. It is short so that the result store reaches its steady size early."""
 SAMPLE_S = 1.0
 SHOW_S = 60.0
 MIB = 1024 * 1024
 BOUNDS = {"memory": 4.0, "descriptors": 4.0, "threads": 1.0, "journals": 8.0}
-"""What -> by how much it may have grown from one third to the next; memory and journals in MiB.
+"""The allowed growth of each resource from one third of the trial to the next. Memory and journals are in MiB.
 
-The log of each journal grows to 4 MiB before it is written anew from its beginning, which takes minutes at this load.
+The write-ahead log of each journal grows to 4 MiB before it is reused, which takes minutes at this load.
 """
 LINUX = sys.platform == "linux"
 
 
 def looked_at(pid: int, journals: Sequence[Path]) -> dict[str, float]:
-    """How large everything is now."""
+    """Return the current resource usage of a process and the total size of the journals."""
     status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return {
         "memory": int(status["VmRSS"].split()[0]) / 1024,
@@ -56,12 +57,12 @@ def looked_at(pid: int, journals: Sequence[Path]) -> dict[str, float]:
 def _size(file: Path) -> int:
     try:
         return file.stat().st_size
-    except FileNotFoundError:  # a start has just folded it
+    except FileNotFoundError:  # a restarting node has just removed the file
         return 0
 
 
 def grown(samples: Sequence[dict[str, float]]) -> dict[str, tuple[float, float]]:
-    """What -> the least of it in the middle third, and in the last."""
+    """Return, for each resource, its minimum in the middle third and in the last third of the samples."""
     third = len(samples) // 3
     middle, last = samples[third : 2 * third], samples[2 * third :]
     return {what: (min(it[what] for it in middle), min(it[what] for it in last)) for what in BOUNDS}
@@ -69,7 +70,7 @@ def grown(samples: Sequence[dict[str, float]]) -> dict[str, tuple[float, float]]
 
 @dataclass(slots=True)
 class Steady:
-    """What it came to. `sizes`: as `grown` says."""
+    """The result of a steady-load trial. `sizes` is the return value of `growth`."""
 
     kills: int = 0
     accepted: int = 0
@@ -78,14 +79,14 @@ class Steady:
     wrong: list[str] = field(default_factory=list[str])
 
     def line(self) -> str:
-        """For people."""
+        """Return a one-line summary."""
         sizes = ", ".join(f"{what} {before:.1f} -> {after:.1f}" for what, (before, after) in self.sizes.items())
-        came = f"{self.kills} kills, {self.accepted} accepted, {self.repeated} killed runs came again"
+        came = f"{self.kills} kills, {self.accepted} accepted, {self.repeated} killed runs repeated"
         return f"{came}; {sizes}; " + ("; ".join(self.wrong) or "0 lost, nothing grows")
 
 
 async def watch(pid: int, journals: Sequence[Path], samples: list[dict[str, float]], loud: bool) -> None:
-    """Look every second, without an end."""
+    """Sample the resource usage every second until cancelled."""
     while True:
         samples.append(looked_at(pid, journals))
         if loud and len(samples) % round(SHOW_S / SAMPLE_S) == 0:
@@ -103,10 +104,10 @@ async def go_on(
     nodes: int = NODES,
     loud: bool = False,
 ) -> Steady:
-    """Have them work for so long.
+    """Run the trial for `seconds`.
 
     Raises:
-        Failed: a node ended by itself, or the cluster did not become whole after a kill.
+        TrialFailed: A node exited unexpectedly, or the cluster did not recover after a kill.
     """
     chance, done, faults = random.Random(seed), Steady(), dict[str, list[Fault]]()
     samples: list[dict[str, float]] = []
@@ -151,7 +152,7 @@ async def go_on(
 
 
 def main() -> int:
-    """Run it; returns the exit code."""
+    """Run the trial and return the exit code."""
     assert __doc__ is not None
     parser = argparse.ArgumentParser(
         prog="python -m tests.chaos.steady", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -163,7 +164,7 @@ def main() -> int:
     parser.add_argument("--profile", choices=PROFILES, default="lan")
     args = parser.parse_args()
     if not LINUX:
-        print("only Linux tells how large another process is")
+        print("this trial needs Linux to measure other processes")
         return 2
     given = {"nodes": args.nodes, "loud": True}
     return verdict(go_on(args.minutes * 60, args.every, args.seed, args.profile, **given))

@@ -1,9 +1,8 @@
-"""Everything at once that happens to processes: five of them under load, and one trouble after the other.
+"""A chaos trial that injects random faults, one after another, into five nodes under load.
 
-A trouble is drawn by chance: SIGKILL, a stop (shorter or longer than silence is borne), a restart, a restart of each in
-turn, a join, a leave, a loop that is blocked, the interpreter's lock held in C; also a kill beside a process whose loop
-stands still. Each begins when copies are whole again. A process that was killed, or stood still for so long that others
-may have given it up, explains that what it ran comes again; nothing else does.
+The faults are kills, short and long suspensions, restarts, rolling restarts, joins, leaves, a blocked event loop, a
+held GIL, and a kill while another node is blocked. Each fault starts once the cluster is healthy again. A job may run
+twice only if its process was killed, or was suspended for long enough to be declared dead.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ NODES = 5
 NODES_MAX = 7
 LOAD_MS = 15
 STEP_S = 0.5
-"""How long a trouble's end is left alone, under load."""
+"""Time for which the cluster runs under load after each fault."""
 
 
 @dataclass(slots=True)
 class Weathered:
-    """What a storm came to. `troubles`: name -> how many."""
+    """The result of a storm. `faults` counts the injected faults by name."""
 
     accepted: int = 0
     repeated: int = 0
@@ -35,10 +34,10 @@ class Weathered:
 
 
 class Storm:
-    """One storm over a herd.
+    """The fault injector for one cluster.
 
     Args:
-        seed: of what happens, and to whom.
+        seed: The seed that selects the nodes to which faults are applied.
     """
 
     def __init__(self, of: Herd, seed: int, profile: str) -> None:
@@ -50,25 +49,25 @@ class Storm:
         self.troubles: dict[str, Callable[[], Awaitable[None]]] = {
             "kill": self._kill,
             "kill the owner": self._kill_owner,
-            "kill beside a blocked one": self._kill_beside_blocked,
-            "stop for a moment": self._stop_briefly,
-            "stop for long": self._stop_long,
+            "kill while another is blocked": self._kill_beside_blocked,
+            "suspend briefly": self._stop_briefly,
+            "suspend for long": self._stop_long,
             "restart": self._restart,
             "restart all": self._restart_all,
             "join": self._join,
             "leave": self._leave,
             "block": self._block,
-            "hold in C": self._hold,
+            "hold the GIL": self._hold,
         }
 
     async def begin(self) -> None:
-        """Five processes, all of which enqueue."""
+        """Start five nodes that all enqueue jobs."""
         await self._of.start_all(NODES)
         for child in self._of.living:
             await self._load(child)
 
     async def trouble(self, name: str) -> None:
-        """One of them, from whole copies to whole copies."""
+        """Inject the named fault into a healthy cluster, wait until it is healthy again, and check the logs."""
         await self._of.settled()
         self._of.note(f"--- {name}")
         await self.troubles[name]()
@@ -103,7 +102,7 @@ class Storm:
 
     async def _kill_beside_blocked(self) -> None:
         blocked, victim = self._chance.sample(self._of.living, 2)
-        await blocked.ask("hold_up", seconds=self._short_s * 2)
+        await blocked.ask("block_loop", seconds=self._short_s * 2)
         await asyncio.sleep(0.05)
         await self._of.kill(victim)
         await self._load(await self._of.start())
@@ -131,22 +130,22 @@ class Storm:
 
     async def _block(self) -> None:
         child = self._any()
-        await child.ask("hold_up", seconds=self._long_s)
+        await child.ask("block_loop", seconds=self._long_s)
         self._of.note(f"{child.name} is blocked")
         await asyncio.sleep(self._long_s)
 
     async def _hold(self) -> None:
         child = self._any()
-        await child.ask("hold_up", seconds=self._short_s, in_c=True)
-        self._of.note(f"{child.name} is held in C")
+        await child.ask("block_loop", seconds=self._short_s, in_c=True)
+        self._of.note(f"{child.name} holds the GIL")
         await asyncio.sleep(self._short_s)
 
 
 async def storm(rounds: int, seed: int, profile: str = "lan") -> Weathered:
-    """So many troubles, each kind about as often, and a judgement.
+    """Inject `rounds` faults, each kind about equally often, and check the logs.
 
     Raises:
-        Failed: a promise was broken.
+        TrialFailed: A guarantee was violated.
     """
     done = Weathered()
     async with herd(("work", "other"), profile=profile) as of:
@@ -160,7 +159,7 @@ async def storm(rounds: int, seed: int, profile: str = "lan") -> Weathered:
             name = names.pop()
             await it.trouble(name)
             done.troubles[name] += 1
-        await asyncio.gather(*(child.ask("rest") for child in of.living))
+        await asyncio.gather(*(child.ask("stop_load") for child in of.living))
         await of.done()
         judgement = of.check()
         done.accepted, done.repeated = judgement.accepted, judgement.repeated

@@ -1,6 +1,6 @@
-"""Every node is killed at once, and all start from their journals; twice from the same ones. Nothing is lost.
+"""Kill all nodes at once and restart them from their journals, twice.
 
-The same many times: `python -m tests.chaos.blackouts --rounds 50`.
+For a longer run, use `python -m tests.chaos.blackouts --rounds 50`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("durability", ["process", "power"])
-def test_kills_of_all_nodes_lose_nothing_and_repeat_nothing_that_was_done(durability: str) -> None:
+def test_killing_all_nodes_loses_no_job_and_repeats_no_finished_one(durability: str) -> None:
     done = asyncio.run(darken(2, durability=durability))
     print(done.line())
     assert not done.wrong, done.line()

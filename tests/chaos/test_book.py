@@ -1,4 +1,4 @@
-"""What the judge of the chaos trials takes for a broken promise, and what a fault explains."""
+"""Tests of the checker of the chaos trials: what is a violation, and which repeats a fault justifies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KILLED = {"n1": [Fault(20.0)]}
 
 
 def wrong(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault]], receipts: str = "j") -> list[str]:
-    """What is wrong with these runs, `node began ended token`, of job `j`, which was accepted at 9."""
+    """Return the kinds of violation in `runs` of job `j`, accepted at time 9. A run is `node start end attempt`."""
     lines: list[str] = []
     for run in runs.split(", "):
         node, began, ended, attempt = run.split()
@@ -30,26 +30,26 @@ def wrong(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault]], receip
     ("runs", "kinds"),
     [
         ("n1 10 11 1", []),
-        ("n1 19 - 1, n2 21 22 2", []),  # it was killed in the middle
-        ("n1 19 19.5 1, n2 21 22 2", []),  # it had ended, and nobody else knew yet
-        ("n1 10 11 1, n2 21 22 2", ["twice"]),  # it had ended long before
-        ("n2 10 11 1, n3 21 22 2", ["twice"]),  # neither was killed
+        ("n1 19 - 1, n2 21 22 2", []),  # killed during the run
+        ("n1 19 19.5 1, n2 21 22 2", []),  # finished, but possibly not reported yet
+        ("n1 10 11 1, n2 21 22 2", ["twice"]),  # finished long before the kill
+        ("n2 10 11 1, n3 21 22 2", ["twice"]),  # neither node was killed
         ("n1 10 11 1, n1 12 13 2", ["twice"]),
-        ("n1 19 - 2, n2 21 22 2", ["stale"]),  # a token comes once
+        ("n1 19 - 2, n2 21 22 2", ["stale"]),  # a token must not be reused
         ("n1 19 - 1", ["lost"]),
         ("n1 8 10 1", ["early"]),
     ],
 )
-def test_a_kill_explains_only_what_ran_in_that_moment(runs: str, kinds: list[str], tmp_path: Path) -> None:
+def test_kill_justifies_repeating_only_runs_in_progress(runs: str, kinds: list[str], tmp_path: Path) -> None:
     assert wrong(tmp_path, runs, KILLED) == kinds
 
 
 @pytest.mark.parametrize(("began", "is_explained"), [(10, False), (19, True), (25, True), (35, False)])
-def test_so_does_a_stop_for_as_long_as_it_lasts(began: int, is_explained: bool, tmp_path: Path) -> None:
+def test_suspension_justifies_repeats_only_while_it_lasts(began: int, is_explained: bool, tmp_path: Path) -> None:
     stopped = {"n1": [Fault(20.0, 30.0)]}
     runs = f"n1 {began} {began + 0.9} 1, n2 40 41 2"
     assert wrong(tmp_path, runs, stopped) == ([] if is_explained else ["twice"])
 
 
-def test_what_ran_and_nobody_asked_for_is_told(tmp_path: Path) -> None:
+def test_run_without_an_enqueue_is_a_violation(tmp_path: Path) -> None:
     assert wrong(tmp_path, "n1 10 11 1", {}, receipts="other") == ["lost", "unknown"]

@@ -1,4 +1,4 @@
-"""Whoever looks for the reason of a trial that went wrong finds what its processes wrote, and where it stood."""
+"""Tests that a failed chaos trial keeps its logs and shows where it failed."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from . import __main__ as command
-from .book import BOOK, Pen
+from .book import BOOK, LogWriter
 from .herd import Failed, herd
 
 
 async def trial(ends: BaseException | None) -> None:
     async with herd() as of:
         of.note("something")
-        Pen(of.book.folder, "n1").started("work", "j", 0, (1, 1))
+        LogWriter(of.book.folder, "n1").started("work", "j", 0, (1, 1))
         if ends is not None:
             raise ends
 
@@ -24,7 +24,7 @@ async def trial(ends: BaseException | None) -> None:
 @pytest.mark.parametrize(
     "ends", [Failed("lost"), TimeoutError(), KeyboardInterrupt()], ids=lambda it: type(it).__name__
 )
-def test_what_was_written_stays_however_a_trial_breaks_off(
+def test_logs_are_kept_after_any_exception(
     ends: BaseException, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -36,13 +36,13 @@ def test_what_was_written_stays_however_a_trial_breaks_off(
     assert "something" in (folder / "history").read_text()
 
 
-def test_nothing_stays_of_one_that_went_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logs_are_removed_after_a_successful_trial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     asyncio.run(trial(None))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_error_without_words_is_told_with_its_place(
+def test_exception_without_message_is_printed_with_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def hangs() -> None:

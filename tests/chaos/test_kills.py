@@ -1,6 +1,6 @@
-"""Real processes are killed, each kind of node once or twice: nothing is lost, and only what they ran comes again.
+"""Kill real processes in each role. No job is lost, and only the killed runs are repeated.
 
-The same trials many times, with what they measure: `python -m bench.kills`.
+`python -m bench.kills` repeats these trials and prints their measurements.
 """
 
 from __future__ import annotations
@@ -16,37 +16,37 @@ FAST = "fast"
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-def test_a_home_with_ready_jobs() -> None:
+def test_ready_jobs_survive_killed_primary() -> None:
     deaths = asyncio.run(kills.kill_homes(1, 3_000, FAST))
     assert (len(deaths.elsewhere_s), deaths.accepted) == (1, 3_001)
 
 
-def test_a_backup_while_its_home_takes_jobs() -> None:
+def test_primary_keeps_accepting_jobs_when_backup_is_killed() -> None:
     deaths = asyncio.run(kills.kill_backups(1, 1.0, FAST))
     assert deaths.accepted > 100
 
 
-def test_an_executor_with_lent_jobs() -> None:
+def test_jobs_of_killed_worker_run_again() -> None:
     deaths = asyncio.run(kills.kill_executors(1, FAST))
     assert deaths.accepted == 100
     assert 0 < deaths.repeated <= 8
 
 
-def test_the_owner_with_delayed_jobs() -> None:
+def test_delayed_jobs_survive_killed_owner() -> None:
     deaths = asyncio.run(kills.kill_owners(1, 300, FAST))
     assert deaths.accepted == 300
 
 
-def test_the_owner_again_and_again_beside_a_periodic_task() -> None:
+def test_periodic_task_survives_repeated_owner_kills() -> None:
     deaths = asyncio.run(kills.kill_owner_every(2, 3, FAST))
     assert len(deaths.elsewhere_s) >= 2
 
 
-def test_one_of_two_and_it_comes_back() -> None:
+def test_two_node_cluster_recovers_from_a_kill() -> None:
     deaths = asyncio.run(kills.two_one_two(1, FAST))
     assert len(deaths.elsewhere_s) == 1
 
 
-def test_any_of_five_under_load() -> None:
+def test_random_kills_under_load_lose_no_job() -> None:
     deaths = asyncio.run(kills.kill_any(3, seed=7, profile=FAST))
     assert deaths.accepted > 100

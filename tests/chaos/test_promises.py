@@ -1,4 +1,4 @@
-"""The command that tries promises at their full size: small here, and what it says of a broken one."""
+"""Tests of the command that verifies the guarantees: a small real run, and how it reports violations."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from .herd import Failed
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-def test_a_promise_is_tried_at_the_size_that_is_asked_for(capsys: pytest.CaptureFixture[str]) -> None:
-    assert promises.main(["executor", "--size", "1", "--profile", "fast"]) == 0
+def test_trial_runs_at_the_requested_size(capsys: pytest.CaptureFixture[str]) -> None:
+    assert promises.main(["worker", "--size", "1", "--profile", "fast"]) == 0
     said = capsys.readouterr().out.splitlines()
-    assert said[0] == "executor, size 1"
-    assert said[-1] == "1 of 1 kept"
+    assert said[0] == "worker, size 1"
+    assert said[-1] == "1 of 1 passed"
 
 
-def test_a_broken_promise_is_told_and_is_the_exit_code(
+def test_violations_are_printed_and_set_the_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def slow(rounds: int, profile: str) -> kills.Deaths:
@@ -32,17 +32,17 @@ def test_a_broken_promise_is_told_and_is_the_exit_code(
     monkeypatch.setattr(kills, "kill_executors", slow)
     monkeypatch.setattr(spread, "flood", uneven)
     monkeypatch.setattr(spread, "everywhere", lost)
-    assert promises.main(["executor", "flood", "all"]) == 1
-    said = [line for line in capsys.readouterr().out.splitlines() if "BROKEN" in line]
-    assert [line.partition("BROKEN: ")[2].rpartition(", ")[0] for line in said] == [
-        "it takes 1.400 s in the median",
+    assert promises.main(["worker", "flood", "all"]) == 1
+    said = [line for line in capsys.readouterr().out.splitlines() if "FAILED" in line]
+    assert [line.partition("FAILED: ")[2].rpartition(", ")[0] for line in said] == [
+        "median recovery time is 1.400 s",
         "1 of 2 beyond the bounds",
         "1 job was lost",
     ]
 
 
-@pytest.mark.parametrize("wrong", [["nothing"], ["--size", "3"], ["home", "--size", "0"]])
-def test_wrong_use_is_refused(wrong: list[str]) -> None:
+@pytest.mark.parametrize("wrong", [["nothing"], ["--size", "3"], ["primary", "--size", "0"]])
+def test_invalid_arguments_exit_with_usage_error(wrong: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         promises.main(wrong)
     assert ended.value.code == 2

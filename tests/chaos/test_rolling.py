@@ -9,11 +9,11 @@ import pytest
 from .rolling import roll
 
 STALL_MAX_S = 2.0
-"""What a change of secret may hold up at most."""
+"""Maximum time during which no job starts while the secret is rotated."""
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
-def test_the_secret_is_changed_with_nothing_lost_or_repeated_and_no_stall_above_two_seconds() -> None:
+def test_secret_rotation_causes_no_loss_repeat_or_long_stall() -> None:
     rolled = asyncio.run(roll(1, nodes=3))
     print(rolled.line())
     assert not rolled.wrong, rolled.line()

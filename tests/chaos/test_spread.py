@@ -1,4 +1,4 @@
-"""Who runs what, over real processes: a short round of each trial. Many, with figures: `python -m bench.spread`."""
+"""One short round of each load distribution trial. `python -m bench.spread` runs more and prints figures."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ FAST = "fast"
 
 @pytest.mark.parametrize("full", [False, True])
 @pytest.mark.parametrize("workers", [(8, 8, 8), (1, 2, 4)])
-def test_shares_follow_workers(workers: tuple[int, ...], full: bool) -> None:
+def test_load_is_proportional_to_slots(workers: tuple[int, ...], full: bool) -> None:
     found = asyncio.run(spread.shares(1, workers, full=full, profile=FAST))
     assert (found.jobs, found.beyond) == (spread.JOBS, 0), found.values
 
 
-def test_a_lone_periodic_task_goes_round() -> None:
+def test_single_periodic_task_rotates_between_nodes() -> None:
     assert asyncio.run(spread.lone_rounds(FAST)).jobs == spread.ROUNDS_SEEN
 
 
-def test_a_flood_holds_up_nobody_else() -> None:
-    """Within a second here, where others may have the cores; the flood takes longer."""
+def test_flood_does_not_delay_other_jobs() -> None:
+    """The limit is one second here, because the machine may be busy. The flood takes longer than that."""
     assert asyncio.run(spread.flood(1, within_s=1, profile=FAST)).beyond == 0
 
 
-def test_each_job_runs_once_while_nodes_come_and_go() -> None:
+def test_each_job_runs_once_while_nodes_join_and_leave() -> None:
     assert asyncio.run(spread.come_and_go(3_000, 0.7, profile=FAST)).jobs == 3_000
 
 
-def test_an_all_job_tells_what_became_of_it_at_each_member() -> None:
+def test_broadcast_reports_the_outcome_on_each_member() -> None:
     assert asyncio.run(spread.everywhere(1, FAST)).jobs == 1

@@ -1,4 +1,4 @@
-"""Steady work with kills, for a moment; long enough to say that nothing grows: `make steady MINUTES=30`."""
+"""A short steady-load trial with kills. Detecting leaks needs a longer one: `make steady MINUTES=30`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def sizes(memory: float, descriptors: float) -> dict[str, float]:
     return {"memory": memory, "descriptors": descriptors, "threads": 9.0, "journals": 1.0}
 
 
-def test_what_comes_and_goes_is_no_growth_and_what_stays_is() -> None:
+def test_growth_measure_ignores_peaks_and_detects_leaks() -> None:
     warm, calm, busy = sizes(10, 50), sizes(40, 60), sizes(40, 90)
     assert grown([warm, warm, busy, calm, busy, calm]) == {
         "memory": (40, 40),
@@ -26,11 +26,11 @@ def test_what_comes_and_goes_is_no_growth_and_what_stays_is() -> None:
 
 @pytest.mark.chaos
 @pytest.mark.timeout(240)
-@pytest.mark.skipif(not LINUX, reason="only Linux tells how large another process is")
-def test_a_node_is_killed_now_and_then_and_nothing_is_lost() -> None:
+@pytest.mark.skipif(not LINUX, reason="needs Linux to measure other processes")
+def test_periodic_kills_under_steady_load_lose_no_job() -> None:
     done = asyncio.run(go_on(12, every_s=5, profile="fast", nodes=3))
     print(done.line())
-    assert [it for it in done.wrong if "grows" not in it] == []  # in so short a time everything does
+    assert [it for it in done.wrong if "grows" not in it] == []  # every resource grows during such a short run
     assert done.kills > 0
     assert done.sizes.keys() == BOUNDS.keys()
     assert done.accepted > 0

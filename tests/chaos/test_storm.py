@@ -1,4 +1,4 @@
-"""One trouble after the other over five real processes; the same for long: `make chaos ROUNDS=n`."""
+"""Inject a sequence of faults into five real processes. For a longer run, use `make chaos ROUNDS=n`."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from .storm import Storm
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
-FAULTLESS = ["block", "hold in C", "stop for a moment", "join", "leave"]
+FAULTLESS = ["block", "hold the GIL", "suspend briefly", "join", "leave"]
 
 
-def test_no_fault_makes_anything_run_twice() -> None:
+def test_mild_faults_cause_no_repeated_runs() -> None:
     async def main() -> None:
         async with herd(("work", "other"), profile="fast") as of:
             it = Storm(of, 3, "fast")
             await it.begin()
             for name in FAULTLESS:
                 await it.trouble(name)
-            await asyncio.gather(*(child.ask("rest") for child in of.living))
+            await asyncio.gather(*(child.ask("stop_load") for child in of.living))
             await of.done()
             assert of.check(enqueuers_faulted=False).repeated == 0
 
     asyncio.run(main())
 
 
-def test_faults_lose_nothing() -> None:
+def test_severe_faults_lose_no_job() -> None:
     async def main() -> None:
         async with herd(("work", "other"), profile="fast") as of:
             it = Storm(of, 5, "fast")
             await it.begin()
-            for name in ("stop for long", "kill beside a blocked one", "kill the owner"):
+            for name in ("suspend for long", "kill while another is blocked", "kill the owner"):
                 await it.trouble(name)
-            await asyncio.gather(*(child.ask("rest") for child in of.living))
+            await asyncio.gather(*(child.ask("stop_load") for child in of.living))
             await of.done()
             of.check()
 
