@@ -1,4 +1,4 @@
-"""What callers see of copies, owner and deaths: real processes, that are stopped and killed."""
+"""Tests of delivery guarantees as callers see them, with real processes that are suspended and killed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def hold(place: str) -> None:
     pathlib.Path(place).write_text("begun")
     await asyncio.sleep(600)
 """
-"""What the other process can run."""
+"""The tasks of the second process."""
 
 PROGRAM = """
 import asyncio, os, sys
@@ -42,12 +42,12 @@ async def main():
 
 asyncio.run(main())
 """
-"""Is gone as soon as its job is accepted, without a word of farewell."""
+"""A program that exits without cleanup as soon as its job is accepted."""
 
 
 @zhero.task(delivery="at_most_once")
 async def hold(place: str) -> None:
-    """As it is known to a node without workers."""
+    """Stand in for the task of the second process on a node without workers."""
 
 
 @zhero.task
@@ -56,7 +56,7 @@ async def double(number: int) -> int:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until `condition` returns true, with a timeout."""
     async with asyncio.timeout(PATIENCE_S):
         while not condition():
             await asyncio.sleep(0.01)
@@ -64,7 +64,7 @@ async def until(condition: Callable[[], Any]) -> None:
 
 @contextlib.asynccontextmanager
 async def other(folder: Path, profile: str = "fast") -> AsyncIterator[subprocess.Popen[bytes]]:
-    """A node "two" in a process of its own; gone in the end, whatever happens."""
+    """Run a node named "two" in its own process, and kill it on exit."""
     file = folder / "tasks_of_two.py"
     file.write_text(TASKS)
     where = ["--tasks", str(file), "--cluster", CLUSTER, "--profile", profile, "--name", "two"]
@@ -77,12 +77,12 @@ async def other(folder: Path, profile: str = "fast") -> AsyncIterator[subprocess
 
 
 async def knows_two(node: zhero.Node) -> None:
-    """Until the node knows the other one, its task and its workers."""
+    """Wait until `node` knows node "two", its task and its slots."""
     await until(lambda: any(it.name == "two" and it.slots and "hold" in it.tasks for it in node.members()))
 
 
 async def two_listens() -> None:
-    """Until the other one has started, so that it is the older."""
+    """Wait until node "two" has started, so that it is the older member."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             try:
@@ -92,7 +92,7 @@ async def two_listens() -> None:
                 await asyncio.sleep(0.05)
 
 
-def test_without_a_copy_in_time_a_job_is_not_accepted_and_may_run(tmp_path: Path) -> None:
+def test_unreplicated_job_raises_not_accepted_but_may_still_run(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", accept_timeout=2, **COMMON)
         async with node, other(tmp_path, "lan") as process:
@@ -112,7 +112,7 @@ def test_without_a_copy_in_time_a_job_is_not_accepted_and_may_run(tmp_path: Path
     asyncio.run(main())
 
 
-def test_a_program_that_ends_as_soon_as_its_job_is_accepted_has_left_it_to_the_members() -> None:
+def test_accepted_job_runs_after_its_client_exits() -> None:
     async def main() -> None:
         async with zhero.Node([double], name="one", profile="fast", **COMMON) as node:
             process = await asyncio.create_subprocess_exec(
@@ -126,7 +126,7 @@ def test_a_program_that_ends_as_soon_as_its_job_is_accepted_has_left_it_to_the_m
     asyncio.run(main())
 
 
-def test_without_copies_asked_for_nobody_is_waited_for(tmp_path: Path) -> None:
+def test_enqueue_with_zero_backups_does_not_wait_for_peers(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", backups=0, **COMMON)
         async with node, other(tmp_path, "lan") as process:
@@ -137,7 +137,7 @@ def test_without_copies_asked_for_nobody_is_waited_for(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_a_job_that_may_run_once_is_lost_with_its_executor(tmp_path: Path) -> None:
+def test_at_most_once_job_is_lost_when_its_worker_dies(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([hold], name="one", profile="fast", workers=0, **COMMON)
         async with node, other(tmp_path) as process:
@@ -152,7 +152,7 @@ def test_a_job_that_may_run_once_is_lost_with_its_executor(tmp_path: Path) -> No
     asyncio.run(main())
 
 
-def test_the_owner_may_be_any_member_and_its_successor_is_told(tmp_path: Path) -> None:
+def test_new_owner_gets_an_event_when_old_owner_dies(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="fast", **COMMON)
         async with other(tmp_path) as process:

@@ -1,4 +1,4 @@
-"""One job alone between two nodes, each on a loop of its own: what it is spared must not cost its caller anything."""
+"""Test of the fast path for a single job between two nodes, each with its own event loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATIENCE_S = 10.0
 
 
 @pytest.mark.parametrize("has_journals", [False, True])
-def test_a_job_that_blocks_its_loop_does_not_hold_up_its_own_enqueue(has_journals: bool, tmp_path: Path) -> None:
+def test_job_that_blocks_its_loop_does_not_delay_its_own_enqueue(has_journals: bool, tmp_path: Path) -> None:
     accepted = threading.Semaphore(0)
 
     @zhero.task
@@ -28,7 +28,7 @@ def test_a_job_that_blocks_its_loop_does_not_hold_up_its_own_enqueue(has_journal
             home = zhero.Node([blocks], workers=workers, cluster="lone", runtime_dir=tmp_path, data_dir=data_dir)
             home.start()
             stack.callback(home.stop)
-        until = time.monotonic() + 1  # they know one another's version by their first beats
+        until = time.monotonic() + 1  # long enough for heartbeats to announce the protocol versions
         while time.monotonic() < until:
             job = home.enqueue_sync(blocks)
             accepted.release()

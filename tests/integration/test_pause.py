@@ -1,4 +1,4 @@
-"""Jobs that wait until somebody resumes their task: by a node, a client and a shell."""
+"""Tests of pausing and resuming tasks from a node, a client and the command line."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def paused(node: zhero.Node) -> list[str]:
     return [str(pause) for pause in (await node.status()).pauses]
 
 
-async def test_a_task_or_some_of_its_jobs_wait_until_they_are_resumed(node: zhero.Node) -> None:
+async def test_jobs_paused_by_argument_wait_until_resumed(node: zhero.Node) -> None:
     assert await node.pause(send, {"customer": 7}) == []
     seven, eight = await send.enqueue_many([{"customer": 7}, {"customer": 8}])
     assert await eight.result(10) == "hi 8"
@@ -55,12 +55,12 @@ async def test_a_task_or_some_of_its_jobs_wait_until_they_are_resumed(node: zher
     assert await paused(node) == []
 
 
-async def test_it_ends_by_itself(node: zhero.Node) -> None:
+async def test_timed_pause_expires(node: zhero.Node) -> None:
     await node.pause("send", until=timedelta(milliseconds=50))
     assert await (await send.enqueue(1)).result(10) == "hi 1"
 
 
-async def test_a_client_may_pause_and_what_was_typed_is_read_as_the_task_has_it(node: zhero.Node) -> None:
+async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
     async with zhero.Client(CLUSTER) as client:
         await client.pause("send", {"customer": 7})
         assert await client.resume("send", {"customer": 7})
@@ -71,7 +71,7 @@ async def test_a_client_may_pause_and_what_was_typed_is_read_as_the_task_has_it(
 
     done = await asyncio.to_thread(zhero_does, "pause", "send", "-p", "text=7", "--for", "1h")
     assert done.returncode == 0, done.stderr
-    assert await paused(node) == ["send (text='7')"]  # a text, as the task is annotated
+    assert await paused(node) == ["send (text='7')"]  # parsed as a string, following the task's annotation
     status = await asyncio.to_thread(zhero_does, "status")
     assert status.stdout.startswith(f"cluster {CLUSTER}: PAUSED send (text='7') until 20")
     done = await asyncio.to_thread(zhero_does, "pause", "send", "-p", "custome=7")
@@ -95,7 +95,7 @@ async def test_a_client_may_pause_and_what_was_typed_is_read_as_the_task_has_it(
         ("send", None, "1h", ParamsInvalid, "until='1h'"),
     ],
 )
-async def test_what_can_not_be_is_refused_with_a_reason(
+async def test_invalid_pause_is_refused_with_a_reason(
     node: zhero.Node, name: str, where: dict[str, Any] | None, until: Any, error: type[Exception], why: str
 ) -> None:
     with pytest.raises(error, match=why):

@@ -1,4 +1,4 @@
-"""How far a job is, as it says itself: seen by others while it runs."""
+"""Tests of the progress that a running job reports, as other callers see it."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def in_a_thread(pages: int) -> None:
 def in_a_child(pages: int) -> str:
     for page in range(pages + 1):
         zhero.current().progress(page, pages, f"page {page}")
-    time.sleep(PATIENCE_S)  # until it is cancelled
+    time.sleep(PATIENCE_S)  # the test cancels the job before this returns
     return "too late"
 
 
@@ -77,7 +77,7 @@ async def wrongly(done: object) -> None:
 
 
 async def seen(job: zhero.Job[Any], is_so: Callable[[zhero.Progress], bool]) -> zhero.Progress:
-    """What is shown of the job, as soon as it is so."""
+    """Wait until the reported progress of `job` satisfies `predicate`, and return it."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             found = (await job.view()).progress
@@ -87,7 +87,7 @@ async def seen(job: zhero.Job[Any], is_so: Callable[[zhero.Progress], bool]) -> 
 
 
 @pytest.mark.parametrize("task", [on_the_loop, in_a_thread, in_a_child])
-async def test_it_is_seen_while_the_job_runs(task: zhero.Task) -> None:
+async def test_progress_is_visible_while_the_job_runs(task: zhero.Task) -> None:
     async with zhero.Node([on_the_loop, in_a_thread, in_a_child], cluster="progress") as node:
         job = await node.enqueue(task, {"pages": 200})
         assert await seen(job, lambda it: it.done == 200) == zhero.Progress(200, 200, "page 200")
@@ -100,7 +100,7 @@ async def test_it_is_seen_while_the_job_runs(task: zhero.Task) -> None:
             await job.result(PATIENCE_S)
 
 
-async def test_it_is_seen_from_another_node_than_that_which_runs_the_job() -> None:
+async def test_progress_is_visible_from_another_node() -> None:
     async with zhero.Node([], cluster="progress", workers=0) as home, zhero.Node([on_the_loop], cluster="progress"):
         async with asyncio.timeout(PATIENCE_S):
             while "on_the_loop" not in {name for it in (await home.status()).members for name in it.tasks}:
@@ -111,13 +111,13 @@ async def test_it_is_seen_from_another_node_than_that_which_runs_the_job() -> No
         await job.result(PATIENCE_S)
 
 
-async def test_a_child_that_says_much_has_its_result_all_the_same() -> None:
+async def test_many_progress_updates_from_child_process_do_not_lose_result() -> None:
     async with zhero.Node([quickly_in_a_child], cluster="progress", workers=1):
         jobs = [await quickly_in_a_child.enqueue(number) for number in (1, 20_000, 0)]
         assert [await job.result(PATIENCE_S) for job in jobs] == [1, 20_000, 0]
 
 
-async def test_values_that_nobody_is_to_see_are_not_seen_there() -> None:
+async def test_sensitive_values_are_redacted_in_progress_text() -> None:
     async with zhero.Node([secretly], cluster="progress"):
         job = await secretly.enqueue("t0p-secret")
         assert "t0p-secret" not in (await seen(job, lambda it: it.done == 1)).text
@@ -126,7 +126,7 @@ async def test_values_that_nobody_is_to_see_are_not_seen_there() -> None:
 
 
 @pytest.mark.parametrize("done", [0.5, -1, "40", True, 2**70])
-async def test_what_is_no_number_is_refused_with_what_would_be_right(done: object) -> None:
+async def test_invalid_progress_value_raises_a_helpful_error(done: object) -> None:
     async with zhero.Node([wrongly], cluster="progress", workers=1):
         job = await wrongly.enqueue(done)
         async with asyncio.timeout(PATIENCE_S):
@@ -146,7 +146,7 @@ async def stepwise(steps: int) -> str:
     return "done"
 
 
-async def test_whoever_follows_a_job_sees_each_step_and_its_end() -> None:
+async def test_follow_yields_each_update_until_the_job_finishes() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1), zhero.Client("progress") as client:
         job = await client.enqueue("stepwise", {"steps": 3})
         told: list[int] = []
@@ -160,7 +160,7 @@ async def test_whoever_follows_a_job_sees_each_step_and_its_end() -> None:
         assert [change async for change in job.follow()] == []
 
 
-async def test_whoever_follows_no_more_leaves_nothing_behind() -> None:
+async def test_closing_follow_early_leaks_no_asyncio_task() -> None:
     async with zhero.Node([stepwise], cluster="progress", workers=1):
         job = await stepwise.enqueue(1)
         await seen(job, lambda it: it.done == 1)

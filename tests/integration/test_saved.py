@@ -1,4 +1,4 @@
-"""What a run saves is there in the next one."""
+"""Tests of checkpoints: the state that a run saves is available to the next run."""
 
 from __future__ import annotations
 
@@ -68,13 +68,13 @@ async def save_much() -> None:
 
 
 @pytest.mark.parametrize("task", [on_the_loop, in_a_thread, in_a_child, on_the_loop_of_a_child])
-async def test_the_next_run_has_it(task: zhero.Task) -> None:
+async def test_retry_receives_the_last_checkpoint(task: zhero.Task) -> None:
     async with zhero.Node([task], cluster="saved") as node:
         job = await node.enqueue(task, {"pages": 40})
         assert await job.result(PATIENCE_S) == [3, {"page": 40, "by": 2}]
 
 
-def test_it_works_where_the_thread_of_a_test_runs_the_job() -> None:
+def test_checkpoints_work_with_a_synchronous_test_node() -> None:
     node = TestNode([in_a_thread])
     node.start()
     try:
@@ -85,7 +85,7 @@ def test_it_works_where_the_thread_of_a_test_runs_the_job() -> None:
         node.stop()
 
 
-async def test_what_is_too_large_is_refused() -> None:
+async def test_oversized_checkpoint_is_refused() -> None:
     async with TestNode([save_much]):
         job = await save_much.enqueue()
         with pytest.raises(zhero.JobFailed, match=r"state has 16387 bytes, more than 16384: store it"):

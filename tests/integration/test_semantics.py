@@ -1,4 +1,4 @@
-"""What the tasks system promises, from outside, on one node: rows of `requirements.md` that need all of its parts."""
+"""End-to-end tests of the public API on one node. Section titles refer to the rows of `requirements.md`."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def lengths(node: zhero.Node) -> dict[str, int]:
 
 
 def types_of(value: Any) -> Any:
-    """Its types all the way down, as 1 == True and [1] is easily taken for (1,)."""
+    """Return the nested types of `value`, because equality alone does not distinguish 1 from True."""
     if isinstance(value, dict):
         return {key: (type(key), types_of(it)) for key, it in value.items()}
     if isinstance(value, list | tuple):
@@ -76,11 +76,11 @@ def types_of(value: Any) -> Any:
     return type(value)
 
 
-# --- rows 4 and 20: inline ----------------------------------------------------------------------------------------
+# --- rows 4 and 20: inline runs ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("scope", ["any", "all"])
-def test_an_inline_run_touches_no_queue_and_no_schedule(scope: Any) -> None:
+def test_inline_run_affects_no_queue_or_schedule(scope: Any) -> None:
     began, go_on = asyncio.Event(), asyncio.Event()
 
     @zhero.task(scope=scope, frequency=3_600_000)
@@ -118,7 +118,7 @@ def test_an_inline_run_touches_no_queue_and_no_schedule(scope: Any) -> None:
 # --- row 6 and T22: runAction -------------------------------------------------------------------------------------
 
 
-def test_an_action_that_can_not_be_run_or_fails_is_a_failed_job(caplog: pytest.LogCaptureFixture) -> None:
+def test_unknown_or_failing_action_is_a_failed_job(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         async with zhero.Node(drain_timeout=5) as node:
 
@@ -146,7 +146,7 @@ def test_an_action_that_can_not_be_run_or_fails_is_a_failed_job(caplog: pytest.L
 # --- row 14 -------------------------------------------------------------------------------------------------------
 
 
-def test_a_task_without_a_frequency_never_runs_by_itself() -> None:
+def test_task_without_frequency_is_not_scheduled() -> None:
     @zhero.task(frequency=0)
     async def never() -> str:
         return "asked"
@@ -161,10 +161,10 @@ def test_a_task_without_a_frequency_never_runs_by_itself() -> None:
     asyncio.run(main())
 
 
-# --- rows 19 and T28: accepted is held ----------------------------------------------------------------------------
+# --- rows 19 and T28: an accepted job is stored -----------------------------------------------------------------------
 
 
-def test_an_enqueue_that_nobody_can_hold_raises() -> None:
+def test_enqueue_raises_when_node_is_full_or_not_running() -> None:
     async def main() -> None:
         node = zhero.Node([same], workers=0, max_bytes=300, drain_timeout=0)
         with pytest.raises(zhero.NotRunning):
@@ -180,10 +180,10 @@ def test_an_enqueue_that_nobody_can_hold_raises() -> None:
     asyncio.run(main())
 
 
-# --- row 21 and T18: params ---------------------------------------------------------------------------------------
+# --- row 21 and T18: arguments ----------------------------------------------------------------------------------------
 
 
-def test_params_are_equal_inline_and_queued_however_they_run() -> None:
+def test_arguments_round_trip_inline_and_on_every_executor() -> None:
     async def main() -> None:
         async with zhero.Node([same, same_in_a_thread, same_in_a_process], drain_timeout=5) as node:
             for name in ("same", "same_in_a_thread", "same_in_a_process"):
@@ -196,7 +196,7 @@ def test_params_are_equal_inline_and_queued_however_they_run() -> None:
     asyncio.run(main())
 
 
-def test_params_are_those_of_the_moment_of_the_enqueue() -> None:
+def test_arguments_are_copied_at_enqueue_time() -> None:
     async def main() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
             params: dict[str, Any] = {"list": [1], "dict": {"a": {1}}}
@@ -216,7 +216,7 @@ def test_params_are_those_of_the_moment_of_the_enqueue() -> None:
 
 
 @pytest.mark.parametrize("wrong", [object(), [1, {"deep": object()}], lambda: None, 3 + 4j])
-def test_what_can_not_be_sent_is_refused_inline_and_queued_with_its_key(wrong: Any) -> None:
+def test_unserializable_argument_is_refused_by_name(wrong: Any) -> None:
     async def main() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
             for way in (same.run, same.enqueue):
@@ -232,7 +232,7 @@ def test_what_can_not_be_sent_is_refused_inline_and_queued_with_its_key(wrong: A
 # --- row 22 and T12: run_at ---------------------------------------------------------------------------------------
 
 
-def test_a_time_that_is_over_is_now() -> None:
+def test_run_at_in_the_past_runs_immediately() -> None:
     async def main() -> None:
         async with zhero.Node([same], drain_timeout=5) as node:
             long_ago = datetime(1999, 1, 1, tzinfo=UTC)
@@ -245,7 +245,7 @@ def test_a_time_that_is_over_is_now() -> None:
     asyncio.run(main())
 
 
-def test_no_job_starts_before_the_very_millisecond_that_was_asked_for() -> None:
+def test_job_never_starts_before_run_at() -> None:
     started: dict[float, float] = {}
 
     @zhero.task
@@ -267,7 +267,7 @@ def test_no_job_starts_before_the_very_millisecond_that_was_asked_for() -> None:
 # --- row 23: toAnnounce -------------------------------------------------------------------------------------------
 
 
-def test_a_job_that_is_not_announced_makes_no_line_but_for_errors(caplog: pytest.LogCaptureFixture) -> None:
+def test_unannounced_job_logs_only_errors(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "zhero")
 
     @zhero.task
@@ -319,7 +319,7 @@ def test_a_job_that_is_not_announced_makes_no_line_but_for_errors(caplog: pytest
     assert ["so quiet" in errors[0], "so loud" in errors[1], len(errors)] == [True, True, 2]
 
 
-def test_failures_are_logged_also_where_nothing_else_is(caplog: pytest.LogCaptureFixture) -> None:
+def test_failures_are_logged_at_warning_level_and_above(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING, "zhero")
 
     @zhero.task(retries=1, backoff=0.001)
@@ -342,7 +342,7 @@ def test_failures_are_logged_also_where_nothing_else_is(caplog: pytest.LogCaptur
 # --- row 24: success ----------------------------------------------------------------------------------------------
 
 
-def test_whatever_is_returned_is_success_and_whatever_is_raised_is_failure() -> None:
+def test_any_return_value_succeeds_and_any_exception_fails() -> None:
     values = [None, True, False, 0, "", [], (None, True), {"error": "no"}, b"x"]
     errors = [ValueError("x"), KeyError("k"), Exception(), AssertionError(), StopAsyncIteration()]
 
@@ -377,7 +377,7 @@ def test_whatever_is_returned_is_success_and_whatever_is_raised_is_failure() -> 
 # --- row 25: api.log ----------------------------------------------------------------------------------------------
 
 
-def test_a_task_logs_with_a_severity_or_a_colour(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_can_log_with_severity_or_colour(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "zhero")
     severities = {"debug": 10, "info": 20, "notice": 20, "warning": 30, "error": 40}
     colours = ["black", "red", "green", "yellow", "blue", "magenta", "cyan", "white", "grey", "gray", "bold"]
@@ -406,7 +406,7 @@ def test_a_task_logs_with_a_severity_or_a_colour(caplog: pytest.LogCaptureFixtur
 # --- rows 26 to 28: inspection ------------------------------------------------------------------------------------
 
 
-def test_the_queues_add_up_to_the_jobs_listed_and_no_job_is_missing_while_it_moves() -> None:
+def test_queue_lengths_match_the_job_list() -> None:
     go_on = asyncio.Event()
 
     @zhero.task
@@ -441,7 +441,7 @@ async def processing(node: zhero.Node, count: int) -> bool:
 # --- rows 29 and 36 -----------------------------------------------------------------------------------------------
 
 
-def test_a_node_without_workers_takes_jobs_and_runs_none() -> None:
+def test_node_without_workers_accepts_jobs_but_runs_none() -> None:
     async def main() -> None:
         async with zhero.Node([same], workers=0, drain_timeout=0) as node:
             jobs = [await same.enqueue(n=number) for number in range(3)]
@@ -454,7 +454,7 @@ def test_a_node_without_workers_takes_jobs_and_runs_none() -> None:
     asyncio.run(main())
 
 
-def test_as_many_enqueues_as_there_are_are_as_many_runs() -> None:
+def test_identical_enqueues_each_run_once() -> None:
     runs = 0
 
     @zhero.task
@@ -478,7 +478,7 @@ def test_as_many_enqueues_as_there_are_are_as_many_runs() -> None:
 # --- row 30: a blocked loop ---------------------------------------------------------------------------------------
 
 
-def test_a_job_that_blocks_the_loop_is_named_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
+def test_job_that_blocks_the_loop_is_named_in_log(caplog: pytest.LogCaptureFixture) -> None:
     def warnings() -> list[str]:
         return [it.getMessage() for it in caplog.records if it.levelno == logging.WARNING]
 
@@ -506,7 +506,7 @@ def test_a_job_that_blocks_the_loop_is_named_in_the_log(caplog: pytest.LogCaptur
 # --- row 31 and T1 ------------------------------------------------------------------------------------------------
 
 
-def test_five_periodic_tasks_share_one_node_for_twenty_rounds() -> None:
+def test_five_periodic_tasks_share_one_slot_and_keep_their_period() -> None:
     ended: dict[str, list[float]] = {f"tick{number}": [] for number in range(5)}
     too_soon: list[str] = []
 
@@ -528,10 +528,10 @@ def test_five_periodic_tasks_share_one_node_for_twenty_rounds() -> None:
     assert too_soon == []
 
 
-# --- what survives a restart of all -------------------------------------------------------------------------------
+# --- durability -------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_says_at_its_start_whether_it_has_a_journal(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+def test_startup_log_shows_the_journal_location(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     caplog.set_level(logging.INFO, "zhero")
 
     async def main() -> None:
@@ -544,10 +544,10 @@ def test_a_node_says_at_its_start_whether_it_has_a_journal(caplog: pytest.LogCap
     assert [line.rpartition(" journal=")[2] for line in began] == ["none", str(tmp_path / "data")]
 
 
-# --- bad input: what keeps a node from starting -------------------------------------------------------------------
+# --- startup errors ---------------------------------------------------------------------------------------------------
 
 
-def test_what_keeps_a_node_from_starting_is_typed_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_startup_error_is_typed_and_leaves_no_state_behind(tmp_path: Path) -> None:
     (tmp_path / "taken").touch()
 
     async def main() -> None:
@@ -562,7 +562,7 @@ def test_what_keeps_a_node_from_starting_is_typed_and_leaves_nothing_behind(tmp_
                     await zhero.Node([same], **settings).__aenter__()
                 with pytest.raises(kind, match=cure):
                     await asyncio.to_thread(zhero.Node([same], **settings).start)
-            with pytest.raises(zhero.TaskNotFound):  # the node that runs is still the only one
+            with pytest.raises(zhero.TaskNotFound):  # the running node is still the only one
                 await node.enqueue(same)
 
     asyncio.run(main())

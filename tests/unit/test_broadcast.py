@@ -1,4 +1,4 @@
-"""Scope "all" at one node: spread, skipped, ended with the last part."""
+"""Tests of broadcasts (scope "all"): creating, skipping and finishing their child jobs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def answered(node: Node, ref: int) -> Ended:
     return answer
 
 
-def test_every_member_with_the_task_and_a_worker_runs_it_once() -> None:
+def test_broadcast_runs_once_on_each_eligible_member() -> None:
     node = Node(CLEAN, capacity=3)
     (job,) = node.enqueue("clean")
     assert node.started_jobs == [part_id(job, ME.life.node)]
@@ -52,7 +52,7 @@ def test_every_member_with_the_task_and_a_worker_runs_it_once() -> None:
         (Verdict.CANCELLED, Outcome(Status.CANCELLED), Outcome(Status.CANCELLED)),
     ],
 )
-def test_the_end_of_its_last_part_ends_it_and_names_every_member(
+def test_broadcast_finishes_with_last_child_and_lists_members(
     verdict: Verdict, outcome: Outcome, whole: Outcome
 ) -> None:
     node = Node(CLEAN, capacity=1)
@@ -64,14 +64,14 @@ def test_the_end_of_its_last_part_ends_it_and_names_every_member(
     assert node.ask(AwaitResult(job)) == Ended(job, whole, [PartEnded(ME, outcome)])
 
 
-def test_a_member_without_a_worker_is_reported_as_skipped() -> None:
+def test_member_without_slots_is_reported_as_skipped() -> None:
     node = Node(CLEAN)
     (job,) = node.enqueue("clean")
     skipped = Outcome(Status.SKIPPED)
     assert node.ask(AwaitResult(job)) == Ended(job, skipped, [PartEnded(ME, skipped)])
 
 
-def test_without_any_member_that_has_the_task_it_waits() -> None:
+def test_broadcast_waits_until_a_member_has_the_task() -> None:
     node = Node(CLEAN, TaskSpec("mail"), capacity=1)
     (job,) = node.enqueue("clean", delay_ms=100)
     node.define(TaskSpec("mail"))
@@ -82,7 +82,7 @@ def test_without_any_member_that_has_the_task_it_waits() -> None:
     assert node.started_jobs == [part_id(job, ME.life.node)]
 
 
-def test_several_parts_that_end_in_one_report_end_each_their_job() -> None:
+def test_one_report_can_finish_several_broadcasts() -> None:
     node = Node(CLEAN, capacity=5)
     jobs = node.enqueue("clean", 3)
     node.report(*(node.verdict(part_id(job, ME.life.node)) for job in jobs))
@@ -90,26 +90,26 @@ def test_several_parts_that_end_in_one_report_end_each_their_job() -> None:
     assert all(node.ask(AwaitResult(job)) == Ended(job, GOOD, [PartEnded(ME, GOOD)]) for job in jobs)
 
 
-def test_a_member_still_busy_with_the_last_round_skips_this_one() -> None:
+def test_member_busy_with_previous_occurrence_skips_the_next() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
     (part,) = node.started_jobs
     for verdict in (Verdict.RETRY, Verdict.DONE):
         node.tick(1001)
-        assert node.started_jobs in ([], [part])  # a new run of the same part, and no other
+        assert node.started_jobs in ([], [part])  # only a retry of the same child job may start
         node.finished(part, verdict, delay_ms=1500)
         node.tick(1502)
     assert node.runs[part].attempt == 2
     assert len(node.runs) == 2
 
 
-def test_jobs_that_people_enqueue_are_not_skipped_however_busy_a_member_is() -> None:
+def test_enqueued_broadcast_is_not_skipped_on_busy_member() -> None:
     node = Node(CLEAN, capacity=1)
     node.enqueue("clean", 3)
     assert node.queues() == {"local": 1, "global": 2}
 
 
-def test_a_part_that_waits_is_cancelled_with_its_job() -> None:
+def test_cancelling_a_broadcast_cancels_waiting_children() -> None:
     node = Node(CLEAN, capacity=1)
     _, second = node.enqueue("clean", 2)
     assert node.ask(Cancel(second)) == Did(True)
@@ -117,7 +117,7 @@ def test_a_part_that_waits_is_cancelled_with_its_job() -> None:
     assert node.queues() == {"local": 1}
 
 
-def test_a_run_that_cannot_be_stopped_is_told_to_who_wants_the_whole_cancelled() -> None:
+def test_cancelling_a_broadcast_fails_if_a_child_cannot_stop() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     part = part_id(job, ME.life.node)
@@ -129,7 +129,7 @@ def test_a_run_that_cannot_be_stopped_is_told_to_who_wants_the_whole_cancelled()
     assert node.answers == {}
 
 
-def test_a_dead_part_that_is_tried_again_leaves_the_outcome_of_the_job_alone() -> None:
+def test_retrying_a_dead_child_does_not_change_broadcast_result() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     part = part_id(job, ME.life.node)
@@ -141,21 +141,22 @@ def test_a_dead_part_that_is_tried_again_leaves_the_outcome_of_the_job_alone() -
     assert node.ask(AwaitResult(part)) == Ended(part, GOOD)
 
 
-def test_only_rounds_are_skipped_and_only_for_rounds() -> None:
+def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
     (of_round,) = node.started_jobs
     node.define(replace(SWEEP, frequency_ms=0))
     (job,) = node.enqueue("sweep", delay_ms=1)
     node.tick(2)
-    assert node.started_jobs == [part_id(job, ME.life.node)]  # a person wants it, whatever round is still open
+    # an enqueued broadcast runs although an occurrence is pending
+    assert node.started_jobs == [part_id(job, ME.life.node)]
     node.finished(of_round)
     node.define(SWEEP)
     node.tick(1001)
-    assert len(node.starts) == 1  # and what a person wanted is no round that is still open
+    assert len(node.starts) == 1  # and a pending enqueued broadcast does not block an occurrence
 
 
-def test_an_all_job_put_again_leaves_alone_a_part_of_the_first_that_runs_again() -> None:
+def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
     node = Node(replace(CLEAN, result_ttl_ms=100), capacity=5, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("clean", "march")
     part = part_id(job, ME.life.node)
@@ -163,7 +164,7 @@ def test_an_all_job_put_again_leaves_alone_a_part_of_the_first_that_runs_again()
     node.ask(call)
     node.finished(part, Verdict.DEAD)
     node.ask(Retry(part))
-    node.tick(70_000)  # the id is forgotten, and the part of the first job runs still
+    node.tick(70_000)  # the keyed id has expired, but the child of the first broadcast is still running
     node.ask(call)
     assert node.starts == []
     skipped = Outcome(Status.SKIPPED)
@@ -172,11 +173,11 @@ def test_an_all_job_put_again_leaves_alone_a_part_of_the_first_that_runs_again()
     assert node.stats()["succeeded"] == 1
 
 
-# --- members that are not known yet, or not able any more -------------------------------------------------------------
+# --- members whose tasks are unknown or removed -----------------------------------------------------------------------
 
 
 def statuses(peer: Peer, job: JobId) -> dict[str, Status]:
-    """How the parts of a job have ended, or will: name of the member -> status."""
+    """Wait for a broadcast to finish, and return the status of its child jobs by member name."""
     ended = peer.hear(AwaitResult(job))
     assert isinstance(ended, Ended)
     assert ended.parts is not None
@@ -184,7 +185,7 @@ def statuses(peer: Peer, job: JobId) -> dict[str, Status]:
 
 
 def beside_a_blocked_one() -> tuple[Cluster, Peer, Peer]:
-    """The loop of a member does not turn when another joins: so what it has is not known there."""
+    """Add "cam" to a cluster while the loop of "bob" is blocked, so that "cam" does not know bob's tasks."""
     cluster = formed("ann", "bob")
     bob = cluster.peers["bob"]
     bob.age_from_ms = cluster.now_ms
@@ -196,7 +197,7 @@ def beside_a_blocked_one() -> tuple[Cluster, Peer, Peer]:
     return cluster, bob, cam
 
 
-def test_a_member_that_has_not_said_what_it_has_runs_its_part_once_it_has() -> None:
+def test_member_runs_child_job_once_its_tasks_are_known() -> None:
     cluster, bob, cam = beside_a_blocked_one()
     (job,) = cam.put("all")
     cluster.run(1_000)
@@ -204,7 +205,7 @@ def test_a_member_that_has_not_said_what_it_has_runs_its_part_once_it_has() -> N
     assert statuses(cam, job) == dict.fromkeys(("ann", "bob", "cam"), Status.SUCCEEDED)
 
 
-def test_a_member_that_says_late_that_it_lacks_the_task_is_skipped() -> None:
+def test_member_is_skipped_once_known_to_lack_the_task() -> None:
     cluster, bob, cam = beside_a_blocked_one()
     bob.define(T)
     (job,) = cam.put("all")
@@ -215,7 +216,7 @@ def test_a_member_that_says_late_that_it_lacks_the_task_is_skipped() -> None:
 
 
 @pytest.mark.parametrize(("slots", "status"), [(4, Status.SUCCEEDED), (0, Status.SKIPPED)])
-def test_a_member_whose_first_beat_is_still_to_come_runs_its_part_if_it_has_workers(slots: int, status: Status) -> None:
+def test_member_without_first_heartbeat_runs_child_if_it_has_slots(slots: int, status: Status) -> None:
     cluster = formed("ann", "bob")
     cam = cluster.start("cam", "ann", slots=slots)
     cam.works_ms, cam.next_beat_ms = 5, cluster.now_ms + 500
@@ -226,7 +227,7 @@ def test_a_member_whose_first_beat_is_still_to_come_runs_its_part_if_it_has_work
     assert statuses(ann, job) == {"ann": Status.SUCCEEDED, "bob": Status.SUCCEEDED, "cam": status}
 
 
-def test_what_waits_for_a_member_that_loses_the_task_is_skipped() -> None:
+def test_waiting_child_is_skipped_when_member_drops_the_task() -> None:
     cluster = formed("ann", "bob", works_ms=None, slots=1)
     ann, bob = cluster.peers.values()
     first, second = ann.put("all", 2)
@@ -236,10 +237,10 @@ def test_what_waits_for_a_member_that_loses_the_task_is_skipped() -> None:
     (run,) = ann.runs
     assert run.job == part_id(first, ann.life.node)
     assert list(ann.engine.shards.own.shard.parts[second].ended) == [bob.life]
-    assert bob.life not in ann.engine.shards.own.shard.parts[first].ended  # that one has it already
+    assert bob.life not in ann.engine.shards.own.shard.parts[first].ended  # this child was already assigned
 
 
-def test_a_part_that_is_to_be_tried_again_is_lost_with_its_task() -> None:
+def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     part = part_id(job, ME.life.node)
@@ -251,7 +252,7 @@ def test_a_part_that_is_to_be_tried_again_is_lost_with_its_task() -> None:
     assert node.ask(AwaitResult(job)) == Ended(job, Outcome(Status.FAILED), [PartEnded(ME, lost)])
 
 
-def test_a_dead_letter_that_is_tried_again_waits_for_its_task_as_any_other_job() -> None:
+def test_retried_dead_child_waits_for_its_task() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     part = part_id(job, ME.life.node)
@@ -260,4 +261,4 @@ def test_a_dead_letter_that_is_tried_again_waits_for_its_task_as_any_other_job()
     assert node.ask(Retry(part)) == Did(True)
     assert [info.state for info in node.jobs()] == [State.READY]
     node.define(CLEAN)
-    assert node.started_jobs == [part]  # since then
+    assert node.started_jobs == [part]  # started by the new definition

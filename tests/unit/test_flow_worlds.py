@@ -1,6 +1,6 @@
-"""Flows while members are killed, leave and come: each one ends, with the result that it has in any world.
+"""Randomized tests of workflows under failures: each one finishes with the result that it has without failures.
 
-Each seed is a story of its own, told to engines over a network that loses nothing.
+Each seed generates its own workflows and faults, and runs them on engines with a lossless network.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ TROUBLES_COUNT = 3
 
 
 def work(run: Run) -> tuple[Verdict, Outcome]:
-    """`add` sums up all that it is given, `list` makes as many elements as that is."""
+    """Run a test task: `add` returns the sum of its arguments, and `list` returns a list whose length depends on it."""
     if run.header.task not in ("add", "list"):
         return Verdict.DONE, Outcome(Status.SUCCEEDED, b"\xc0")
     params = decode(run.params)
     if params.get("fails"):
-        return Verdict.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "so it was to be"))
+        return Verdict.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "planned failure"))
     total = params.get("own", 0) + params.get("x", 0) + sum(params.get("xs", ()))
     value = list(range(total % 5)) if run.header.task == "list" else total
     return Verdict.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
@@ -51,7 +51,7 @@ def work(run: Run) -> tuple[Verdict, Outcome]:
 
 @dataclass
 class Graph:
-    """A flow as somebody has made it up, and what it gives: None: it fails."""
+    """A random workflow and the expected result of each step. None means that the step fails."""
 
     steps: list[NewStep] = field(default_factory=list)
     values: list[Any] = field(default_factory=list)
@@ -92,7 +92,7 @@ class Graph:
 
 
 def graph(rng: Random) -> Graph:
-    """Up to a dozen steps, the last of which needs all others, if it has a number to give."""
+    """Return a random workflow of up to 12 steps."""
     made = Graph()
     may_fail = rng.random() < 0.3
     for _ in range(rng.randint(1, 12)):
@@ -105,7 +105,7 @@ def live(cluster: Cluster) -> list[Peer]:
 
 
 def begin(cluster: Cluster, name: str, **how: Any) -> None:
-    """A process begins, and meets the others."""
+    """Start a new node and let it join the cluster."""
     new = cluster.start(name, *[other.name for other in live(cluster)], **how)
     new.works_ms = WORKS_MS
     new.define(T, ONCE, ALL, *SPECS)
@@ -113,7 +113,7 @@ def begin(cluster: Cluster, name: str, **how: Any) -> None:
 
 
 def lose_one(cluster: Cluster, rng: Random) -> None:
-    """A member is killed, or leaves."""
+    """Kill a random member, or make it leave."""
     gone = rng.choice(live(cluster))
     if rng.random() < 0.6:
         cluster.kill(gone.name)
@@ -124,7 +124,7 @@ def lose_one(cluster: Cluster, rng: Random) -> None:
 
 
 def split_off(cluster: Cluster, rng: Random) -> None:
-    """A member sees no others for a while, and both sides go on."""
+    """Isolate a random member for a while. Both sides of the partition keep working."""
     alone, *others = rng.sample(live(cluster), len(live(cluster)))
     for other in others:
         cluster.cut(alone.name, other.name)
@@ -133,7 +133,7 @@ def split_off(cluster: Cluster, rng: Random) -> None:
 
 
 def restart_all(cluster: Cluster, rng: Random) -> None:
-    """All processes end at one moment, and begin again with what their journals have."""
+    """Kill all nodes at once, and restart them from their journals."""
     names = [peer.name for peer in live(cluster)]
     cluster.run(rng.choice((0, 20)))
     for name in names:
@@ -146,7 +146,7 @@ def restart_all(cluster: Cluster, rng: Random) -> None:
 
 
 def tell_story(rng: Random, trouble: Callable[[Cluster, Random], None]) -> tuple[Cluster, dict[JobId, Graph]]:
-    """Returns: the cluster at rest, and the flows that were accepted."""
+    """Enqueue workflows while injecting faults, and return the idle cluster and the accepted workflows."""
     cluster = formed("a", "b", "c", works_ms=WORKS_MS, specs=SPECS, disks=trouble is restart_all)
     cluster.work = work
     asked: list[tuple[Peer, int, JobId, Graph]] = []
@@ -159,7 +159,7 @@ def tell_story(rng: Random, trouble: Callable[[Cluster, Random], None]) -> tuple
         if number % 20 == 10:
             trouble(cluster, rng)
         if number % 20 == 18:
-            cluster.run(20_000)  # copies are whole again
+            cluster.run(20_000)  # let the replicas get in sync again
             if len(live(cluster)) < 3:
                 begin(cluster, f"new-{number}")
     cluster.run(60_000)
@@ -168,9 +168,7 @@ def tell_story(rng: Random, trouble: Callable[[Cluster, Random], None]) -> tuple
 
 @pytest.mark.parametrize("trouble", [lose_one, split_off, restart_all])
 @pytest.mark.parametrize("seed", range(2))
-def test_each_flow_ends_with_the_result_that_it_has_in_any_world(
-    seed: int, trouble: Callable[[Cluster, Random], None]
-) -> None:
+def test_workflow_results_are_unaffected_by_faults(seed: int, trouble: Callable[[Cluster, Random], None]) -> None:
     cluster, flows = tell_story(Random(seed), trouble)
     assert len(flows) > 50
     asks = live(cluster)[0]
@@ -179,13 +177,13 @@ def test_each_flow_ends_with_the_result_that_it_has_in_any_world(
         assert isinstance(answer, Ended), (flow, answer)
         if made.result is None:
             assert answer.outcome.status is Status.FAILED
-            assert "so it was to be" in answer.outcome.failure.message
+            assert "planned failure" in answer.outcome.failure.message
         else:
             assert answer.outcome.status is Status.SUCCEEDED, answer
             assert decode(answer.outcome.result) == made.result
     runs = Counter(it.run.job for it in cluster.begun)
     assert max(runs.values()) <= 1 + TROUBLES_COUNT
-    if trouble is not split_off:  # there both sides run what had begun, as any other job
+    if trouble is not split_off:  # in a partition, both sides rerun started steps, as for any job
         assert sum(count > 1 for count in runs.values()) < 0.1 * len(runs)
     for peer in live(cluster):
         for log in peer.engine.shards:

@@ -1,4 +1,4 @@
-"""Flows between engines: what is refused, what is left over for the next turn, and what a person decides."""
+"""Tests of workflows on a cluster of engines: validation, large mapped steps, failover and manual retries."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def result_of(peer: Peer, flow: JobId) -> Outcome:
         ([step(1)] * 10_001, Refusal.TOO_LARGE),
     ],
 )
-def test_what_can_not_be_a_flow_is_refused_as_a_whole(steps: list[NewStep], why: Refusal) -> None:
+def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], why: Refusal) -> None:
     cluster = formed("a", specs=(FLOW, TaskSpec("tick", frequency_ms=60_000)))
     peer = cluster.peers["a"]
     answer = peer.hear(call(cluster, *steps)[1])
@@ -77,7 +77,7 @@ def test_what_can_not_be_a_flow_is_refused_as_a_whole(steps: list[NewStep], why:
     assert not any(log.shard.steps.jobs for log in peer.engine.shards)
 
 
-def test_a_flow_with_more_params_than_fit_into_a_frame_is_taken_by_the_owner_alone() -> None:
+def test_workflow_larger_than_a_frame_is_accepted_only_on_owner() -> None:
     cluster = formed("a", "b", specs=(FLOW,))
     large = [NewStep("t", encode({"x": "y" * 600_000}, "params"), Step(NO_JOB, number)) for number in (1, 2)]
     owner = owner_of(cluster)
@@ -88,15 +88,15 @@ def test_a_flow_with_more_params_than_fit_into_a_frame_is_taken_by_the_owner_alo
     assert isinstance(owner.hear(call(cluster, *large)[1]), Accepted)
 
 
-def test_a_member_that_knows_no_flows_has_to_be_upgraded_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(membership, "PROTOCOL", 0)  # as their beats say
+def test_workflow_is_refused_until_old_members_are_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(membership, "PROTOCOL", 0)  # the version that heartbeats announce
     cluster = formed("a", "b", specs=(FLOW,))
     answer = cluster.peers["a"].hear(call(cluster, step(1))[1])
     assert isinstance(answer, Refused)
     assert "upgrade it first" in answer.detail
 
 
-def test_a_long_list_is_put_in_several_turns_and_another_home_goes_on_with_it() -> None:
+def test_large_mapped_step_continues_after_failover() -> None:
     count = 3 * AT_ONCE_COUNT + 1
 
     def work(run: Run) -> tuple[Verdict, Outcome]:
@@ -123,7 +123,7 @@ def test_a_long_list_is_put_in_several_turns_and_another_home_goes_on_with_it() 
     assert len(first) < 1.2 * count
 
 
-def test_a_step_that_may_run_once_goes_on_when_a_person_says_that_it_has_not_begun() -> None:
+def test_doubtful_at_most_once_step_continues_after_manual_retry() -> None:
     cluster = formed("a", "b", "c", specs=(FLOW,), works_ms=30_000)
     owner = owner_of(cluster)
     flow, asked = call(cluster, step(1), step(2, 1, task="once"))
@@ -144,7 +144,7 @@ def test_a_step_that_may_run_once_goes_on_when_a_person_says_that_it_has_not_beg
     assert len(cluster.runs_of([once])) == 1
 
 
-def test_a_clean_up_waits_for_another_one_that_it_needs() -> None:
+def test_cleanup_step_waits_for_the_cleanup_it_depends_on() -> None:
     def work(run: Run) -> tuple[Verdict, Outcome]:
         status = Status.FAILED if run.header.step is not None and run.header.step.number == 1 else Status.SUCCEEDED
         return (Verdict.DEAD if status is Status.FAILED else Verdict.DONE), Outcome(status, b"\xc0")
@@ -162,7 +162,7 @@ def test_a_clean_up_waits_for_another_one_that_it_needs() -> None:
 # --- values -------------------------------------------------------------------------------------------------------
 
 
-def test_results_become_params_as_they_are() -> None:
+def test_encoded_results_are_inserted_into_arguments_unchanged() -> None:
     params = encode({"a": 1, "b": (2, 3)}, "params")
     filled = VALUES.fill(params, [("c", encode({4}, "c")), ("a", VALUES.join([encode("x", "x"), encode(None, "y")]))])
     assert decode(filled) == {"b": (2, 3), "c": {4}, "a": ["x", None]}
@@ -172,12 +172,12 @@ def test_results_become_params_as_they_are() -> None:
 
 
 @pytest.mark.parametrize("several", [[1, "two", None], (1, 2), [], {3}])
-def test_a_value_with_elements_is_split(several: Any) -> None:
+def test_collection_is_split_into_elements(several: Any) -> None:
     elements = VALUES.split(encode(several, "several"))
     assert elements is not None
     assert [decode(element) for element in elements] == list(several)
 
 
 @pytest.mark.parametrize("value", ["text", 7, None, {"a": 1}])
-def test_what_has_no_elements_is_not(value: Any) -> None:
+def test_non_collection_is_not_split(value: Any) -> None:
     assert VALUES.split(encode(value, "value")) is None

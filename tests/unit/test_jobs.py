@@ -1,4 +1,4 @@
-"""A shard: what its entries make of its jobs, seen from outside."""
+"""Tests of `Shard`: the effect of each log entry on its jobs."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ A, B, C, D = (JobId(number) for number in range(1, 5))
 
 
 class Checked(Shard):
-    """A shard that is checked after each entry."""
+    """A shard that checks its invariants after each entry."""
 
     def apply(self, entry: object) -> None:
         super().apply(entry)  # type: ignore[arg-type]  # any entry
@@ -73,7 +73,7 @@ def put(*ids: JobId, header: Header = MAIL, at_ms: int = 1, due_at_ms: int = 0, 
 # --- jobs -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_queued_job_shows_all_that_was_put() -> None:
+def test_queued_job_info_has_all_enqueued_fields() -> None:
     shard = a_slice()
     header = Header("mail", priority=7)
     shard.apply(put(A, header=header, at_ms=1_700_000_000_123, due_at_ms=1_700_000_005_000, params=b"\x81\xa1a\x01"))
@@ -84,7 +84,7 @@ def test_a_queued_job_shows_all_that_was_put() -> None:
     assert (info.attempt, info.tries, info.home, info.node, info.parent, info.outcome) == (0, 0, ME, None, NO_JOB, None)
 
 
-def test_a_job_keeps_its_params_and_its_times_through_its_life() -> None:
+def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
     shard = a_slice()
     shard.apply(put(A, at_ms=5, due_at_ms=9, params=b"params"))
     shard.apply(Due([A]))
@@ -104,10 +104,10 @@ def test_a_job_keeps_its_params_and_its_times_through_its_life() -> None:
 @pytest.mark.parametrize(
     "entry", [DeadLettered(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Returned([A]), RetryAt(A, FAILED, 9, True)]
 )
-def test_a_slice_is_sound_when_the_rest_of_a_damaged_journal_makes_no_sense(entry: Entry) -> None:
+def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None:
     shard = a_slice()
     shard.apply(put(A))
-    with pytest.raises(Bug):  # the entry that put B is not there any more
+    with pytest.raises(Bug):  # as in a damaged journal that lost the entry for B
         shard.apply(Lent([A, B], OTHER))
     shard.check()
     assert shard.lent == {OTHER: 1}
@@ -115,7 +115,7 @@ def test_a_slice_is_sound_when_the_rest_of_a_damaged_journal_makes_no_sense(entr
     assert not shard.lent
 
 
-def test_what_travels_with_a_job_is_kept_as_long_as_the_job() -> None:
+def test_carried_headers_are_freed_with_their_jobs() -> None:
     shard = a_slice()
     traced = replace(MAIL, carried=(("trace", "ab"),))
     shard.apply(put(A, B, header=traced, params=b"12345"))
@@ -124,7 +124,7 @@ def test_what_travels_with_a_job_is_kept_as_long_as_the_job() -> None:
     assert shard.bytes == 5 + 5 + 3 + 3 * len("traceab")
     shard.apply(Lent([A, B], ME))
     assert shard.record_of(A).header is shard.record_of(C).header is traced
-    assert shard.headers.from_number(0) == []  # which never forgets one
+    assert shard.headers.from_number(0) == []  # the header table never shrinks, so it must not get this header
     shard.apply(Done([A, B], [SUCCEEDED, CANCELLED], 4))
     shard.apply(Due([C]))
     shard.apply(Lent([C], ME))
@@ -132,7 +132,7 @@ def test_what_travels_with_a_job_is_kept_as_long_as_the_job() -> None:
     assert (len(shard), shard.bytes) == (0, 0)
 
 
-def test_bytes_and_counts_follow_every_job() -> None:
+def test_size_and_state_counts_track_every_transition() -> None:
     shard = a_slice()
     shard.apply(put(A, B, params=b"12345"))
     shard.apply(put(C, due_at_ms=9, params=b"123"))
@@ -149,7 +149,7 @@ def test_bytes_and_counts_follow_every_job() -> None:
     assert (len(shard), shard.bytes, list(shard.live())) == (1, 5, [A])
 
 
-def test_an_attempt_is_each_start_and_a_try_each_that_counts() -> None:
+def test_attempts_count_all_starts_and_tries_only_counted_ones() -> None:
     shard = a_slice()
     shard.apply(put(A))
     for counted in (True, False, True):
@@ -161,8 +161,8 @@ def test_an_attempt_is_each_start_and_a_try_each_that_counts() -> None:
     assert (info.attempt, info.tries) == (3, 2)
 
 
-def test_a_run_that_two_homes_had_counts_once() -> None:
-    """It failed at one member, says one home; another, that took it over before, hears that a second one runs it."""
+def test_attempt_reported_by_two_primaries_counts_once() -> None:
+    """One primary logged a failure of attempt 1, and a takeover then finds that attempt on another worker."""
     shard = a_slice()
     shard.apply(put(A))
     shard.apply(Lent([A], ME))
@@ -173,7 +173,7 @@ def test_a_run_that_two_homes_had_counts_once() -> None:
     assert (info.state, info.attempt, info.tries, info.node) == (State.LENT, 1, 0, OTHER)
 
 
-def test_what_comes_back_unstarted_counts_no_attempt_and_goes_first() -> None:
+def test_returned_job_uses_no_attempt_and_goes_first() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C))
     assert shard.take(2, ME, ALL) == [A, B]
@@ -185,7 +185,7 @@ def test_what_comes_back_unstarted_counts_no_attempt_and_goes_first() -> None:
     assert shard.take(3, ME, ALL) == [B, C]
 
 
-def test_jobs_become_due_in_the_order_of_their_times() -> None:
+def test_delayed_jobs_become_due_in_time_order() -> None:
     shard = a_slice()
     shard.apply(put(A, due_at_ms=30))
     shard.apply(put(B, due_at_ms=10))
@@ -199,7 +199,7 @@ def test_jobs_become_due_in_the_order_of_their_times() -> None:
     assert shard.take(9, ME, ALL) == [B, A]
 
 
-def test_a_job_that_was_cancelled_is_claimed_by_nobody() -> None:
+def test_cancelled_job_is_not_dispatched() -> None:
     shard = a_slice()
     shard.apply(put(A, B))
     shard.apply(Done([A], [CANCELLED], 5))
@@ -209,7 +209,7 @@ def test_a_job_that_was_cancelled_is_claimed_by_nobody() -> None:
     assert shard.waiting_tasks() == {}
 
 
-def test_cancelling_leaves_nothing_behind_however_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "STALE_MAX", 20)
     shard = Shard("own", ME, 1, Limits(results_max_count=10))
     shard.apply(Put(CLEAN, [(A, b"")], 1))
@@ -233,7 +233,7 @@ def test_cancelling_leaves_nothing_behind_however_often(monkeypatch: pytest.Monk
     shard.check()
 
 
-def test_a_copy_that_only_hears_what_was_decided_keeps_nothing_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "STALE_MAX", 20)
     copy = Shard("own", ME, 1, Limits(results_max_count=10))
     tracemalloc.start()
@@ -250,7 +250,7 @@ def test_a_copy_that_only_hears_what_was_decided_keeps_nothing_more(monkeypatch:
     copy.check()
 
 
-def test_jobs_that_become_due_together_stand_in_line_in_their_order() -> None:
+def test_jobs_due_together_keep_their_order() -> None:
     shard = a_slice()
     other = Header("other")
     shard.apply(put(A, B, due_at_ms=5))
@@ -262,10 +262,10 @@ def test_jobs_that_become_due_together_stand_in_line_in_their_order() -> None:
     assert shard.take(9, ME, {("other", "")}) == [C]
 
 
-# --- ends -------------------------------------------------------------------------------------------------------------
+# --- finished jobs ----------------------------------------------------------------------------------------------------
 
 
-def test_an_end_is_told_with_the_job_as_it_was() -> None:
+def test_finished_job_is_reported_with_its_record() -> None:
     shard = a_slice()
     shard.apply(put(A))
     shard.apply(Lent([A], ME))
@@ -278,7 +278,7 @@ def test_an_end_is_told_with_the_job_as_it_was() -> None:
     assert shard.memory.outcome(A) is SUCCEEDED
 
 
-def test_jobs_that_end_alike_are_told_of_together_and_in_order() -> None:
+def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
     shard = a_slice(id_ttl_ms=10**6)
     shard.apply(put(A, B))
     shard.apply(replace(put(C), keyed=True))
@@ -288,7 +288,8 @@ def test_jobs_that_end_alike_are_told_of_together_and_in_order() -> None:
     shard.note_started(A, 7)
     shard.apply(Done([A, B, C, D], [SUCCEEDED, SUCCEEDED, FAILED, FAILED], 9))
     told = [(*it.outcomes, it.jobs) for it in shard.endings if isinstance(it, EndedAlike)]
-    assert told == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]  # A and B at two members
+    # A and B ran on different workers
+    assert told == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]
     assert (len(shard), shard.bytes, shard.lent) == (0, 0, {})
     assert [shard.memory.outcome(job) for job in (A, B, C, D)] == [SUCCEEDED, SUCCEEDED, FAILED, None]
     assert D in shard.memory
@@ -299,7 +300,7 @@ def test_jobs_that_end_alike_are_told_of_together_and_in_order() -> None:
 
 @pytest.mark.parametrize("has_begun", [False, True])
 @pytest.mark.parametrize("last", [SUCCEEDED, replace(SUCCEEDED, failure=Failure("ResultTooLarge", ""))])
-def test_jobs_that_end_together_keep_each_its_own_result(has_begun, last) -> None:
+def test_jobs_finishing_together_keep_their_own_results(has_begun, last) -> None:
     shard = a_slice(results_max_count=3)
     shard.apply(put(A, B, C, D))
     shard.apply(Lent([A, B, C, D], ME))
@@ -317,7 +318,7 @@ def test_jobs_that_end_together_keep_each_its_own_result(has_begun, last) -> Non
     shard.check()
 
 
-def test_jobs_that_are_lent_once_and_end_need_no_records() -> None:
+def test_jobs_that_finish_first_attempt_need_no_records() -> None:
     shard = a_slice()
     shard.apply(put(A, B))
     shard.apply(put(C, D))
@@ -334,12 +335,12 @@ def test_jobs_that_are_lent_once_and_end_need_no_records() -> None:
     shard.check()
 
 
-def test_the_record_of_a_job_is_made_when_somebody_needs_it() -> None:
+def test_job_record_is_created_on_demand() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C))
     shard.apply(Lent([B, A], ME))
     looked = shard.peek()
-    assert list(shard.claims) == [B, A]  # to look is not to need
+    assert list(shard.claims) == [B, A]  # peeking creates no records
     shard.apply(Returned([A]))
     assert not shard.claims
     assert shard.records[B] == looked[B]
@@ -351,7 +352,7 @@ def test_the_record_of_a_job_is_made_when_somebody_needs_it() -> None:
     shard.check()
 
 
-def test_a_job_can_not_end_twice_in_one_entry() -> None:
+def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
     shard = a_slice()
     shard.apply(put(A))
     shard.apply(Lent([A], ME))
@@ -359,12 +360,12 @@ def test_a_job_can_not_end_twice_in_one_entry() -> None:
         shard.apply(Done([A, A], [SUCCEEDED, SUCCEEDED], 9))
 
 
-def test_a_job_can_not_be_put_twice_in_one_entry() -> None:
+def test_duplicate_job_id_in_one_put_is_a_bug() -> None:
     with pytest.raises(Bug, match="twice"):
         a_slice().apply(put(A, A))
 
 
-def test_of_a_job_whose_outcome_is_not_kept_it_is_known_for_a_while_that_it_has_ended() -> None:
+def test_job_without_stored_result_leaves_a_tombstone() -> None:
     shard = a_slice()
     shard.apply(put(A, header=Header("mail", result_ttl_ms=0)))
     shard.apply(Done([A], [CANCELLED], 1))
@@ -375,7 +376,7 @@ def test_of_a_job_whose_outcome_is_not_kept_it_is_known_for_a_while_that_it_has_
     assert A not in shard.memory
 
 
-def test_the_oldest_dead_letter_makes_room_and_is_named() -> None:
+def test_oldest_dead_letter_is_evicted_and_reported() -> None:
     shard = a_slice(dead_max_count=2)
     shard.apply(put(A, B, C))
     shard.apply(Lent([A, B, C], ME))
@@ -386,7 +387,7 @@ def test_the_oldest_dead_letter_makes_room_and_is_named() -> None:
     assert displaced == [None, None, B]
 
 
-def test_an_id_of_the_callers_own_is_live_then_remembered_and_after_a_revival_live_again() -> None:
+def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
     shard = a_slice(id_ttl_ms=10**6)
     shard.apply(Put(MAIL, [(A, b"")], 1, keyed=True))
     shard.apply(put(B))
@@ -395,7 +396,7 @@ def test_an_id_of_the_callers_own_is_live_then_remembered_and_after_a_revival_li
     shard.apply(DeadLettered(A, FAILED, 10))
     shard.apply(DeadLettered(B, FAILED, 10))
     for job in (A, B):
-        shard.memory.drop(job)  # the outcome, so that what is left is the id
+        shard.memory.drop(job)  # drop the outcome so that only the keyed id remains
     assert (shard.keyed, A in shard.memory, B in shard.memory) == (set(), True, False)
     shard.apply(Revived(A))
     shard.apply(Revived(B))
@@ -406,7 +407,7 @@ def test_an_id_of_the_callers_own_is_live_then_remembered_and_after_a_revival_li
     assert A in shard.memory
 
 
-# --- scope "all" ------------------------------------------------------------------------------------------------------
+# --- broadcasts -------------------------------------------------------------------------------------------------------
 
 
 def spread(shard: Shard, job: JobId = A, members: tuple[Life, ...] = (ME, OTHER)) -> list[JobId]:
@@ -416,7 +417,7 @@ def spread(shard: Shard, job: JobId = A, members: tuple[Life, ...] = (ME, OTHER)
     return [part_id(job, member.node) for member in members]
 
 
-def test_each_part_is_for_its_member_alone() -> None:
+def test_child_job_is_dispatched_only_to_its_member() -> None:
     shard = a_slice()
     mine, others = spread(shard)
     assert shard.state(A) is State.SPREAD
@@ -428,7 +429,7 @@ def test_each_part_is_for_its_member_alone() -> None:
     assert (info.parent, info.node, info.scope) == (A, ME, "all")
 
 
-def test_a_part_that_waits_for_a_retry_comes_back_to_its_member() -> None:
+def test_retried_child_job_stays_pinned_to_its_member() -> None:
     shard = a_slice()
     mine, _ = spread(shard)
     shard.take(9, ME, ALL)
@@ -441,7 +442,7 @@ def test_a_part_that_waits_for_a_retry_comes_back_to_its_member() -> None:
     assert shard.take(9, ME, ALL) == [mine]
 
 
-def test_a_job_knows_how_each_of_its_parts_ended() -> None:
+def test_broadcast_records_the_outcome_of_each_child() -> None:
     shard = a_slice()
     mine, others = spread(shard)
     shard.apply(Lent([mine], ME))
@@ -455,7 +456,7 @@ def test_a_job_knows_how_each_of_its_parts_ended() -> None:
     assert shard.state(others) is State.DEAD
 
 
-def test_of_a_job_that_was_spread_elsewhere_the_parts_come_with_what_is_remembered_there() -> None:
+def test_imported_results_supply_missing_child_outcomes() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C, header=CLEAN))
     shard.apply(Done([A], [FAILED], 5))
@@ -465,10 +466,10 @@ def test_of_a_job_that_was_spread_elsewhere_the_parts_come_with_what_is_remember
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(ended=remembered)))
     assert shard.memory.parts(A) == ending.parts == {ME: FAILED}
     shard.apply(Done([B, C], [CANCELLED, Outcome(Status.LOST)], 6))
-    assert shard.memory.parts(B) is shard.memory.parts(C) is None  # nobody has run it
+    assert shard.memory.parts(B) is shard.memory.parts(C) is None  # these broadcasts never ran
 
 
-def test_a_dead_part_that_is_tried_again_is_a_job_of_its_own_for_the_same_member() -> None:
+def test_retried_dead_child_becomes_standalone_job_on_same_member() -> None:
     shard = a_slice()
     mine, _ = spread(shard)
     shard.apply(Lent([mine], ME))
@@ -481,7 +482,7 @@ def test_a_dead_part_that_is_tried_again_is_a_job_of_its_own_for_the_same_member
     assert shard.take(9, ME, ALL) == [mine]
 
 
-def test_the_same_job_may_be_spread_again_when_a_part_of_the_first_is_a_dead_letter() -> None:
+def test_repeated_broadcast_replaces_dead_child_with_same_id() -> None:
     shard = a_slice()
     (part,) = spread(shard, members=(ME,))
     shard.apply(Lent([part], ME))
@@ -502,7 +503,7 @@ def planned(*, fixed_rate: bool = False) -> Checked:
     return shard
 
 
-def test_a_round_moves_the_schedule_on_and_puts_its_job_in_one_step() -> None:
+def test_one_entry_advances_schedule_and_enqueues_occurrence() -> None:
     shard = planned()
     shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
     plan = shard.plans["tick"]
@@ -513,7 +514,7 @@ def test_a_round_moves_the_schedule_on_and_puts_its_job_in_one_step() -> None:
     assert (info.number, info.enqueued_at_ms) == (8, 1001)
 
 
-def test_the_entry_that_ends_a_round_says_when_the_next_one_is_due() -> None:
+def test_finishing_an_occurrence_sets_the_next_due_time() -> None:
     shard = planned()
     shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(Lent([ROUND], ME))
@@ -528,7 +529,7 @@ def test_the_entry_that_ends_a_round_says_when_the_next_one_is_due() -> None:
 
 
 @pytest.mark.parametrize(("end_ms", "due_ms"), [(1001, 1100), (1099, 1100), (1100, 1200), (1101, 1200), (9999, 10000)])
-def test_a_fixed_rate_keeps_its_grid(end_ms: int, due_ms: int) -> None:
+def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int) -> None:
     shard = planned(fixed_rate=True)
     shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(Done([ROUND], [CANCELLED], end_ms))
@@ -536,7 +537,7 @@ def test_a_fixed_rate_keeps_its_grid(end_ms: int, due_ms: int) -> None:
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_a_time_that_was_planned_while_a_round_ran_holds_if_it_is_later(fixed_rate: bool) -> None:
+def test_later_due_time_set_during_a_run_is_kept(fixed_rate: bool) -> None:
     shard = planned()
     shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(PlanStopped("tick"))
@@ -546,7 +547,7 @@ def test_a_time_that_was_planned_while_a_round_ran_holds_if_it_is_later(fixed_ra
     assert shard.plans["tick"].due_at_ms == 5000
 
 
-def test_a_part_of_a_round_is_of_that_round() -> None:
+def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
     shard = a_slice()
     shard.apply(Planned("clean", 100, False, 7, 1000))
     job = round_id("clean", 8)
@@ -566,7 +567,7 @@ def test_a_part_of_a_round_is_of_that_round() -> None:
     assert shard.endings[-1].number == 0
 
 
-def test_a_round_that_is_not_next_is_a_bug() -> None:
+def test_out_of_sequence_schedule_entry_is_a_bug() -> None:
     for entry in (
         Advanced(TICK, round_id("tick", 7), 7, 1001, 0),
         Advanced(Header("unknown"), round_id("unknown", 1), 1, 1001, 0),
@@ -584,10 +585,10 @@ def test_a_round_that_is_not_next_is_a_bug() -> None:
         shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
 
 
-# --- the checks themselves --------------------------------------------------------------------------------------------
+# --- invariant checks -------------------------------------------------------------------------------------------------
 
 
-def test_the_check_finds_what_is_broken() -> None:
+def test_check_detects_each_kind_of_corruption() -> None:
     def lose_a_job(shard: Shard) -> None:
         del shard.ready[A]
 
@@ -627,13 +628,13 @@ def test_the_check_finds_what_is_broken() -> None:
         shard.apply(Lent(shard.take(1, ME, ALL), ME))
         shard.apply(put(A))
         shard.apply(put(B, due_at_ms=50))
-        Shard.apply(shard, CancelAsked(C))  # which nobody has looked at yet
+        Shard.apply(shard, CancelAsked(C))  # a new entry that `check` has not seen yet
         breaking(shard)
         with pytest.raises(Bug):
             shard.check()
 
 
-def test_the_check_misses_a_job_also_where_no_entry_tells_of_it() -> None:
+def test_check_detects_a_job_lost_without_an_entry() -> None:
     shard = a_slice()
     shard.apply(put(A, B))
     shard.check()

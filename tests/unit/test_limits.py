@@ -1,4 +1,4 @@
-"""How many jobs run at once where a limit says so, in a cluster of several engines."""
+"""Tests of concurrency limits, ordering and rate limits on a cluster of engines."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def of(customer: int) -> bytes:
 
 
 def most_at_once(begun: Iterable[Begun], works_ms: int = WORKS_MS) -> int:
-    """How many of these ran at one moment, as their executors know it."""
+    """Return the largest number of these runs that were in progress at the same time."""
     at_once = most = 0
     changes = [change for it in begun for change in ((it.at_ms, 1), (it.at_ms + works_ms, -1))]
     for _, change in sorted(changes):
@@ -46,7 +46,7 @@ def most_at_once(begun: Iterable[Begun], works_ms: int = WORKS_MS) -> int:
     return most
 
 
-def test_so_many_run_at_once_in_the_whole_cluster_whoever_enqueues() -> None:
+def test_concurrency_limit_is_cluster_wide() -> None:
     cluster = limited(THREE)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("three", 20)]
     assert cluster.peers["a"].outcomes(jobs) == {"succeeded": 60}
@@ -54,7 +54,7 @@ def test_so_many_run_at_once_in_the_whole_cluster_whoever_enqueues() -> None:
     assert not cluster.repeats(jobs)
 
 
-def test_who_waits_for_a_place_holds_up_nobody() -> None:
+def test_blocked_jobs_do_not_delay_other_tasks() -> None:
     cluster = limited(THREE, works_ms=1_000)
     waiting = cluster.peers["a"].put("three", 500)
     cluster.run(50)
@@ -64,7 +64,7 @@ def test_who_waits_for_a_place_holds_up_nobody() -> None:
     assert len(cluster.runs_of(waiting)) == 3
 
 
-def test_each_value_of_a_param_has_its_own_places_and_all_take_turns() -> None:
+def test_each_argument_value_has_its_own_limit() -> None:
     each = Limit("sync(customer)", running=1, by="customer", default=encode(0, "customer"))
     cluster = limited(TaskSpec("sync", limits=(each,)))
     peer = cluster.peers["b"]
@@ -73,11 +73,11 @@ def test_each_value_of_a_param_has_its_own_places_and_all_take_turns() -> None:
     assert peer.outcomes([*no_params, *[job for its in jobs.values() for job in its]]) == {"succeeded": 60}
     for its in jobs.values():
         assert most_at_once(cluster.runs_of(its)) == 1
-    assert most_at_once(cluster.runs_of([*no_params, *jobs[0]])) == 1  # the default counts like the value itself
+    assert most_at_once(cluster.runs_of([*no_params, *jobs[0]])) == 1  # an omitted argument counts as its default
     assert most_at_once(cluster.runs_of([job for its in jobs.values() for job in its])) == 5
 
 
-def test_a_flood_of_one_customer_shares_the_places_with_the_others() -> None:
+def test_flood_from_one_customer_does_not_starve_others() -> None:
     limits = Limit("all", running=2), Limit("sync(customer)", running=2, by="customer")
     cluster = limited(TaskSpec("sync", limits=limits))
     flood = cluster.peers["a"].put("sync", 100, params=of(1))
@@ -89,7 +89,7 @@ def test_a_flood_of_one_customer_shares_the_places_with_the_others() -> None:
     assert most_at_once(cluster.runs_of([*flood, *few])) == 2
 
 
-def test_tasks_share_a_limit_and_one_that_nobody_can_run_takes_none_of_its_places() -> None:
+def test_paused_task_takes_no_permits_of_a_shared_limit() -> None:
     shared = Limit("stripe", running=2)
     charge, refund = (TaskSpec(name, limits=(shared,)) for name in ("charge", "refund"))
     cluster = limited(charge, refund)
@@ -106,7 +106,7 @@ def test_tasks_share_a_limit_and_one_that_nobody_can_run_takes_none_of_its_place
     assert most_at_once(cluster.runs_of([*paused, *free])) == 2
 
 
-def test_several_limits_hold_at_once() -> None:
+def test_several_limits_apply_together() -> None:
     limits = Limit("a", running=3), Limit("b", running=2, by="customer"), Limit("c", running=4)
     cluster = limited(TaskSpec("sync", limits=limits), TaskSpec("other", limits=limits[2:]))
     peer = cluster.peers["c"]
@@ -119,20 +119,20 @@ def test_several_limits_hold_at_once() -> None:
     assert most_at_once(cluster.runs_of([*all_of_one, *others])) == 4
 
 
-def test_a_cancelled_job_gives_its_place_away() -> None:
+def test_cancelled_job_releases_its_permit() -> None:
     cluster = limited(TaskSpec("one", limits=(Limit("one()", running=1),)), works_ms=500)
     peer = cluster.peers["a"]
     jobs = [peer.put("one")[0] for _ in range(4)]
     cluster.run(50)
-    assert peer.hear(Cancel(jobs[1])) == Did(True)  # it waits
-    assert peer.hear(Cancel(jobs[0])) == Did(True)  # it runs
+    assert peer.hear(Cancel(jobs[1])) == Did(True)  # a waiting job
+    assert peer.hear(Cancel(jobs[0])) == Did(True)  # the running job
     cluster.run(50)
     assert [it.run.job for it in cluster.runs_of(jobs)] == [jobs[0], jobs[2]]
     assert peer.outcomes(jobs) == {"cancelled": 2, "succeeded": 2}
 
 
 @pytest.mark.parametrize("dies", ["owner", "other"])
-def test_whoever_dies_its_places_are_free_when_it_is_given_up(dies: str) -> None:
+def test_permits_of_a_dead_member_are_released(dies: str) -> None:
     cluster = limited(THREE, works_ms=200)
     owner = next(name for name, peer in cluster.peers.items() if peer.owns)
     victim = owner if dies == "owner" else next(name for name in cluster.peers if name != owner)
@@ -145,7 +145,7 @@ def test_whoever_dies_its_places_are_free_when_it_is_given_up(dies: str) -> None
     assert most_at_once(lived, 200) == 3
 
 
-def test_a_new_owner_counts_what_runs_already() -> None:
+def test_new_owner_counts_jobs_that_are_already_running() -> None:
     cluster = limited(THREE, works_ms=3_000)
     owner = next(peer for peer in cluster.peers.values() if peer.owns)
     jobs = owner.put("three", 12)
@@ -161,7 +161,7 @@ def _one_after_another(cluster: Cluster, jobs: list[JobId]) -> bool:
     return [it.run.job for it in cluster.runs_of(jobs)] == jobs
 
 
-def test_first_in_is_first_out() -> None:
+def test_limited_jobs_run_in_fifo_order() -> None:
     cluster = limited(TaskSpec("one", limits=(Limit("one()", running=1),)))
     jobs = [job for _ in range(5) for job in cluster.peers["b"].put("one", 3)]
     assert isinstance(cluster.peers["b"].answer, Accepted) or cluster.run(50) is None
@@ -170,7 +170,7 @@ def test_first_in_is_first_out() -> None:
     assert Counter(it.run.attempt for it in cluster.runs_of(jobs)) == {1: 15}
 
 
-def test_a_new_definition_holds_for_jobs_that_wait_already() -> None:
+def test_changed_limit_applies_to_waiting_jobs() -> None:
     cluster = limited(THREE, works_ms=100)
     jobs = cluster.peers["a"].put("three", 100)
     cluster.run(250)
@@ -183,7 +183,7 @@ def test_a_new_definition_holds_for_jobs_that_wait_already() -> None:
     assert most_at_once(cluster.runs_of(jobs), 100) == 7
 
 
-def test_people_see_what_waits_for_a_limit() -> None:
+def test_status_counts_jobs_blocked_by_each_limit() -> None:
     cluster = limited(THREE, works_ms=1_000)
     cluster.peers["a"].put("three", 10)
     cluster.run(100)
@@ -193,10 +193,10 @@ def test_people_see_what_waits_for_a_limit() -> None:
         assert status.limited == {"three()": 7}
 
 
-# --- one after another ------------------------------------------------------------------------------------------------
+# --- strict ordering --------------------------------------------------------------------------------------------------
 
 
-def test_a_job_that_waits_for_its_next_try_lets_no_other_pass_and_each_customer_has_its_own_order() -> None:
+def test_retry_blocks_later_ordered_jobs_of_same_customer_only() -> None:
     node = Node(
         TaskSpec("sync", limits=(Limit("sync(customer)", 1, "customer", in_order=True),)),
         capacity=10,
@@ -226,16 +226,16 @@ def test_order_holds_when_members_die() -> None:
     assert list(dict.fromkeys(it.run.job for it in cluster.runs_of(jobs))) == jobs
 
 
-# --- so many in a span ------------------------------------------------------------------------------------------------
+# --- rate limits ------------------------------------------------------------------------------------------------------
 
 
 def most_in(begun: Iterable[Begun], span_ms: int) -> int:
-    """How many of these have begun in any such span."""
+    """Return the largest number of these runs that started within any window of the given length."""
     instants = sorted(it.at_ms for it in begun)
     return max(sum(at_ms <= it < at_ms + span_ms for it in instants) for at_ms in instants)
 
 
-def test_starts_are_spread_over_the_span_and_never_more_than_said() -> None:
+def test_rate_limit_spaces_starts_and_is_never_exceeded() -> None:
     cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=50, per_ms=1_000),)))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("call", 100)]
     begun_ms = cluster.now_ms
@@ -245,7 +245,7 @@ def test_starts_are_spread_over_the_span_and_never_more_than_said() -> None:
     assert runs[-1].at_ms - begun_ms < 300 * 1_000 / 48
 
 
-def test_a_burst_begins_together_and_then_no_more_than_the_rate() -> None:
+def test_burst_starts_together_and_then_the_rate_applies() -> None:
     cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=10, per_ms=1_000, burst=5),)))
     jobs = cluster.peers["a"].put("call", 20)
     cluster.run(50)
@@ -254,7 +254,7 @@ def test_a_burst_begins_together_and_then_no_more_than_the_rate() -> None:
     assert len(cluster.runs_of(jobs)) in (14, 15)
 
 
-def test_what_is_left_of_a_burst_is_there_at_once_for_whoever_comes_next() -> None:
+def test_unused_burst_is_available_to_later_jobs() -> None:
     node = Node(TaskSpec("call", limits=(Limit("call()", starts=1, per_ms=60_000, burst=3),)), capacity=9)
     for _ in range(3):
         (job,) = node.enqueue("call")
@@ -266,7 +266,7 @@ def test_what_is_left_of_a_burst_is_there_at_once_for_whoever_comes_next() -> No
     assert node.started_jobs == [last]
 
 
-def test_a_retry_is_a_start() -> None:
+def test_retry_counts_against_the_rate_limit() -> None:
     node = Node(TaskSpec("call", limits=(Limit("call()", starts=1, per_ms=1_000),)), capacity=10)
     first, second = node.enqueue("call", 2)
     assert node.started_jobs == [first]
@@ -283,7 +283,7 @@ def test_a_retry_is_a_start() -> None:
 
 @pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
 @pytest.mark.parametrize("leaves", [False, True])
-def test_the_next_owner_does_not_begin_them_faster(starts: int, per_ms: int, leaves: bool) -> None:
+def test_rate_limit_holds_across_change_of_owner(starts: int, per_ms: int, leaves: bool) -> None:
     cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=starts, per_ms=per_ms),)), names="abcd")
     jobs = cluster.peers["d"].put("call", 4 * starts + 2)
     for count in (2, starts + 2):
@@ -298,7 +298,7 @@ def test_the_next_owner_does_not_begin_them_faster(starts: int, per_ms: int, lea
     assert most_in(cluster.runs_of(jobs), per_ms) <= starts
 
 
-def test_too_many_rests_all_that_have_the_limit_and_costs_no_try() -> None:
+def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
     api = Limit("api", starts=100, per_ms=1_000)
     node = Node(
         TaskSpec("call", limits=(api, Limit("call()", running=5))), TaskSpec("other", limits=(api,)), capacity=9
@@ -317,7 +317,7 @@ def test_too_many_rests_all_that_have_the_limit_and_costs_no_try() -> None:
     assert (node.runs[job].attempt, node.runs[job].tries) == (2, 1)
 
 
-def test_where_nothing_counts_starts_all_limits_of_the_job_rest_for_each_customer_alone() -> None:
+def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
     node = Node(TaskSpec("sync", limits=(Limit("sync(customer)", 2, "customer"),)), capacity=9)
     (job,) = node.enqueue("sync", params=of(1))
     node.report(replace(node.verdict(job, Verdict.SNOOZE, delay_ms=5_000), rests=True))
@@ -327,7 +327,7 @@ def test_where_nothing_counts_starts_all_limits_of_the_job_rest_for_each_custome
     assert {*node.started_jobs} == {job, *same}
 
 
-def test_a_rest_outlives_its_owner() -> None:
+def test_blocked_limit_survives_failover() -> None:
     cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=50, per_ms=1_000),)), works_ms=1_000)
     owner = next(peer for peer in cluster.peers.values() if peer.owns)
     stays = next(peer for peer in cluster.peers.values() if not peer.owns)
@@ -345,13 +345,13 @@ def test_a_rest_outlives_its_owner() -> None:
     assert all(it.at_ms >= since_ms + 20_000 for it in cluster.runs_of(jobs))
 
 
-def test_order_holds_where_more_are_claimed_than_there_are_places() -> None:
+def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
     shared = Limit("shared", running=4)
     node = Node(*[TaskSpec(name, limits=(shared,)) for name in ("left", "right")], capacity=20)
     jobs = {task: node.enqueue(task, 12) for task in ("left", "right")}
     begun = [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs]
     at_once = begun
-    while at_once:  # all places are free together, and each task has as many in line
+    while at_once:  # all permits are released together, and each task admits that many jobs
         node.report(*map(node.verdict, at_once))
         at_once = node.started_jobs
         assert len(at_once) <= 4
@@ -360,7 +360,7 @@ def test_order_holds_where_more_are_claimed_than_there_are_places() -> None:
         assert [job for job in begun if job in its] == its
 
 
-def test_a_pace_holds_for_those_that_come_before_anything_has_begun() -> None:
+def test_rate_limit_applies_to_jobs_queued_before_any_start() -> None:
     node = Node(TaskSpec("call", limits=(Limit("call()", starts=1, per_ms=60_000),)))
     jobs = [node.enqueue("call")[0] for _ in range(4)]
     node.capacity(10)
@@ -372,12 +372,12 @@ def test_a_pace_holds_for_those_that_come_before_anything_has_begun() -> None:
     assert begun == jobs
 
 
-# --- slow rates over a restart ------------------------------------------------------------------------------------
+# --- slow rate limits across restarts ---------------------------------------------------------------------------------
 
 HOURLY = TaskSpec("hourly", limits=(Limit("hourly()", starts=1, per_ms=3_600_000),))
 
 
-def test_a_slow_rate_outlives_a_restart_also_where_the_journal_was_folded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "FOLD_COUNT", 1)
     cluster = formed("a", disks=True, specs=(HOURLY,))
     jobs = cluster.peers["a"].put("hourly", 2)
@@ -388,8 +388,8 @@ def test_a_slow_rate_outlives_a_restart_also_where_the_journal_was_folded(monkey
     assert len(cluster.runs_of(jobs)) == 1
 
 
-def test_a_slow_rate_outlives_a_restart_also_where_a_job_was_replaced_between_two_starts() -> None:
-    """Seed 91280008 with `--limits --flows --cron`: steps of flows are given their params so."""
+def test_slow_rate_limit_survives_restart_after_a_job_is_replaced() -> None:
+    """Workflow steps get their arguments from `Replaced`. Found by seed 91280008 with `--limits --flows --cron`."""
     slow = TaskSpec("slow", limits=(Limit("slow()", starts=1, per_ms=5_000),))
     cluster = formed("a", disks=True, specs=(slow,))
     a = cluster.peers["a"]

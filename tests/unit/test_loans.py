@@ -1,4 +1,4 @@
-"""Who runs what in a cluster: shares follow slots, no single job is shut out, and who has nothing to do is silent."""
+"""Tests of job assignment in a cluster: load follows slots, no primary is starved, and idle nodes send nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zhero.core.schema.values import NO_PARAMS, TaskSpec
 
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])
-def test_a_burst_is_shared_alike_however_long_its_jobs_take(works_ms: int) -> None:
+def test_burst_is_shared_evenly_for_any_job_duration(works_ms: int) -> None:
     cluster = formed("a", "b", "c", works_ms=works_ms)
     jobs = cluster.peers["a"].put("t", 300)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 300, 60_000)
@@ -28,7 +28,7 @@ def test_a_burst_is_shared_alike_however_long_its_jobs_take(works_ms: int) -> No
     assert not cluster.repeats(jobs)
 
 
-def test_a_run_that_outlasts_all_patience_is_the_only_one() -> None:
+def test_run_longer_than_every_timeout_is_not_repeated() -> None:
     spans = (*asdict(PROFILES["lan"]).values(), Limits().accept_timeout_ms, STUCK_AFTER_MS)
     cluster = formed("a", "b", works_ms=2 * max(spans), slots=2)
     jobs = cluster.peers["a"].put("t", 4)
@@ -40,7 +40,7 @@ def test_a_run_that_outlasts_all_patience_is_the_only_one() -> None:
 
 @pytest.mark.parametrize("home", ["a", "b", "c"])
 @pytest.mark.parametrize("works_ms", [3, 100])
-def test_shares_follow_the_number_of_slots(home: str, works_ms: int) -> None:
+def test_load_is_proportional_to_slots(home: str, works_ms: int) -> None:
     cluster = formed("a", "b", "c", works_ms=works_ms)
     for name, slots in (("a", 1), ("b", 2), ("c", 4)):
         peer = cluster.peers[name]
@@ -54,7 +54,7 @@ def test_shares_follow_the_number_of_slots(home: str, works_ms: int) -> None:
     assert 160 <= shares["c"] <= 250, shares
 
 
-def test_a_node_without_workers_is_a_home_that_lends_everything() -> None:
+def test_node_without_slots_assigns_all_jobs_to_others() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     a.do(partial(a.engine.capacity, 0))
@@ -64,7 +64,7 @@ def test_a_node_without_workers_is_a_home_that_lends_everything() -> None:
     assert set(cluster.shares(jobs)) == {"b", "c"}
 
 
-def test_a_member_is_lent_only_what_it_can_run() -> None:
+def test_worker_gets_only_tasks_that_it_defines() -> None:
     cluster = formed("a", "b", "c")
     b = cluster.peers["b"]
     b.define(T, TaskSpec("rare"))
@@ -74,7 +74,7 @@ def test_a_member_is_lent_only_what_it_can_run() -> None:
     assert set(cluster.shares(jobs)) == {"b"}
 
 
-def test_nobody_holds_more_than_it_has_slots_for() -> None:
+def test_worker_never_holds_more_jobs_than_slots() -> None:
     cluster = formed("a", "b", "c", works_ms=50)
     for peer in cluster.peers.values():
         peer.put("t", 60)
@@ -83,9 +83,9 @@ def test_nobody_holds_more_than_it_has_slots_for() -> None:
         assert all(len(peer.executing) <= 4 for peer in cluster.peers.values())
 
 
-def test_what_finds_no_slot_goes_back_uncounted_and_is_lent_again() -> None:
+def test_job_returned_for_lack_of_slots_uses_no_attempt() -> None:
     cluster = formed("a", "b", "c", works_ms=200)
-    everything = [job for peer in cluster.peers.values() for job in peer.put("t", 12)]  # each floods the others
+    everything = [job for peer in cluster.peers.values() for job in peer.put("t", 12)]  # each node floods the others
     cluster.until(lambda: len(cluster.runs_of(everything)) == 36)
     assert cluster.said(GiveBack)
     assert {it.run.attempt for it in cluster.runs_of(everything)} == {1}
@@ -93,7 +93,7 @@ def test_what_finds_no_slot_goes_back_uncounted_and_is_lent_again() -> None:
 
 
 @pytest.mark.parametrize("heir", ["b", "c"])
-def test_what_was_given_back_unheard_by_a_home_that_hands_over_is_lent_again_uncounted(heir: str) -> None:
+def test_job_returned_during_handoff_uses_no_attempt(heir: str) -> None:
     cluster = formed(*sorted("abc", key=lambda name: (name != "a", name != heir)))
     a, b, c = (cluster.peers[name] for name in "abc")
     a.do(partial(a.engine.capacity, 0))
@@ -103,7 +103,7 @@ def test_what_was_given_back_unheard_by_a_home_that_hands_over_is_lent_again_unc
     (job,) = a.put("t")
     cluster.run(3)
     assert cluster.said(GiveBack)
-    a.ask(Leave(5_000))  # what is under way meets a frozen shard
+    a.ask(Leave(5_000))  # the returned job arrives while the shard is frozen
     cluster.run(20)
     b.do(partial(b.engine.capacity, 4))
     cluster.until(lambda: bool(cluster.runs_of([job])), 2 * CHECK_MS + 1_000)
@@ -111,10 +111,10 @@ def test_what_was_given_back_unheard_by_a_home_that_hands_over_is_lent_again_unc
     assert (begun.peer, begun.run.attempt) == ("b", 1)
 
 
-def test_a_single_job_of_another_home_gets_a_slot_of_a_busy_cluster() -> None:
+def test_single_job_gets_a_slot_during_another_primarys_flood() -> None:
     cluster = formed("a", "b", "c", works_ms=100)
     a, b = cluster.peers["a"], cluster.peers["b"]
-    b.do(partial(b.engine.capacity, 0))  # it has to lend
+    b.do(partial(b.engine.capacity, 0))  # so that its job must run on another node
     cluster.run(1_000)
     a.put("t", 1_000)
     cluster.run(500)
@@ -122,13 +122,13 @@ def test_a_single_job_of_another_home_gets_a_slot_of_a_busy_cluster() -> None:
     cluster.until(lambda: bool(cluster.runs_of([job])), 1_000)
 
 
-def test_floods_of_two_homes_share_what_there_is() -> None:
+def test_floods_from_two_primaries_share_the_slots() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     of_a, of_b = cluster.peers["a"].put("t", 600), cluster.peers["b"].put("t", 600)
     cluster.run(1_500)
     ran = len(cluster.runs_of(of_a)), len(cluster.runs_of(of_b))
     assert 0.3 < ran[0] / sum(ran) < 0.7, ran
-    assert sum(ran) > 12 * 1_500 / 22 * 0.7  # and slots are not idle meanwhile
+    assert sum(ran) > 12 * 1_500 / 22 * 0.7  # and the slots stay busy
 
 
 @pytest.mark.parametrize("works_ms", [1, 40])
@@ -141,19 +141,19 @@ def test_slots_are_not_idle_while_jobs_wait(works_ms: int) -> None:
     assert cluster.now_ms - began_ms < 2.5 * ideal_ms + 200
 
 
-def test_a_member_that_has_just_come_gets_a_waiting_job_of_any_home_at_once() -> None:
+def test_new_member_immediately_gets_a_waiting_job() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000, slots=1)
     jobs = cluster.peers["b"].put("t", 4)
     cluster.run(3_000)
     assert len(cluster.runs_of(jobs)) == 3
-    late = cluster.start("d", "a", slots=1)  # a tells b of it, and both are far from their next beats
+    late = cluster.start("d", "a", slots=1)  # "b" learns of it through "a", well before the next heartbeats
     late.works_ms = 60_000
     late.define(T)
     cluster.run(20)
     assert cluster.runs_of(jobs)[-1].peer == "d"
 
 
-def test_a_member_that_is_idle_takes_its_part_of_a_backlog_when_it_comes() -> None:
+def test_new_member_takes_its_share_of_a_backlog() -> None:
     cluster = formed("a", "b", works_ms=50)
     jobs = cluster.peers["a"].put("t", 400)
     cluster.run(300)
@@ -165,7 +165,7 @@ def test_a_member_that_is_idle_takes_its_part_of_a_backlog_when_it_comes() -> No
     assert not cluster.repeats(jobs)
 
 
-def test_a_blocked_loop_is_lent_nothing() -> None:
+def test_worker_with_blocked_loop_gets_no_jobs() -> None:
     cluster = formed("a", "b", "c", works_ms=5)
     b = cluster.peers["b"]
     b.age_from_ms = cluster.now_ms
@@ -176,7 +176,7 @@ def test_a_blocked_loop_is_lent_nothing() -> None:
     assert len(cluster.runs_of(jobs)) == 60
 
 
-def test_an_idle_cluster_says_nothing_but_beats_also_after_work() -> None:
+def test_idle_cluster_sends_only_heartbeats_after_work() -> None:
     cluster = formed("a", "b", "c")
     for peer in cluster.peers.values():
         peer.put("t", 100)
@@ -187,7 +187,7 @@ def test_an_idle_cluster_says_nothing_but_beats_also_after_work() -> None:
     assert len(cluster.frames) == said
 
 
-def test_while_all_have_room_nobody_asks_for_work() -> None:
+def test_no_window_updates_while_all_workers_have_capacity() -> None:
     cluster = formed("a", "b", "c")
     before = len(cluster.frames)
     jobs = cluster.peers["a"].put("t", 6)
@@ -198,7 +198,7 @@ def test_while_all_have_room_nobody_asks_for_work() -> None:
     assert len(cluster.frames) - before < 40
 
 
-def test_a_run_elsewhere_is_recalled_when_its_job_is_cancelled() -> None:
+def test_cancelling_a_job_stops_its_remote_run() -> None:
     cluster = formed("a", "b", works_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 8)
@@ -213,10 +213,10 @@ def test_a_run_elsewhere_is_recalled_when_its_job_is_cancelled() -> None:
     assert counted.queues["processing"] == len(jobs) - 1
 
 
-def test_what_comes_in_one_turn_is_said_in_one_frame() -> None:
+def test_enqueues_in_one_loop_iteration_share_one_frame() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 0))  # it has to lend
+    a.do(partial(a.engine.capacity, 0))  # so that its jobs must run on another node
     cluster.run(1_000)
     said = [len(cluster.frames)]
     jobs = [cluster.new_id() for _ in range(100)]
@@ -225,14 +225,14 @@ def test_what_comes_in_one_turn_is_said_in_one_frame() -> None:
     said.append(len(cluster.frames))
     assert said[1] - said[0] == 1
     (entries,) = [it for it in cluster.frames[-1].numbered if isinstance(it, Entries)]
-    assert [type(entry) for entry in entries.entries] == [Put, Lent]  # and in one entry; what there is room for is lent
+    assert [type(entry) for entry in entries.entries] == [Put, Lent]  # one merged put, and one assignment
     (grant,) = cluster.said(Grant)[-1:]
-    assert grant is cluster.frames[-1].numbered[-1]  # after the copies of what it lends
+    assert grant is cluster.frames[-1].numbered[-1]  # the assignment follows the log entries
     cluster.until(lambda: all(10_000 + n in a.replies for n in range(100)), 10)
     assert b.outcomes(jobs) == {"succeeded": 100}
 
 
-def test_a_slot_that_was_offered_is_kept_for_the_grant_that_copies_have_to_know_of_first() -> None:
+def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
     cluster = formed("a", "b", "c", works_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
@@ -243,14 +243,12 @@ def test_a_slot_that_was_offered_is_kept_for_the_grant_that_copies_have_to_know_
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 40, 60_000)
     assert not cluster.repeats(jobs)
     assert len(cluster.said(WindowUpdate)) <= 40
-    assert len(cluster.said(GiveBack)) <= 2  # before anybody stood in line
+    assert len(cluster.said(GiveBack)) <= 2  # only before flow control started
 
 
 @pytest.mark.parametrize("doubts", [False, True])
 @pytest.mark.parametrize("executor", ["a", "b"])
-def test_a_loan_that_nobody_was_told_of_yet_is_not_asked_after(
-    monkeypatch: pytest.MonkeyPatch, executor: str, doubts: bool
-) -> None:
+def test_unsent_assignment_is_not_checked_as_lost(monkeypatch: pytest.MonkeyPatch, executor: str, doubts: bool) -> None:
     cluster = formed("a", "b", works_ms=5, slots=0, disks=True)
     home, runs_it = cluster.peers["a"], cluster.peers[executor]
     (job,) = home.put("once")
@@ -264,7 +262,7 @@ def test_a_loan_that_nobody_was_told_of_yet_is_not_asked_after(
     with monkeypatch.context() as view:
         if doubts:
             view.setattr(Membership, "is_doubtful", property(lambda it: it is home.engine._membership))
-            home.engine._agenda.cluster = True  # as a real doubt says
+            home.engine._agenda.cluster = True  # as a real process pause would do
             home.do(home.engine.tick)
         for persist in unwritten:
             home._persist(persist)
@@ -279,7 +277,7 @@ def test_a_loan_that_nobody_was_told_of_yet_is_not_asked_after(
     assert not cluster.said(CheckLoans)
 
 
-def test_what_a_home_lends_that_another_is_taking_over_from_goes_back() -> None:
+def test_assignments_from_a_fenced_shard_are_returned() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a, b, c = cluster.peers.values()
     a.do(partial(a.engine.capacity, 0))

@@ -1,4 +1,4 @@
-"""What is remembered of jobs that have ended, for how long, and how much at most."""
+"""Tests of the result store: what it remembers about finished jobs, for how long, and within which limits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def memory() -> History:
     return History(Limits(results_max_count=3, ids_max_count=2, id_ttl_ms=1000))
 
 
-def test_an_outcome_is_kept_for_its_time_and_not_longer(memory: History) -> None:
+def test_outcome_expires_after_its_ttl(memory: History) -> None:
     memory.keep(A, SUCCEEDED, None, 100, 50)
     assert memory.deadline_ms() == 150
     memory.forget(149)
@@ -33,7 +33,7 @@ def test_an_outcome_is_kept_for_its_time_and_not_longer(memory: History) -> None
     assert memory.deadline_ms() is None
 
 
-def test_each_outcome_has_its_own_time(memory: History) -> None:
+def test_each_outcome_has_its_own_ttl(memory: History) -> None:
     memory.keep(A, SUCCEEDED, None, 100, 500)
     memory.keep(B, SUCCEEDED, None, 100, 50)
     assert memory.deadline_ms() == 150
@@ -42,21 +42,21 @@ def test_each_outcome_has_its_own_time(memory: History) -> None:
     assert memory.deadline_ms() == 600
 
 
-def test_the_parts_of_a_job_are_kept_as_long_as_its_outcome(memory: History) -> None:
+def test_child_outcomes_expire_with_the_parent_outcome(memory: History) -> None:
     memory.keep(A, SUCCEEDED, {ME: SUCCEEDED}, 100, 50)
     assert memory.parts(A) == {ME: SUCCEEDED}
     memory.forget(150)
     assert memory.parts(A) is None
 
 
-def test_beyond_the_limit_the_one_that_ended_first_makes_room(memory: History) -> None:
+def test_full_store_evicts_the_oldest_outcome(memory: History) -> None:
     for at_ms, (job, ttl_ms) in enumerate([(A, 9000), (B, 50), (C, 50), (D, 50)]):
         memory.keep(job, SUCCEEDED, None, at_ms, ttl_ms)
     assert [job for job in (A, B, C, D) if job in memory] == [B, C, D]
     assert len(memory) == 3
 
 
-def test_a_second_end_is_kept_for_the_whole_time(memory: History) -> None:
+def test_second_outcome_of_a_job_gets_a_full_ttl(memory: History) -> None:
     memory.keep(A, FAILED, None, 0, 100)
     memory.drop(A)
     assert memory.outcome(A) is None
@@ -67,7 +67,7 @@ def test_a_second_end_is_kept_for_the_whole_time(memory: History) -> None:
     assert memory.outcome(A) is None
 
 
-def test_the_limit_holds_also_after_second_ends(memory: History) -> None:
+def test_count_limit_holds_after_a_job_finishes_twice(memory: History) -> None:
     memory.keep(A, FAILED, None, 0, 100)
     memory.drop(A)
     for job in (A, B, C, D):
@@ -75,7 +75,7 @@ def test_the_limit_holds_also_after_second_ends(memory: History) -> None:
     assert [job for job in (A, B, C, D) if job in memory] == [B, C, D]
 
 
-def test_what_was_dropped_many_times_takes_no_room(memory: History, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeatedly_dropped_outcomes_leak_no_memory(memory: History, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.core.jobs.history.STALE_MAX", 20)
     memory.keep(B, SUCCEEDED, None, 0, 10**6)
     tracemalloc.start()
@@ -88,7 +88,7 @@ def test_what_was_dropped_many_times_takes_no_room(memory: History, monkeypatch:
     assert memory.outcome(B) is SUCCEEDED
 
 
-def test_an_id_is_kept_for_its_time_and_not_longer(memory: History) -> None:
+def test_keyed_id_expires_after_its_ttl(memory: History) -> None:
     memory.keep_id(A, 100)
     assert A in memory
     assert A in memory
@@ -101,7 +101,7 @@ def test_an_id_is_kept_for_its_time_and_not_longer(memory: History) -> None:
     assert memory.deadline_ms() is None
 
 
-def test_an_id_is_remembered_from_its_last_end_on(memory: History) -> None:
+def test_keyed_id_ttl_counts_from_the_last_finish(memory: History) -> None:
     memory.keep_id(A, 0)
     memory.keep_id(A, 500)
     memory.forget(1000)
@@ -110,13 +110,13 @@ def test_an_id_is_remembered_from_its_last_end_on(memory: History) -> None:
     assert A not in memory
 
 
-def test_beyond_the_limit_the_oldest_id_makes_room(memory: History) -> None:
+def test_full_store_evicts_the_oldest_keyed_id(memory: History) -> None:
     for at_ms, job in enumerate((A, B, C)):
         memory.keep_id(job, at_ms)
     assert [job for job in (A, B, C) if job in memory] == [B, C]
 
 
-def test_an_id_that_ends_again_and_again_pushes_out_no_other(memory: History) -> None:
+def test_keyed_id_added_repeatedly_stays_stored(memory: History) -> None:
     memory.keep_id(A, 0)
     for at_ms in range(1, 4):
         memory.keep_id(B, at_ms)
@@ -129,22 +129,22 @@ def taken(memory: History) -> list[JobId]:
     return [job for job in (A, B, C, D) if memory.was_taken(job)]
 
 
-def test_what_was_taken_over_is_known_as_long_as_its_old_home_may_come_back(memory: History) -> None:
+def test_imported_ids_are_kept_while_old_primary_may_return(memory: History) -> None:
     memory.keep_taken([A, B])
     memory.keep_taken([C])
     memory.forget(1_000)
     memory.keep_taken([B, D])
     memory.forget(2_000)
-    assert A not in memory  # it may well live
+    assert A not in memory  # an imported job may still be live
     memory.forget(999 + TOMBSTONE_MS)
     assert taken(memory) == [A, B, C, D]
     memory.forget(1_000 + TOMBSTONE_MS)
-    assert taken(memory) == [B, D]  # from the last time on
+    assert taken(memory) == [B, D]  # the time counts from the latest import
     memory.forget(2_000 + TOMBSTONE_MS)
     assert taken(memory) == []
 
 
-def test_of_what_was_taken_over_no_more_is_known_than_there_may_be_jobs_outcomes_and_ids() -> None:
+def test_number_of_imported_ids_is_bounded() -> None:
     memory = History(Limits(jobs_max=2, results_max_count=0, ids_max_count=0))
     for job in (A, B, C, B, D):
         memory.keep_taken([job])
@@ -153,7 +153,7 @@ def test_of_what_was_taken_over_no_more_is_known_than_there_may_be_jobs_outcomes
 
 
 @pytest.mark.parametrize("has_parts", [False, True])
-def test_of_many_the_same_is_told_as_of_each(has_parts: bool) -> None:
+def test_bulk_export_matches_export_of_single_jobs(has_parts: bool) -> None:
     memory = History(Limits())
     jobs = [JobId(number) for number in range(1, 13)]
     memory.keep_all(jobs[:3], [SUCCEEDED] * 3, 100, 50)

@@ -1,4 +1,4 @@
-"""What a member says of its own shard and does not fit costs it that copy, and nobody an exception."""
+"""Tests of diverged replicas: an invalid message from a primary drops the replica and raises no exception."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NEW = Put(T, [(J, NO_PARAMS)], 1_000_000)
 
 
 def replaced(cluster: Cluster, by: Callable[[Entries], Message]) -> None:
-    """What b says next to a of its own shard is another thing, once."""
+    """Replace the next `AppendEntries` message from node "b" with the result of `by`."""
     b, carry = cluster.peers["b"], cluster.carry
 
     def lie(sender: Peer, endpoint: str, frame: Frame) -> None:
@@ -54,7 +54,7 @@ def entries(*said: Entry) -> Callable[[Entries], Message]:
         entries(PlanStopped("nothing")),
     ],
 )
-def test_entries_that_do_not_fit_cost_the_copy_and_a_new_one_is_made(by: Callable[[Entries], Message]) -> None:
+def test_invalid_entries_drop_the_replica_and_cause_a_resync(by: Callable[[Entries], Message]) -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     replaced(cluster, by)
@@ -67,7 +67,7 @@ def test_entries_that_do_not_fit_cost_the_copy_and_a_new_one_is_made(by: Callabl
     assert a.outcomes(a.put("t", 3)) == {"succeeded": 3}
 
 
-def test_a_slice_that_nobody_could_take_stays_where_it_is() -> None:
+def test_shard_move_to_unknown_member_is_ignored() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     nobody = ShardId("own", Life(NodeId(b"n" * 16), 1, 0), 1)
@@ -79,7 +79,7 @@ def test_a_slice_that_nobody_could_take_stays_where_it_is() -> None:
     assert b.outcomes([*b.put("t", 3), *b.put("t", 3, delay_ms=50)]) == {"succeeded": 6}
 
 
-def test_a_home_that_never_makes_sense_is_followed_less_and_less_often() -> None:
+def test_resync_backs_off_while_primary_sends_invalid_data() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     carry = cluster.carry

@@ -1,4 +1,4 @@
-"""Pauses at one node: which jobs wait, which do not, and what becomes of rounds."""
+"""Tests of paused tasks: which jobs wait, what happens to schedules, and how a pause spreads in a cluster."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def params(**given: object) -> bytes:
     return encode(given, "params")
 
 
-def test_jobs_of_a_paused_task_are_accepted_and_wait_and_others_do_not() -> None:
+def test_paused_task_accepts_jobs_but_does_not_start_them() -> None:
     node = node_with(MAIL, OTHER)
     assert node.ask(PauseJobs("mail")) == Did(True)
     jobs = node.enqueue("mail", 3)
@@ -55,7 +55,7 @@ def test_jobs_of_a_paused_task_are_accepted_and_wait_and_others_do_not() -> None
     assert node.ask(PauseJobs("mail", lifted=True)) == Did(False)
 
 
-def test_only_jobs_with_some_params_wait_and_go_on_in_their_order() -> None:
+def test_pause_by_arguments_holds_matching_jobs_in_order() -> None:
     node = node_with(MAIL)
     seven = params(customer=7)
     assert node.ask(PauseJobs("mail", seven)) == Did(True)
@@ -69,7 +69,7 @@ def test_only_jobs_with_some_params_wait_and_go_on_in_their_order() -> None:
     assert node.started_jobs == waiting
 
 
-def test_what_waits_already_is_held_back_too() -> None:
+def test_pause_applies_to_jobs_that_are_already_queued() -> None:
     node = node_with(MAIL, capacity=1)
     (first,) = node.enqueue("mail")
     held = [node.enqueue("mail", params=params(customer=7))[0] for _ in range(2)]
@@ -84,7 +84,7 @@ def test_what_waits_already_is_held_back_too() -> None:
     assert node.started_jobs == held[1:]
 
 
-def test_a_retry_waits_as_well() -> None:
+def test_pause_applies_to_retries() -> None:
     node = node_with(MAIL)
     (job,) = node.enqueue("mail", params=params(customer=7))
     node.ask(PauseJobs("mail", params(customer=7)))
@@ -95,7 +95,7 @@ def test_a_retry_waits_as_well() -> None:
     assert node.started_jobs == [job]
 
 
-def test_a_pause_ends_when_its_time_is_up() -> None:
+def test_timed_pause_expires() -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", for_ms=5_000))
     (job,) = node.enqueue("mail")
@@ -106,7 +106,7 @@ def test_a_pause_ends_when_its_time_is_up() -> None:
 
 
 @pytest.mark.parametrize("spec", [TaskSpec("tick", frequency_ms=60_000), TaskSpec("tick", cron="60000 UTC")])
-def test_rounds_are_left_out_and_do_not_pile_up(spec: TaskSpec) -> None:
+def test_scheduled_runs_are_skipped_during_a_pause(spec: TaskSpec) -> None:
     node = node_with(spec)
     node.ask(PauseJobs("tick"))
     node.tick(10 * 60_000)
@@ -118,7 +118,7 @@ def test_rounds_are_left_out_and_do_not_pile_up(spec: TaskSpec) -> None:
     assert len(node.starts) == 1
 
 
-def test_all_jobs_are_not_spread() -> None:
+def test_paused_broadcast_does_not_start() -> None:
     node = node_with(TaskSpec("sweep", scope="all"))
     node.ask(PauseJobs("sweep"))
     node.enqueue("sweep")
@@ -127,7 +127,7 @@ def test_all_jobs_are_not_spread() -> None:
     assert len(node.starts) == 1
 
 
-def test_people_are_told_and_reminded() -> None:
+def test_pause_emits_an_event_and_periodic_reminders() -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", for_ms=3 * REMIND_MS))
     assert node.facts == [TaskPaused("mail", NO_PARAMS, 0, 3 * REMIND_MS)]
@@ -141,18 +141,18 @@ def test_people_are_told_and_reminded() -> None:
 
 
 @pytest.mark.parametrize("where", [NO_PARAMS, params(customer=7)])
-def test_a_node_that_leaves_alone_does_not_wait_for_paused_jobs(where: bytes) -> None:
+def test_last_node_leaves_without_waiting_for_paused_jobs(where: bytes) -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", where))
     node.enqueue("mail", params=params(customer=7))
     assert node.ask(Leave(30_000)) == Left(1)
 
 
-def test_a_task_that_nobody_has_is_not_paused() -> None:
+def test_pausing_an_unknown_task_is_refused() -> None:
     assert node_with(MAIL).ask(PauseJobs("male")) == Refused(Refusal.UNKNOWN_TASK, "male")
 
 
-def test_of_two_words_the_later_one_counts_in_whatever_order_they_come() -> None:
+def test_newer_pause_update_wins_in_any_arrival_order() -> None:
     on, off = Pause("mail", at_ms=START_MS), Pause("mail", at_ms=START_MS + 1, lifted=True)
     for words in ([on, off], [off, on]):
         pauses = Pauses()
@@ -165,7 +165,7 @@ def test_of_two_words_the_later_one_counts_in_whatever_order_they_come() -> None
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_all_members_know_when_the_answer_comes_and_so_do_those_that_join_later() -> None:
+def test_pause_applies_to_current_and_future_members() -> None:
     cluster = formed("a", "b", "c")
     assert cluster.peers["b"].hear(PauseJobs("t")) == Did(True)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t")]
@@ -180,13 +180,13 @@ def test_all_members_know_when_the_answer_comes_and_so_do_those_that_join_later(
     assert later.outcomes(jobs) == {"succeeded": 4}
 
 
-def test_who_does_not_answer_is_named() -> None:
+def test_pause_reply_lists_unreachable_members() -> None:
     cluster = formed("a", "b", "c")
     cluster.peers["c"].stopped = True
     assert cluster.peers["a"].hear(PauseJobs("t")) == Did(True, ["c"])
 
 
-def test_whoever_dies_a_pause_holds() -> None:
+def test_pause_survives_member_deaths() -> None:
     cluster = formed("a", "b", "c")
     cluster.peers["a"].hear(PauseJobs("t"))
     jobs = cluster.peers["b"].put("t", 3)
@@ -199,7 +199,7 @@ def test_whoever_dies_a_pause_holds() -> None:
     assert cluster.peers["c"].outcomes(jobs) == {"succeeded": 3}
 
 
-def test_a_pause_that_was_lifted_is_not_brought_back_by_who_was_cut_off() -> None:
+def test_partitioned_member_does_not_restore_a_lifted_pause() -> None:
     cluster = formed("a", "b", "c")
     cluster.peers["a"].hear(PauseJobs("t"))
     for other in "ab":
@@ -213,7 +213,7 @@ def test_a_pause_that_was_lifted_is_not_brought_back_by_who_was_cut_off() -> Non
     assert cluster.peers["a"].outcomes(jobs) == {"succeeded": 3}
 
 
-def test_a_pause_outlives_a_restart_of_all_from_their_journals() -> None:
+def test_pause_survives_restart_from_journal() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.works_ms = 5

@@ -1,4 +1,4 @@
-"""How far runs are, as homes know it from those who run them."""
+"""Tests of the progress that workers report to primaries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def progress_of(peer: Peer, job: JobId) -> Progress | None:
     return found.jobs[0].progress
 
 
-def test_its_home_hears_it_and_a_run_that_is_over_has_none() -> None:
+def test_progress_reaches_the_primary_and_is_cleared_when_worker_dies() -> None:
     cluster = formed("a", "b", works_ms=60_000)
     a, b = cluster.peers.values()
     a.do(lambda now_ms: a.engine.capacity(0, now_ms))  # so that its jobs run elsewhere
@@ -33,7 +33,7 @@ def test_its_home_hears_it_and_a_run_that_is_over_has_none() -> None:
     assert progress_of(a, job) is None
 
 
-def test_what_makes_no_sense_is_not_shown() -> None:
+def test_invalid_progress_is_ignored() -> None:
     cluster = formed("a", "b", works_ms=60_000)
     a, b = cluster.peers.values()
     a.do(lambda now_ms: a.engine.capacity(0, now_ms))
@@ -45,7 +45,7 @@ def test_what_makes_no_sense_is_not_shown() -> None:
     assert progress_of(a, job) is None
 
 
-def test_the_next_run_begins_anew() -> None:
+def test_progress_is_cleared_for_a_retry() -> None:
     node = Node(T, capacity=1)
     (job,) = node.enqueue("t")
     node.started(job)

@@ -1,4 +1,4 @@
-"""In which order ready jobs are claimed."""
+"""Tests of the order in which ready jobs are dispatched and delayed jobs become due."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ids(*numbers: int) -> list[JobId]:
 
 
 class Ready(set[JobId]):
-    """Which jobs are ready."""
+    """A set of ready jobs that can be called as the `is_ready` predicate."""
 
     def __call__(self, job: JobId) -> bool:
         return job in self
@@ -48,7 +48,7 @@ def queue() -> ReadyQueue:
 # --- one queue --------------------------------------------------------------------------------------------------------
 
 
-def test_within_a_task_it_is_first_in_first_out(queue: ReadyQueue, ready: Ready) -> None:
+def test_jobs_of_one_task_are_fifo(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2))
     queue.push("mail", 0, ids(3))
     assert queue.take(2, ready, ALL) == [1, 2]
@@ -56,7 +56,7 @@ def test_within_a_task_it_is_first_in_first_out(queue: ReadyQueue, ready: Ready)
     assert queue.take(2, ready, ALL) == []
 
 
-def test_what_came_back_goes_first(queue: ReadyQueue, ready: Ready) -> None:
+def test_returned_job_goes_first(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2))
     queue.push_front("mail", 0, JobId(3))
     assert queue.take(3, ready, ALL) == [3, 1, 2]
@@ -68,7 +68,7 @@ def test_higher_priority_goes_first(queue: ReadyQueue, ready: Ready) -> None:
     assert queue.take(9, ready, ALL) == [2, 3, 0, 1]
 
 
-def test_within_a_priority_the_tasks_take_turns(queue: ReadyQueue, ready: Ready) -> None:
+def test_tasks_of_equal_priority_take_turns(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("flood", 0, ids(1, 2, 3, 4))
     queue.push("mail", 0, ids(11, 12))
     queue.push("news", 0, ids(21))
@@ -76,7 +76,7 @@ def test_within_a_priority_the_tasks_take_turns(queue: ReadyQueue, ready: Ready)
 
 
 @pytest.mark.parametrize("levels", [2, 3, 5])
-def test_every_priority_has_its_turn_however_full_the_others_are(queue: ReadyQueue, ready: Ready, levels: int) -> None:
+def test_lower_priorities_do_not_starve(queue: ReadyQueue, ready: Ready, levels: int) -> None:
     for level in range(levels):
         queue.push("mail", level, ids(*(level * 1000 + place for place in range(900))))
     claims = (levels - 1) * LOWEST_EVERY * 4
@@ -85,7 +85,7 @@ def test_every_priority_has_its_turn_however_full_the_others_are(queue: ReadyQue
     assert counts == [4] * (levels - 1) + [claims - 4 * (levels - 1)]
 
 
-def test_a_task_that_nobody_can_run_holds_up_nothing(queue: ReadyQueue, ready: Ready) -> None:
+def test_task_without_a_worker_blocks_no_other_task(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("gone", 9, ids(1))
     queue.push("gone", 0, ids(2))
     queue.push("mail", 0, ids(3))
@@ -94,19 +94,19 @@ def test_a_task_that_nobody_can_run_holds_up_nothing(queue: ReadyQueue, ready: R
     assert queue.take(9, ready, ALL) == [1, 2]
 
 
-def test_stale_ids_are_passed_over_and_cost_no_turn(queue: ReadyQueue, ready: Ready) -> None:
+def test_stale_ids_are_skipped_without_using_a_turn(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 3))
     queue.push("news", 0, ids(11, 12))
     ready -= {JobId(1), JobId(2)}
     assert queue.take(9, ready, ALL) == [3, 11, 12]
 
 
-def test_an_id_that_stands_in_line_twice_is_claimed_once(queue: ReadyQueue, ready: Ready) -> None:
+def test_id_queued_twice_is_taken_once(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 1))
     assert queue.take(3, ready, ALL) == [1, 2]
 
 
-def test_thousands_of_tasks_whose_jobs_are_gone_are_passed_over(queue: ReadyQueue, ready: Ready) -> None:
+def test_thousands_of_stale_tasks_are_skipped(queue: ReadyQueue, ready: Ready) -> None:
     for number in range(3000):
         queue.push(f"task {number}", 0, ids(number))
     queue.push("last", -1, ids(9000))
@@ -115,7 +115,7 @@ def test_thousands_of_tasks_whose_jobs_are_gone_are_passed_over(queue: ReadyQueu
     assert len(queue) == 0
 
 
-def test_a_task_waits_only_as_long_as_one_of_its_jobs_is_ready(queue: ReadyQueue, ready: Ready) -> None:
+def test_task_counts_as_waiting_only_while_it_has_ready_jobs(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2))
     queue.push("mail", 5, ids(3))
     queue.push("news", 0, ids(11))
@@ -127,7 +127,7 @@ def test_a_task_waits_only_as_long_as_one_of_its_jobs_is_ready(queue: ReadyQueue
     assert len(queue) == 0
 
 
-def test_pruning_leaves_what_is_ready_in_its_order(queue: ReadyQueue, ready: Ready) -> None:
+def test_pruning_keeps_ready_jobs_in_order(queue: ReadyQueue, ready: Ready) -> None:
     queue.push("mail", 0, ids(1, 2, 3, 2))
     queue.push("news", 0, ids(11))
     queue.push("mail", 5, ids(4))
@@ -137,7 +137,7 @@ def test_pruning_leaves_what_is_ready_in_its_order(queue: ReadyQueue, ready: Rea
     assert queue.take(9, ready, ALL) == [2, 3]
 
 
-# --- all lines of a shard ---------------------------------------------------------------------------------------------
+# --- all queues of a shard --------------------------------------------------------------------------------------------
 
 MAIL, CLEAN = Header("mail"), Header("clean", "all")
 
@@ -147,7 +147,7 @@ def lines(ready: Ready) -> ReadyLines:
     return ReadyLines(ready)
 
 
-def test_a_part_is_only_for_its_member(lines: ReadyLines) -> None:
+def test_child_job_is_taken_only_by_its_member(lines: ReadyLines) -> None:
     lines.push(CLEAN, ids(1), ME)
     lines.push(CLEAN, ids(2), OTHER)
     assert lines.take(9, ME, ALL) == [1]
@@ -156,7 +156,7 @@ def test_a_part_is_only_for_its_member(lines: ReadyLines) -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 2, 3, 4])
-def test_parts_and_other_jobs_take_turns(lines: ReadyLines, at_once: int) -> None:
+def test_pinned_and_shared_queues_take_turns(lines: ReadyLines, at_once: int) -> None:
     lines.push(MAIL, ids(*range(50)), None)
     lines.push(CLEAN, ids(*range(100, 150)), ME)
     taken = [job for _ in range(24 // at_once) for job in lines.take(at_once, ME, ALL)]
@@ -165,15 +165,15 @@ def test_parts_and_other_jobs_take_turns(lines: ReadyLines, at_once: int) -> Non
     assert parts == sorted(parts)
 
 
-def test_either_of_them_has_all_the_room_that_the_other_leaves(lines: ReadyLines) -> None:
+def test_pinned_queue_fills_capacity_that_shared_queue_leaves(lines: ReadyLines) -> None:
     lines.push(MAIL, ids(1), None)
     lines.push(CLEAN, ids(11, 12, 13), ME)
     assert sorted(lines.take(4, ME, ALL)) == [1, 11, 12, 13]
 
 
 @pytest.mark.parametrize("target", [ME, None])
-def test_a_job_whose_id_stands_in_line_twice_is_claimed_once(lines: ReadyLines, target: Life | None) -> None:
-    """It was put, cancelled and put again, or became due before the copies of an earlier time did."""
+def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyLines, target: Life | None) -> None:
+    """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
     lines.push(Header("b", "any", 0), ids(8), None)
     lines.push(Header("p", "all", 0), ids(9), ME)
@@ -181,7 +181,7 @@ def test_a_job_whose_id_stands_in_line_twice_is_claimed_once(lines: ReadyLines, 
     assert sorted(lines.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
 
 
-def test_a_part_whose_member_lost_the_task_holds_up_nothing(lines: ReadyLines) -> None:
+def test_unrunnable_child_job_blocks_no_other_job(lines: ReadyLines) -> None:
     lines.push(CLEAN, ids(1), ME)
     lines.push(MAIL, ids(2), None)
     assert lines.take(9, ME, {MAIL.work}) == [2]
@@ -189,7 +189,7 @@ def test_a_part_whose_member_lost_the_task_holds_up_nothing(lines: ReadyLines) -
     assert lines.take(9, ME, ALL) == [1]
 
 
-def test_what_is_to_be_spread_is_lent_to_nobody(lines: ReadyLines) -> None:
+def test_broadcast_job_is_never_dispatched_to_a_worker(lines: ReadyLines) -> None:
     lines.push(CLEAN, ids(1, 2), None)
     assert lines.take(9, ME, ALL) == []
     assert lines.take_to_spread({MAIL.work}) == []
@@ -198,7 +198,7 @@ def test_what_is_to_be_spread_is_lent_to_nobody(lines: ReadyLines) -> None:
     assert lines.take_to_spread(ALL) == []
 
 
-def test_pruning_reaches_every_line(lines: ReadyLines, ready: Ready) -> None:
+def test_pruning_covers_every_queue(lines: ReadyLines, ready: Ready) -> None:
     lines.push(MAIL, ids(1, 2), None)
     lines.push(CLEAN, ids(3, 4), None)
     lines.push(CLEAN, ids(5, 6), ME)
@@ -209,11 +209,11 @@ def test_pruning_reaches_every_line(lines: ReadyLines, ready: Ready) -> None:
     assert len(lines) == 3
 
 
-# --- by time ----------------------------------------------------------------------------------------------------------
+# --- the due queue ----------------------------------------------------------------------------------------------------
 
 
 class WorkAvailable(dict[JobId, int]):
-    """For which instant each job waits."""
+    """The due time of each delayed job. It can be called as the `is_delayed_until` predicate."""
 
     def __call__(self, due_at_ms: int, job: JobId) -> bool:
         return self.get(job) == due_at_ms
@@ -232,7 +232,7 @@ def due_queue(waiting: WorkAvailable, *places: tuple[int, int]) -> DueQueue:
     return queue
 
 
-def test_jobs_become_due_in_the_order_of_their_times_and_not_before(waiting: WorkAvailable) -> None:
+def test_jobs_become_due_in_order_and_never_early(waiting: WorkAvailable) -> None:
     queue = due_queue(waiting, (30, 1), (10, 2), (20, 4), (20, 3))
     assert queue.first_ms() == 10
     assert queue.take(9) == []
@@ -240,7 +240,7 @@ def test_jobs_become_due_in_the_order_of_their_times_and_not_before(waiting: Wor
     assert queue.first_ms() == 30
 
 
-def test_a_job_that_waits_for_another_time_by_now_is_passed_over(waiting: WorkAvailable) -> None:
+def test_outdated_due_time_is_skipped(waiting: WorkAvailable) -> None:
     queue = due_queue(waiting, (10, 1), (10, 2), (40, 1))
     del waiting[JobId(2)]
     assert queue.first_ms() == 40
@@ -248,7 +248,7 @@ def test_a_job_that_waits_for_another_time_by_now_is_passed_over(waiting: WorkAv
     assert queue.first_ms() is None
 
 
-def test_pruning_a_due_queue_leaves_what_waits(waiting: WorkAvailable) -> None:
+def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: WorkAvailable) -> None:
     queue = due_queue(waiting, *((number % 7, number) for number in range(50)))
     for number in range(0, 50, 2):
         del waiting[JobId(number)]
@@ -257,9 +257,7 @@ def test_pruning_a_due_queue_leaves_what_waits(waiting: WorkAvailable) -> None:
     assert queue.take(9) == sorted(ids(*range(1, 50, 2)), key=lambda job: (job % 7, job))
 
 
-def test_however_many_are_delayed_they_become_due_in_order(
-    waiting: WorkAvailable, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_due_order_holds_across_many_sorted_runs(waiting: WorkAvailable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(due, "RUN_COUNT", 5)
     rng = Random(1)
     queue = DueQueue(waiting)
@@ -288,7 +286,7 @@ def test_however_many_are_delayed_they_become_due_in_order(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_due_jobs_come_in_order_out_of_several_runs_whatever_is_stale_or_there_twice(seed, monkeypatch):
+def test_due_order_holds_with_stale_and_duplicate_keys(seed, monkeypatch):
     monkeypatch.setattr("zhero.core.jobs.due.RUN_COUNT", 7)
     rng, waits = random.Random(seed), {}
     queue = DueQueue(lambda at_ms, job: waits.get(job) == at_ms)

@@ -1,4 +1,4 @@
-"""Copies: nothing is accepted or begun before they exist, and they are made up for when one is lost or slow."""
+"""Tests of replication: jobs are accepted and started only once replicated, and lost or slow backups are replaced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from zhero.core.schema.values import NO_PARAMS, JobId, State, TaskSpec
 
 
 def followers(peer: Peer) -> list[str]:
-    """Names of those that have a whole copy of its own shard."""
+    """Return the names of the members that have an in-sync replica of the peer's own shard."""
     rows = {it.life: it.name for it in peer.cluster.peers.values()}
     return sorted(rows[life] for life, it in peer.engine.shards.own.followers.items() if it.receipt >= 0)
 
@@ -39,13 +39,13 @@ def backup_of(cluster: Cluster, peer: Peer) -> Peer:
     return cluster.peers[name]
 
 
-def test_accepted_is_said_and_a_job_begins_when_its_copy_exists() -> None:
+def test_job_is_accepted_and_started_only_after_replication() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     (job,) = a.put("t")
     assert a.answer is None
     cluster.run(1)
-    assert a.answer is None  # the entries arrive, and the receipt is on its way
+    assert a.answer is None  # the backup has the entries, but its ack has not arrived
     assert not cluster.runs_of([job])
     cluster.run(1)
     assert a.answer == Accepted([job])
@@ -55,7 +55,7 @@ def test_accepted_is_said_and_a_job_begins_when_its_copy_exists() -> None:
 
 
 def lends_all(*names: str, **given: Any) -> tuple[Cluster, Peer, Peer]:
-    """A home that has no slots, and another that keeps its copies."""
+    """Form a cluster whose first node has no slots, and return the cluster and its first two nodes."""
     cluster = formed(*names, **given)
     a, b, *_ = cluster.peers.values()
     a.do(partial(a.engine.capacity, 0))
@@ -63,22 +63,22 @@ def lends_all(*names: str, **given: Any) -> tuple[Cluster, Peer, Peer]:
     return cluster, a, b
 
 
-def test_the_one_that_keeps_the_copy_begins_as_soon_as_it_has_it() -> None:
+def test_backup_starts_jobs_as_soon_as_it_has_them() -> None:
     cluster, a, _ = lends_all("a", "b")
     jobs = a.put("t", 3)
     cluster.run(1)
     assert cluster.shares(jobs) == {"b": 3}
-    assert a.answer is None  # the receipt is on its way
+    assert a.answer is None  # the ack has not arrived yet
     cluster.run(1)
     assert a.answer == Accepted(jobs)
 
 
-def test_what_others_say_in_one_turn_is_told_to_a_copy_at_once() -> None:
-    """Else a home that is busy sends a frame for each that it gets, and is told of each; it drowns in receipts."""
+def test_reports_from_one_loop_iteration_are_replicated_together() -> None:
+    """Otherwise a busy primary would send one frame, and receive one ack, for every report."""
     cluster, a, _ = lends_all("a", "b", "c", "d", "e", slots=1)
     jobs = a.put("t", 4)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 4)
-    assert len({it.at_ms for it in cluster.runs_of(jobs)}) <= 2  # one keeps the copy, and begins earlier
+    assert len({it.at_ms for it in cluster.runs_of(jobs)}) <= 2  # the backup starts its job earlier than the others
     cluster.run(10)
     told = [it.entries for it in cluster.said(Entries) if isinstance(it, Entries)]
     ends = [sum(isinstance(it, Done) and it.jobs[0] in jobs for it in entries) for entries in told]
@@ -86,7 +86,7 @@ def test_what_others_say_in_one_turn_is_told_to_a_copy_at_once() -> None:
     assert max(ends) >= 3
 
 
-def test_a_home_that_dies_with_its_first_word_leaves_all_to_the_one_that_heard_it() -> None:
+def test_backup_finishes_jobs_if_primary_dies_after_first_frame() -> None:
     cluster, a, b = lends_all("a", "b", works_ms=500)
     jobs = a.put("t", 6)
     cluster.run(1)
@@ -96,7 +96,7 @@ def test_a_home_that_dies_with_its_first_word_leaves_all_to_the_one_that_heard_i
 
 
 @pytest.mark.parametrize("given", [{"limits": Limits(backups=0)}, {"disks": True}, {"limits": Limits(majority=True)}])
-def test_only_where_its_own_copy_is_all_that_is_missing(given: dict[str, Any]) -> None:
+def test_early_start_requires_that_only_the_workers_replica_is_missing(given: dict[str, Any]) -> None:
     cluster, a, _ = lends_all("a", "b", **given)
     jobs = a.put("t")
     cluster.run(1)
@@ -105,16 +105,16 @@ def test_only_where_its_own_copy_is_all_that_is_missing(given: dict[str, Any]) -
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
-def test_what_goes_with_its_copy_passes_nobody_by() -> None:
+def test_early_assignment_does_not_overtake_queued_jobs() -> None:
     cluster, a, _ = lends_all("a", "b")
-    jobs = a.put("t", 4) + a.put("t", 6)  # more than there are slots
+    jobs = a.put("t", 4) + a.put("t", 6)  # more jobs than slots
     cluster.run(3)
     jobs += a.put("t")
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 11)
     assert [it.run.job for it in cluster.runs_of(jobs)] == jobs
 
 
-def test_what_runs_at_most_once_waits_until_copies_know_that_it_was_lent() -> None:
+def test_at_most_once_job_is_not_assigned_early() -> None:
     cluster, a, _ = lends_all("a", "b")
     jobs = a.put("once")
     cluster.run(2)
@@ -122,7 +122,7 @@ def test_what_runs_at_most_once_waits_until_copies_know_that_it_was_lent() -> No
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 1)
 
 
-def test_the_higher_priority_of_those_that_wait_for_copies_goes_first() -> None:
+def test_early_assignment_respects_priority() -> None:
     cluster, a, _ = lends_all("a", "b", slots=1, specs=(TaskSpec("high", priority=5),))
     jobs = [cluster.new_id() for _ in range(2)]
     calls = [Enqueue(task, [(job, NO_PARAMS)]) for task, job in zip(("t", "high"), jobs, strict=True)]
@@ -131,7 +131,7 @@ def test_the_higher_priority_of_those_that_wait_for_copies_goes_first() -> None:
     assert [it.run.job for it in cluster.runs_of(jobs)] == jobs[::-1]
 
 
-def test_a_result_of_the_one_that_keeps_the_copy_is_told_at_once_and_stays() -> None:
+def test_result_from_the_backup_is_returned_early_and_survives_failover() -> None:
     cluster, a, b = lends_all("a", "b")
     (job,) = a.put("t")
     ref = a.ask(AwaitResult(job))
@@ -143,12 +143,12 @@ def test_a_result_of_the_one_that_keeps_the_copy_is_told_at_once_and_stays() -> 
     assert not cluster.repeats([job])
 
 
-def test_while_the_only_backup_is_stopped_nothing_begins() -> None:
+def test_no_job_starts_while_the_only_backup_is_frozen() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     b.stopped = True
     jobs = a.put("t", 3)
-    cluster.run(1_500)  # it is not dead yet
+    cluster.run(1_500)  # too short for the backup to be declared dead
     assert a.answer is None
     assert not cluster.runs_of(jobs)
     b.stopped = False
@@ -157,10 +157,10 @@ def test_while_the_only_backup_is_stopped_nothing_begins() -> None:
     assert len(cluster.runs_of(jobs)) == 3
 
 
-def test_what_is_not_accepted_in_time_stays_and_runs_later() -> None:
+def test_job_still_runs_after_accept_timeout() -> None:
     cluster = formed("a", "b", limits=Limits(accept_timeout_ms=1_000))
     a, b = cluster.peers.values()
-    b.age_from_ms = cluster.now_ms  # its loop is blocked: lagging, and not dead
+    b.age_from_ms = cluster.now_ms  # block its event loop, so that it is lagging but not dead
     (job,) = a.put("t")
     cluster.run(999)
     assert a.answer is None
@@ -176,7 +176,7 @@ def test_what_is_not_accepted_in_time_stays_and_runs_later() -> None:
     assert a.outcomes([job]) == {"succeeded": 1}
 
 
-def test_of_a_slow_follower_another_member_takes_the_part() -> None:
+def test_slow_backup_is_replaced() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     slow = backup_of(cluster, a)
@@ -189,17 +189,17 @@ def test_of_a_slow_follower_another_member_takes_the_part() -> None:
     assert followers(a) != [slow.name]
     slow.age_from_ms = None
     cluster.run(3_000)
-    assert len(followers(a)) == 1  # there are no more than were asked for
+    assert len(followers(a)) == 1  # the surplus backup was removed
 
 
-def test_one_that_leaves_does_not_take_the_part_of_a_slow_follower() -> None:
+def test_leaving_member_does_not_replace_a_slow_backup() -> None:
     cluster = formed("a", "b", "c", works_ms=20_000)
     a = cluster.peers["a"]
     leaver = backup_of(cluster, a)
     (slow,) = set(cluster.peers.values()) - {a, leaver}
     a.put("t", 12)
     cluster.run(100)
-    leaver.ask(Leave(60_000))  # it stays for as long as its jobs run
+    leaver.ask(Leave(60_000))  # the member stays until its jobs finish
     cluster.until(lambda: followers(a) == [slow.name], 5_000)
     offered = len(cluster.said(Follow))
     slow.age_from_ms = cluster.now_ms
@@ -210,11 +210,11 @@ def test_one_that_leaves_does_not_take_the_part_of_a_slow_follower() -> None:
     assert len(cluster.said(Follow)) == offered
 
 
-def test_while_a_backup_is_killed_no_enqueue_takes_a_second_and_nothing_runs_again() -> None:
+def test_killing_a_backup_causes_no_long_stall_or_rerun() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     victim = backup_of(cluster, a)
-    victim.do(partial(victim.engine.capacity, 0))  # what it ran itself would come again
+    victim.do(partial(victim.engine.capacity, 0))  # jobs that ran on the victim would be repeated
     cluster.run(1_000)
     jobs: list[JobId] = []
     for number in range(60):
@@ -227,7 +227,7 @@ def test_while_a_backup_is_killed_no_enqueue_takes_a_second_and_nothing_runs_aga
     assert not cluster.repeats(jobs)
 
 
-def test_a_recruit_replaces_a_follower_that_has_died() -> None:
+def test_dead_backup_is_replaced() -> None:
     cluster = formed("a", "b", "c", works_ms=2_000)
     a = cluster.peers["a"]
     first = backup_of(cluster, a)
@@ -243,7 +243,7 @@ def test_a_recruit_replaces_a_follower_that_has_died() -> None:
     assert second.outcomes(jobs) == {"succeeded": 40}
 
 
-def test_a_join_moves_no_copy_and_stalls_nothing() -> None:
+def test_new_member_moves_no_replica_and_stalls_no_job() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     before = followers(a)
@@ -256,7 +256,7 @@ def test_a_join_moves_no_copy_and_stalls_nothing() -> None:
     assert followers(a) == before
 
 
-def test_a_node_that_was_alone_gives_copies_of_what_it_has_to_the_first_that_joins() -> None:
+def test_single_node_replicates_to_first_member_that_joins() -> None:
     cluster = Cluster()
     a = cluster.start("a", slots=0)
     a.define(T)
@@ -274,7 +274,7 @@ def test_a_node_that_was_alone_gives_copies_of_what_it_has_to_the_first_that_joi
     assert b.outcomes(jobs) == {"succeeded": 30}
 
 
-def test_without_backups_nobody_waits() -> None:
+def test_zero_backups_accepts_jobs_immediately() -> None:
     cluster = formed("a", "b", "c", limits=Limits(backups=0))
     a = cluster.peers["a"]
     (job,) = a.put("t")
@@ -284,7 +284,7 @@ def test_without_backups_nobody_waits() -> None:
     assert not cluster.said(Entries)
 
 
-def test_a_task_may_ask_for_none_or_for_two() -> None:
+def test_task_can_override_the_number_of_backups() -> None:
     careless, careful = TaskSpec("careless", backups=0), TaskSpec("careful", backups=2)
     cluster = formed("a", "b", "c", "d", specs=(careless, careful))
     a = cluster.peers["a"]
@@ -312,7 +312,7 @@ def test_two_backups_survive_the_death_of_any_two() -> None:
     assert one.outcomes(jobs) == {"succeeded": 100}
 
 
-def test_with_two_backups_accepted_waits_for_both() -> None:
+def test_enqueue_waits_for_both_of_two_backups() -> None:
     cluster = formed("a", "b", "c", limits=Limits(backups=2))
     a, b, _ = cluster.peers.values()
     b.age_from_ms = cluster.now_ms
@@ -325,8 +325,8 @@ def test_with_two_backups_accepted_waits_for_both() -> None:
     assert a.answer == Accepted([job])
 
 
-def test_a_batch_is_there_as_a_whole_or_not_at_all() -> None:
-    """It takes several entries: whoever has only the first one has none of its jobs."""
+def test_batch_is_replicated_atomically() -> None:
+    """A large batch takes several entries. A backup that has only the first one has none of its jobs."""
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     jobs = [cluster.new_id() for _ in range(60)]
@@ -334,7 +334,7 @@ def test_a_batch_is_there_as_a_whole_or_not_at_all() -> None:
     at_ms, frame = next(it for it in b.inbox if any(isinstance(said, Entries) for said in it[1].numbered))
     first = next(said for said in frame.numbered if isinstance(said, Entries))
     assert all(isinstance(entry, Put) and entry.more for entry in first.entries[:1])
-    b.inbox.clear()  # the rest is lost with its home
+    b.inbox.clear()  # the other entries are lost with the primary
     b.inbox.append((at_ms, replace(frame, numbered=[replace(first, entries=first.entries[:1])])))
     cluster.kill("a")
     cluster.run(10_000)
@@ -342,7 +342,7 @@ def test_a_batch_is_there_as_a_whole_or_not_at_all() -> None:
     assert b.engine.shards.jobs_count == 0
 
 
-def test_a_batch_begins_when_all_of_it_has_its_copy() -> None:
+def test_batch_starts_once_it_is_fully_replicated() -> None:
     cluster = formed("a", "b")
     a, _ = cluster.peers.values()
     jobs = [cluster.new_id() for _ in range(300)]
@@ -354,7 +354,7 @@ def test_a_batch_begins_when_all_of_it_has_its_copy() -> None:
     assert not cluster.repeats(jobs)
 
 
-def test_a_large_slice_is_copied_in_pieces() -> None:
+def test_large_shard_is_replicated_in_chunks() -> None:
     cluster = Cluster()
     a = cluster.start("a", slots=0)
     a.define(T)
@@ -367,7 +367,7 @@ def test_a_large_slice_is_copied_in_pieces() -> None:
     assert followers(a) == ["b"]
 
 
-def test_whatever_lacks_copies_for_longer_than_a_restart_takes_is_told_to_people() -> None:
+def test_lasting_under_replication_is_reported() -> None:
     cluster = formed("a", "b", works_ms=None)
     a, b = cluster.peers.values()
     a.put("t", 7)
@@ -386,7 +386,7 @@ def test_whatever_lacks_copies_for_longer_than_a_restart_takes_is_told_to_people
     assert [fact.jobs for fact in a.told(Degraded)] == [7, 0]
 
 
-def test_a_job_that_may_run_at_most_once_begins_when_copies_know_that_it_was_lent() -> None:
+def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     b.do(partial(b.engine.capacity, 0))
@@ -394,13 +394,13 @@ def test_a_job_that_may_run_at_most_once_begins_when_copies_know_that_it_was_len
     (job,) = a.put("once")
     cluster.run(2)
     assert a.answer == Accepted([job])
-    assert not cluster.runs_of([job])  # the receipt for "lent" is on its way
+    assert not cluster.runs_of([job])  # the ack for `Assigned` has not arrived yet
     cluster.run(2)
     assert len(cluster.runs_of([job])) == 1
     assert a.outcomes([job]) == {"succeeded": 1}
 
 
-def test_jobs_in_every_state_survive_their_home() -> None:
+def test_jobs_in_every_state_survive_failover() -> None:
     cluster = formed("a", "b", works_ms=None)
     a, b = cluster.peers.values()
     a.do(partial(a.engine.capacity, 2))
@@ -418,11 +418,11 @@ def test_jobs_in_every_state_survive_their_home() -> None:
     assert JobId(5) in kept["delayed"].keyed
 
 
-# --- room ---------------------------------------------------------------------------------------------------------
+# --- full backups -----------------------------------------------------------------------------------------------------
 
 
-def test_a_backup_that_is_nearly_full_is_replaced_by_one_that_has_room() -> None:
-    cluster = formed("a", "b", "c", "d", works_ms=None, limits=Limits(jobs_max=100))  # a place for each copy
+def test_nearly_full_backup_is_replaced() -> None:
+    cluster = formed("a", "b", "c", "d", works_ms=None, limits=Limits(jobs_max=100))  # enough members for every replica
     a = cluster.peers["a"]
     a.put("t", 10)
     cluster.run(1_000)
@@ -438,14 +438,14 @@ def test_a_backup_that_is_nearly_full_is_replaced_by_one_that_has_room() -> None
     assert not any(isinstance(it, Refused) for it in full.replies.values())
 
 
-def test_where_no_other_has_room_the_home_takes_no_new_jobs_until_there_is_some() -> None:
+def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
     cluster = formed("a", "b", works_ms=None, limits=Limits(jobs_max=100))
     a, b = cluster.peers.values()
     jobs = b.put("t", 60)
     cluster.run(1_000)
     a.put("t", 36)
     cluster.run(1_000)
-    assert isinstance(a.answer, Accepted)  # no limit of its own is reached
+    assert isinstance(a.answer, Accepted)  # the primary itself is below its limits
     a.put("t")
     why = "b keeps the copies, no other member has room for them, and it is more than 95 % full"
     assert a.answer == Refused(Refusal.QUEUE_FULL, f"{why} (max_jobs, max_bytes, or the disk under its journal)")
@@ -457,8 +457,8 @@ def test_where_no_other_has_room_the_home_takes_no_new_jobs_until_there_is_some(
     assert isinstance(a.answer, Accepted)
 
 
-def test_what_is_there_already_is_never_refused_for_want_of_room() -> None:
-    """Copies, retries, rounds and takeovers go beyond all limits."""
+def test_job_limits_never_reject_existing_jobs() -> None:
+    """Replicas, retries, scheduled runs and takeovers may exceed the limits."""
     cluster = formed("a", "b", works_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
     for peer in cluster.peers.values():
         peer.works_ms = None
@@ -479,7 +479,7 @@ def test_what_is_there_already_is_never_refused_for_want_of_room() -> None:
     assert any(it.run.header.task == "tick" for it in cluster.begun)
 
 
-def test_a_full_backup_is_seen_by_its_bytes_too() -> None:
+def test_backup_can_be_full_by_bytes() -> None:
     cluster = formed("a", "b", works_ms=None, limits=Limits(jobs_max_bytes=10_000))
     a, b = cluster.peers.values()
     b.put("t", 6, params=b"x" * 1_000)
@@ -491,7 +491,7 @@ def test_a_full_backup_is_seen_by_its_bytes_too() -> None:
 
 
 @pytest.mark.parametrize("kind", ["delayed", "own"])
-def test_a_new_member_gets_the_copy_of_a_long_queue_in_pieces_while_jobs_come_and_go(kind: str) -> None:
+def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     cluster = formed("a", works_ms=20, limits=Limits(at_once_count=5, piece_bytes=100))
     a = cluster.peers["a"]
     delay_ms = 15_000 if kind == "delayed" else 0
@@ -503,7 +503,7 @@ def test_a_new_member_gets_the_copy_of_a_long_queue_in_pieces_while_jobs_come_an
     new: list[JobId] = []
     followers_of = [log.followers for log in a.engine.shards]
     while any(b.life not in it or it[b.life].receipt < 0 for it in followers_of):
-        new += a.put("t", 2, delay_ms=delay_ms)  # accepted when the copy is whole
+        new += a.put("t", 2, delay_ms=delay_ms)  # accepted once the replica is in sync
         a.ask(Cancel(jobs.pop()))
         cluster.run(2)
     assert len(cluster.said(Copied)) > 30
@@ -513,5 +513,5 @@ def test_a_new_member_gets_the_copy_of_a_long_queue_in_pieces_while_jobs_come_an
     cluster.kill("a")
     cluster.run(40_000)
     assert {it.run.job for it in cluster.runs_of(jobs + new)} == {*jobs, *new}
-    assert len(cluster.repeats(jobs + new)) <= 4  # what a was running
+    assert len(cluster.repeats(jobs + new)) <= 4  # only the jobs that were running on "a"
     assert not b.engine.shards.jobs_count

@@ -1,4 +1,4 @@
-"""Rounds of periodic tasks in a cluster: one schedule, whoever begins, owns it, can run them, or dies meanwhile."""
+"""Tests of periodic tasks in a cluster: there is one schedule, whichever nodes start, own it or die."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def owner(cluster: Cluster) -> Peer:
     return found
 
 
-def test_twenty_that_start_at_once_have_one_schedule() -> None:
+def test_twenty_nodes_starting_together_share_one_schedule() -> None:
     cluster = Cluster()
     names = [f"n{number}" for number in range(20)]
     for name in names:
@@ -41,11 +41,11 @@ def test_twenty_that_start_at_once_have_one_schedule() -> None:
 
 
 @pytest.mark.parametrize("knows", [False, True])
-def test_an_owner_that_can_not_run_a_task_has_its_rounds_run_by_others(knows: bool) -> None:
+def test_other_workers_run_a_periodic_task_that_the_owner_cannot(knows: bool) -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     first = owner(cluster)
     if knows:
-        first.do(partial(first.engine.capacity, 0))  # it has no workers
+        first.do(partial(first.engine.capacity, 0))  # the owner has the task but no slots
     else:
         first.define(T)
     cluster.run(2_000)
@@ -57,7 +57,7 @@ def test_an_owner_that_can_not_run_a_task_has_its_rounds_run_by_others(knows: bo
     assert {it.peer for it in rounds(cluster)} == set("abc") - {first.name}
 
 
-def test_a_periodic_all_goes_on_when_its_owner_dies_in_the_middle_of_a_round() -> None:
+def test_periodic_broadcast_continues_when_owner_dies_mid_run() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=300, specs=(TICK_ALL,))
     for _ in range(2):
         before = len(rounds(cluster))
@@ -71,7 +71,7 @@ def test_a_periodic_all_goes_on_when_its_owner_dies_in_the_middle_of_a_round() -
     assert numbers == list(range(numbers[0], numbers[-1] + 1)) == sorted(n for peer, n in runs if peer == other)
 
 
-def test_a_long_run_is_left_alone_by_those_that_start_in_the_middle_of_it() -> None:
+def test_joining_members_do_not_repeat_a_long_run() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     a.works_ms = 30_000

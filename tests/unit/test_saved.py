@@ -1,4 +1,4 @@
-"""What runs save, as homes keep it: there is as much of it as of the job."""
+"""Tests of checkpoints: they are replicated and journaled in the same way as their job."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGE = b"\x28"
 
 
 def lent_elsewhere(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
-    """Returns: home, executor and another, and a job."""
+    """Start a job on a remote worker, and return its primary, that worker, a third node and the job."""
     home, *others = cluster.peers.values()
     home.do(lambda now_ms: home.engine.capacity(0, now_ms))
     (job,) = home.put("t")
@@ -27,7 +27,7 @@ def lent_elsewhere(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
     return home, others[0], others[1], job
 
 
-def test_the_next_run_has_it_whoever_dies() -> None:
+def test_checkpoint_survives_death_of_primary_and_worker() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     home, executor, other, job = lent_elsewhere(cluster)
     assert executor.hear(Save(job, PAGE)) == Did(True)
@@ -38,7 +38,7 @@ def test_the_next_run_has_it_whoever_dies() -> None:
     assert other.executing[job].saved == PAGE
 
 
-def test_only_whoever_runs_the_job_can_save() -> None:
+def test_only_the_assigned_worker_can_save_a_checkpoint() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     home, executor, other, job = lent_elsewhere(cluster)
     assert [peer.hear(Save(job, PAGE)) for peer in (home, other)] == [Did(False)] * 2
@@ -47,7 +47,7 @@ def test_only_whoever_runs_the_job_can_save() -> None:
     assert isinstance(executor.hear(Save(JobId(5), PAGE)), Refused)
 
 
-def test_a_save_waits_for_a_home_that_dies() -> None:
+def test_saving_a_checkpoint_waits_for_failover() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     home, executor, _, job = lent_elsewhere(cluster)
     cluster.run(100)
@@ -55,7 +55,7 @@ def test_a_save_waits_for_a_home_that_dies() -> None:
     assert executor.hear(Save(job, PAGE), 20_000) == Did(True)
 
 
-def test_a_journal_keeps_it() -> None:
+def test_checkpoint_survives_restart_from_journal() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.works_ms = 60_000
@@ -72,7 +72,7 @@ def test_a_journal_keeps_it() -> None:
     assert cluster.runs_of([job])[-1].run.saved == PAGE
 
 
-def test_a_run_that_saves_resets_nothing() -> None:
+def test_saving_a_checkpoint_does_not_reset_tries() -> None:
     node = Node(T, capacity=1)
     (job,) = node.enqueue("t")
     node.started(job)
@@ -84,10 +84,8 @@ def test_a_run_that_saves_resets_nothing() -> None:
 
 
 @pytest.mark.parametrize("protocol", [0, 1])
-def test_a_copy_of_the_first_release_gets_no_entry_that_it_does_not_know(
-    monkeypatch: pytest.MonkeyPatch, protocol: int
-) -> None:
-    monkeypatch.setattr(membership, "PROTOCOL", protocol)  # as their beats say
+def test_checkpoint_entry_is_not_sent_to_0_1_0_backup(monkeypatch: pytest.MonkeyPatch, protocol: int) -> None:
+    monkeypatch.setattr(membership, "PROTOCOL", protocol)  # the version that heartbeats announce
     cluster = formed("a", "b", works_ms=60_000)
     a = cluster.peers["a"]
     (job,) = a.put("t")

@@ -1,4 +1,4 @@
-"""When: delayed jobs and the rounds of periodic tasks, at one node. Whole courses are in `conversations/`."""
+"""Tests of delayed jobs and periodic tasks on one node. `conversations/` has complete scenarios."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CRASHED = Outcome(Status.CRASHED)
 
 
 def spans_between_starts(node: Node, rounds: int, run_ms: int) -> list[int]:
-    """Let rounds come and go; ms from the end of each to the start of the next, the first from now."""
+    """Run several occurrences, and return the milliseconds from the end of each (or from now) to the next start."""
     spans: list[int] = []
     since_ms = node.now_ms
     for _ in range(rounds):
@@ -52,7 +52,7 @@ def spans_between_starts(node: Node, rounds: int, run_ms: int) -> list[int]:
 # --- delayed jobs -----------------------------------------------------------------------------------------------------
 
 
-def test_of_many_jobs_that_are_due_at_one_instant_a_turn_takes_some_and_the_next_follows_at_once() -> None:
+def test_many_due_jobs_are_promoted_over_consecutive_loop_iterations() -> None:
     node = Node(MAIL)
     count = 4 * DUE_MAX_COUNT + 1
     node.enqueue("mail", count, delay_ms=100)
@@ -70,7 +70,7 @@ def test_of_many_jobs_that_are_due_at_one_instant_a_turn_takes_some_and_the_next
 
 
 @pytest.mark.parametrize("delay_ms", [1, 2, 10, 999, 86_400_000])
-def test_a_delayed_job_starts_as_soon_as_it_surely_is_not_early(delay_ms: int) -> None:
+def test_delayed_job_starts_promptly_and_never_early(delay_ms: int) -> None:
     node = Node(MAIL, capacity=1)
     node.enqueue("mail", delay_ms=delay_ms)
     assert node.engine.deadline_ms() == START_MS + delay_ms + 1
@@ -80,7 +80,7 @@ def test_a_delayed_job_starts_as_soon_as_it_surely_is_not_early(delay_ms: int) -
     assert len(node.starts) == 1
 
 
-def test_overdue_jobs_all_run_the_one_due_first_first() -> None:
+def test_overdue_jobs_run_in_due_order() -> None:
     node = Node(MAIL, capacity=10)
     delays_ms = [500, 100, 300, 200, 400]
     jobs = {delay_ms: node.enqueue("mail", delay_ms=delay_ms)[0] for delay_ms in delays_ms}
@@ -89,7 +89,7 @@ def test_overdue_jobs_all_run_the_one_due_first_first() -> None:
 
 
 @pytest.mark.parametrize("verdict", [Verdict.RETRY, Verdict.SNOOZE])
-def test_a_wait_between_runs_is_at_least_as_long_as_asked_for(verdict: Verdict) -> None:
+def test_retry_and_snooze_wait_at_least_the_requested_delay(verdict: Verdict) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, verdict, delay_ms=300)
@@ -99,26 +99,26 @@ def test_a_wait_between_runs_is_at_least_as_long_as_asked_for(verdict: Verdict) 
     assert node.started_jobs == [job]
 
 
-# --- rounds -----------------------------------------------------------------------------------------------------------
+# --- periodic tasks ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("run_ms", [0, 1, 700, 5000])
-def test_rounds_keep_their_distance_from_end_to_start(run_ms: int) -> None:
+def test_fixed_delay_counts_from_end_to_next_start(run_ms: int) -> None:
     node = Node(TICK, capacity=1)
-    assert spans_between_starts(node, 4, run_ms) == [1001] * 4  # 1000 by a clock that is rounded down
+    assert spans_between_starts(node, 4, run_ms) == [1001] * 4  # one extra ms, because the clock is rounded down
 
 
 @pytest.mark.parametrize(
     ("run_ms", "spans"), [(0, [1001, 1000, 1000]), (700, [1001, 300, 300]), (1200, [1001, 800, 800])]
 )
-def test_a_fixed_rate_counts_from_due_to_due(run_ms: int, spans: list[int]) -> None:
+def test_fixed_rate_counts_between_due_times(run_ms: int, spans: list[int]) -> None:
     node = Node(replace(TICK, fixed_rate=True), capacity=1)
     assert spans_between_starts(node, 3, run_ms) == spans
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
 @pytest.mark.parametrize("scope", ["any", "all"])
-def test_an_overdue_round_runs_once(fixed_rate: bool, scope: str) -> None:
+def test_overdue_schedule_runs_once(fixed_rate: bool, scope: str) -> None:
     spec = TaskSpec("tick", "all" if scope == "all" else "any", 1000, fixed_rate)
     node = Node(spec, capacity=1)
     node.tick(3_600_300)
@@ -128,7 +128,7 @@ def test_an_overdue_round_runs_once(fixed_rate: bool, scope: str) -> None:
     assert node.starts == []
 
 
-def test_a_round_has_the_id_of_its_number_and_the_number_only_grows() -> None:
+def test_occurrence_numbers_only_grow_and_determine_job_ids() -> None:
     node = Node(TICK, capacity=1)
     base = START_MS // 1000
     for number in (1, 2, 3):
@@ -143,14 +143,14 @@ def test_a_round_has_the_id_of_its_number_and_the_number_only_grows() -> None:
     assert node.starts[0].number == (START_MS + 3 * 1001 + 60_000) // 1000 + 1
 
 
-def test_an_all_task_with_a_fixed_rate_stays_on_its_grid() -> None:
+def test_fixed_rate_broadcast_stays_on_period_boundaries() -> None:
     node = Node(TaskSpec("sweep", "all", 1000, fixed_rate=True), capacity=1)
     node.tick(3500)
     node.finished(node.starts[0].job)
     assert node.engine.deadline_ms() == START_MS + 4001
 
 
-def test_many_periodic_tasks_share_one_slot_and_all_go_on() -> None:
+def test_periodic_tasks_sharing_one_slot_all_keep_running() -> None:
     specs = [TaskSpec(f"t{number}", frequency_ms=10 + number) for number in range(5)]
     node = Node(*specs, capacity=1)
     rounds = dict.fromkeys((spec.name for spec in specs), 0)
@@ -164,7 +164,7 @@ def test_many_periodic_tasks_share_one_slot_and_all_go_on() -> None:
     assert all(count >= 20 for count in rounds.values()), rounds
 
 
-def test_run_on_start_is_only_for_the_first_start_of_a_schedule() -> None:
+def test_run_on_start_applies_only_when_schedule_is_created() -> None:
     warm = TaskSpec("warm", frequency_ms=5000, run_on_start=True)
     node = Node(warm, capacity=1)
     node.tick()
@@ -178,7 +178,7 @@ def test_run_on_start_is_only_for_the_first_start_of_a_schedule() -> None:
 # --- stop, start, skip ------------------------------------------------------------------------------------------------
 
 
-def test_a_second_schedule_is_refused_in_every_state_of_the_first() -> None:
+def test_enqueueing_a_scheduled_periodic_task_is_refused() -> None:
     node = Node(TICK, capacity=1)
     call = Enqueue("tick", [(node.new_id(), NO_PARAMS)])
     assert node.ask(call) == Refused(Refusal.ALREADY_QUEUED, "tick")
@@ -189,7 +189,7 @@ def test_a_second_schedule_is_refused_in_every_state_of_the_first() -> None:
     assert node.ask(call) == Refused(Refusal.ALREADY_QUEUED, "tick")
 
 
-def test_a_stopped_task_takes_the_definition_of_when_it_is_started_again() -> None:
+def test_restarted_schedule_uses_the_current_definition() -> None:
     node = Node(TICK, capacity=1)
     node.ask(StopTask("tick"))
     node.define(replace(TICK, frequency_ms=200))
@@ -201,7 +201,7 @@ def test_a_stopped_task_takes_the_definition_of_when_it_is_started_again() -> No
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
-def test_a_delay_asked_for_while_the_last_round_runs_holds(fixed_rate: bool) -> None:
+def test_restart_delay_requested_during_a_run_is_respected(fixed_rate: bool) -> None:
     node = Node(replace(TICK, fixed_rate=fixed_rate), capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -214,7 +214,7 @@ def test_a_delay_asked_for_while_the_last_round_runs_holds(fixed_rate: bool) -> 
     assert node.started_jobs == [planned]
 
 
-def test_stopping_says_so_once() -> None:
+def test_stopping_a_task_twice_emits_one_event() -> None:
     node = Node(TICK, capacity=1)
     assert node.ask(StopTask("tick")) == Did(True)
     assert node.facts == [TaskUnscheduled("tick", "somebody stopped it")]
@@ -222,7 +222,7 @@ def test_stopping_says_so_once() -> None:
     assert node.facts == []
 
 
-def test_the_round_to_come_can_be_awaited_and_its_cancel_is_told() -> None:
+def test_next_occurrence_can_be_awaited_and_cancelled() -> None:
     node = Node(TICK, capacity=1)
     (info,) = node.jobs()
     assert node.ask(AwaitResult(info.job)) is None
@@ -234,7 +234,7 @@ def test_the_round_to_come_can_be_awaited_and_its_cancel_is_told() -> None:
     assert following.run_at_ms == info.run_at_ms + 1000
 
 
-def test_whoever_waits_for_a_round_that_was_skipped_by_a_stop_is_told() -> None:
+def test_stopping_a_task_notifies_callers_awaiting_next_occurrence() -> None:
     node = Node(TICK, capacity=1)
     (info,) = node.jobs()
     node.ask(AwaitResult(info.job))
@@ -243,15 +243,15 @@ def test_whoever_waits_for_a_round_that_was_skipped_by_a_stop_is_told() -> None:
     assert node.answers[waiting] == Ended(info.job, Outcome(Status.CANCELLED))
 
 
-# --- bad ends ---------------------------------------------------------------------------------------------------------
+# --- failed runs ------------------------------------------------------------------------------------------------------
 
 ONCE = replace(TICK, reenqueue_on_error=False)
 BAD = [Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED]
 
 
 @pytest.mark.parametrize("status", BAD)
-@pytest.mark.parametrize("spec", [TICK, ONCE], ids=["goes on", "stops"])
-def test_a_bad_end_stops_only_what_does_not_go_on(spec: TaskSpec, status: Status) -> None:
+@pytest.mark.parametrize("spec", [TICK, ONCE], ids=["continues", "stops"])
+def test_failure_stops_schedule_only_without_reenqueue_on_error(spec: TaskSpec, status: Status) -> None:
     node = Node(spec, capacity=1)
     node.tick(1001)
     node.finished(node.starts[0].job, Verdict.DEAD, Outcome(status))
@@ -259,7 +259,7 @@ def test_a_bad_end_stops_only_what_does_not_go_on(spec: TaskSpec, status: Status
     assert plan.stopped is (spec is ONCE)
 
 
-def test_whoever_waits_for_the_next_round_is_told_when_a_bad_end_stops_the_task() -> None:
+def test_schedule_stopped_by_failure_notifies_waiting_callers() -> None:
     node = Node(replace(ONCE, scope="all"), capacity=1)
     node.tick(1001)
     (run,) = node.starts
@@ -270,7 +270,7 @@ def test_whoever_waits_for_the_next_round_is_told_when_a_bad_end_stops_the_task(
     assert Reply(node.last_ref, Ended(following, Outcome(Status.CANCELLED))) in node.engine.settle(node.now_ms)
 
 
-def test_neither_a_cancel_nor_a_retry_stops_it() -> None:
+def test_cancel_and_retry_do_not_stop_the_schedule() -> None:
     node = Node(ONCE, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -281,16 +281,16 @@ def test_neither_a_cancel_nor_a_retry_stops_it() -> None:
     assert not node.status().plans[0].stopped
 
 
-def test_a_part_of_an_older_round_stops_an_all_task_too() -> None:
+def test_failed_child_of_older_occurrence_stops_periodic_broadcast() -> None:
     node = Node(replace(ONCE, scope="all"), capacity=1)
     node.tick(1001)
     (part,) = node.started_jobs
-    node.tick(1001)  # the next round has been dispatched meanwhile
+    node.tick(1001)  # the next occurrence is dispatched in the meantime
     node.finished(part, Verdict.DEAD, CRASHED)
     assert node.status().plans[0].stopped
 
 
-def test_a_dead_letter_that_is_tried_again_leaves_the_schedule_alone() -> None:
+def test_retrying_a_dead_letter_does_not_affect_the_schedule() -> None:
     node = Node(ONCE, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -310,7 +310,7 @@ def test_a_dead_letter_that_is_tried_again_leaves_the_schedule_alone() -> None:
 @pytest.mark.parametrize(
     "gone", [(MAIL,), (replace(TICK, frequency_ms=0), MAIL)], ids=["no definition", "not periodic"]
 )
-def test_a_schedule_sleeps_without_its_definition_and_wakes_with_it(gone: tuple[TaskSpec, ...]) -> None:
+def test_schedule_is_inactive_while_its_definition_is_missing(gone: tuple[TaskSpec, ...]) -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.define(*gone)
     assert [fact.task for fact in node.facts if isinstance(fact, TaskUnscheduled)] == ["tick"]
@@ -323,7 +323,7 @@ def test_a_schedule_sleeps_without_its_definition_and_wakes_with_it(gone: tuple[
     assert len(node.starts) == 1
 
 
-def test_a_definition_that_vanishes_while_a_round_runs_leaves_the_round_alone() -> None:
+def test_removing_a_definition_does_not_affect_running_occurrence() -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -334,7 +334,7 @@ def test_a_definition_that_vanishes_while_a_round_runs_leaves_the_round_alone() 
     assert [info.state for info in node.jobs()] == [State.DELAYED]
 
 
-def test_what_somebody_stopped_does_not_come_back_with_its_definition() -> None:
+def test_stopped_schedule_stays_stopped_when_definition_returns() -> None:
     node = Node(TICK, MAIL, capacity=1)
     node.ask(StopTask("tick"))
     node.define(MAIL)
@@ -343,7 +343,7 @@ def test_what_somebody_stopped_does_not_come_back_with_its_definition() -> None:
     assert node.engine.deadline_ms() is None
 
 
-def test_a_leaving_node_begins_no_round_but_promotes_delayed_jobs_as_long_as_it_is_there() -> None:
+def test_leaving_node_runs_delayed_jobs_but_no_new_occurrences() -> None:
     node = Node(TICK, MAIL, capacity=2)
     (running,) = node.enqueue("mail")
     (job,) = node.enqueue("mail", delay_ms=1500)
@@ -355,7 +355,7 @@ def test_a_leaving_node_begins_no_round_but_promotes_delayed_jobs_as_long_as_it_
     assert list(node.answers.values()) == [Left(0)]
 
 
-def test_the_round_to_come_shows_as_a_delayed_job() -> None:
+def test_next_occurrence_is_listed_as_a_delayed_job() -> None:
     node = Node(TaskSpec("sweep", "all", 1000, priority=3), capacity=1)
     (info,) = node.jobs()
     assert (info.state, info.task, info.scope, info.priority) == (State.DELAYED, "sweep", "all", 3)
@@ -365,7 +365,7 @@ def test_the_round_to_come_shows_as_a_delayed_job() -> None:
     assert node.started_jobs == [part_id(info.job, ME.life.node)]
 
 
-def test_an_enqueue_after_a_stop_is_the_round_to_come() -> None:
+def test_enqueue_restarts_a_stopped_schedule() -> None:
     node = Node(TICK, capacity=1)
     node.ask(StopTask("tick"))
     answer = node.ask(Enqueue("tick", [(node.new_id(), NO_PARAMS)], delay_ms=50))

@@ -1,4 +1,4 @@
-"""With journals a job goes to its only backup together with its copy, and begins when the journal there has it."""
+"""Tests of the start gate: a job sent to its only backup starts once that backup's journal has it."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ SLOW_MS = 300
 
 
 def held(peer: Peer) -> list[JobId]:
-    """What it has given to its executor."""
+    """Return the jobs that `peer` has passed to its executor."""
     return [run.job for run in peer.runs]
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_it_begins_after_one_frame_and_one_write(count: int) -> None:
+def test_job_starts_after_one_frame_and_one_journal_write(count: int) -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     jobs = a.put("t", count)
     cluster.run(WRITES_MS)
@@ -37,8 +37,8 @@ def test_it_begins_after_one_frame_and_one_write(count: int) -> None:
     assert a.answer == Accepted(jobs)
 
 
-def test_the_receipt_leaves_before_the_job_begins() -> None:
-    """Else a job that blocks its loop would hold up its own enqueue."""
+def test_ack_is_sent_before_the_job_starts() -> None:
+    """Otherwise a job that blocks the event loop would delay its own enqueue call."""
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes = False
     a.put("t")
@@ -50,7 +50,7 @@ def test_the_receipt_leaves_before_the_job_begins() -> None:
 
 
 @pytest.mark.parametrize("slow", ["a", "b"])
-def test_accepted_and_the_result_wait_for_both_journals(slow: str) -> None:
+def test_enqueue_and_result_wait_for_both_journals(slow: str) -> None:
     cluster, a, _ = lends_all("a", "b", disks=True)
     cluster.peers[slow].writes_ms = SLOW_MS
     (job,) = a.put("t")
@@ -63,7 +63,7 @@ def test_accepted_and_the_result_wait_for_both_journals(slow: str) -> None:
     assert a.replies[ref - 1] == Accepted([job])
 
 
-def test_what_has_begun_comes_back_from_the_journal_of_its_executor() -> None:
+def test_started_job_is_recovered_from_the_workers_journal() -> None:
     cluster, a, _ = lends_all("a", "b", disks=True, works_ms=60_000)
     a.writes = False
     jobs = a.put("t")
@@ -75,7 +75,7 @@ def test_what_has_begun_comes_back_from_the_journal_of_its_executor() -> None:
     assert [it.run.attempt for it in cluster.runs_of(jobs)] == [1, 2]
 
 
-def test_a_later_grant_passes_none_that_waits() -> None:
+def test_later_assignment_does_not_overtake_a_waiting_run() -> None:
     cluster, a, b = lends_all("a", "b", disks=True, slots=2, works_ms=50)
     jobs = a.put("t", 3)
     cluster.until(lambda: len(held(b)) == 2)
@@ -85,20 +85,20 @@ def test_a_later_grant_passes_none_that_waits() -> None:
     assert held(b) == jobs
 
 
-def test_one_that_waits_can_be_cancelled_and_the_others_wait_on() -> None:
+def test_cancelling_one_waiting_run_leaves_the_others_waiting() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes_ms = SLOW_MS
     jobs = a.put("t", 3)
     ref = a.ask(Cancel(jobs[1]))
     cluster.run(10)
-    assert held(b) == [jobs[1]]  # with a `Stop`
+    assert held(b) == [jobs[1]]  # passed to the executor together with a `Stop`
     cluster.until(lambda: ref in a.replies)
     assert a.replies[ref] == Did(True)
     assert a.outcomes(jobs) == {"succeeded": 2, "cancelled": 1}
     assert not cluster.repeats(jobs)
 
 
-def test_it_begins_where_the_disk_turns_out_to_be_full() -> None:
+def test_waiting_run_starts_when_the_disk_is_full() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes = False
     jobs = a.put("t")
@@ -107,7 +107,7 @@ def test_it_begins_where_the_disk_turns_out_to_be_full() -> None:
     assert held(b) == jobs
 
 
-def test_it_begins_when_another_keeps_the_copy_in_place_of_a_stuck_disk() -> None:
+def test_waiting_run_starts_when_a_stuck_backup_is_replaced() -> None:
     cluster, a, _ = lends_all("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
     stuck.writes = False
@@ -118,7 +118,7 @@ def test_it_begins_when_another_keeps_the_copy_in_place_of_a_stuck_disk() -> Non
     assert not cluster.repeats(jobs)
 
 
-def test_it_begins_once_where_its_home_dies_meanwhile() -> None:
+def test_waiting_run_starts_once_if_the_primary_dies() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes_ms = SLOW_MS
     jobs = a.put("t", 2)
@@ -128,7 +128,7 @@ def test_it_begins_once_where_its_home_dies_meanwhile() -> None:
     assert not cluster.repeats(jobs)
 
 
-def test_it_does_not_begin_where_its_executor_was_given_up_while_it_stood_still() -> None:
+def test_waiting_run_does_not_start_after_worker_is_declared_dead() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     jobs = a.put("t")
     cluster.run(1)
@@ -143,7 +143,7 @@ def test_it_does_not_begin_where_its_executor_was_given_up_while_it_stood_still(
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 1}
 
 
-def test_it_does_not_begin_at_a_node_that_has_left() -> None:
+def test_waiting_run_does_not_start_after_worker_has_left() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes_ms = SLOW_MS
     jobs = a.put("t")
@@ -154,9 +154,9 @@ def test_it_does_not_begin_at_a_node_that_has_left() -> None:
     assert cluster.shares(jobs) == {"a": 1}
 
 
-def test_an_earlier_version_is_lent_nothing_before_its_receipt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would begin at once."""
-    monkeypatch.setattr(membership, "PROTOCOL", 1)  # as their beats say
+def test_older_backup_gets_no_assignment_before_its_ack(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An older version has no start gate, and would start the job immediately."""
+    monkeypatch.setattr(membership, "PROTOCOL", 1)  # the version that heartbeats announce
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes_ms = SLOW_MS
     jobs = a.put("t")

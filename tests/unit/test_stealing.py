@@ -1,4 +1,4 @@
-"""Who runs what: as many as there is room for, only what can be run, and the shards in turn."""
+"""Tests of the dispatcher on a single node: capacity, and fairness between its two shards."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ MAIL, SMS = TaskSpec("mail"), TaskSpec("sms")
 
 
 @pytest.mark.parametrize("capacity", [0, 1, 3, 10])
-def test_as_many_are_lent_as_the_executor_wants_to_hold(capacity: int) -> None:
+def test_jobs_are_assigned_up_to_executor_capacity(capacity: int) -> None:
     node = Node(MAIL, capacity=capacity)
     jobs = node.enqueue("mail", 5)
     assert node.started_jobs == jobs[:capacity]
     assert node.status().members[0].busy == min(capacity, 5)
 
 
-def test_each_end_makes_room_for_one_more() -> None:
+def test_each_finished_run_frees_one_slot() -> None:
     node = Node(MAIL, capacity=2)
     first, second, third, fourth, _ = node.enqueue("mail", 5)
     node.finished(first)
@@ -28,7 +28,7 @@ def test_each_end_makes_room_for_one_more() -> None:
     assert node.started_jobs == [fourth]
 
 
-def test_a_report_that_is_ignored_makes_no_room() -> None:
+def test_ignored_report_frees_no_slot() -> None:
     node = Node(MAIL, capacity=1)
     first, second, _ = node.enqueue("mail", 3)
     stale = node.verdict(first)
@@ -40,7 +40,7 @@ def test_a_report_that_is_ignored_makes_no_room() -> None:
     assert len(node.starts) == 1
 
 
-def test_more_room_is_filled_and_less_takes_nothing_back() -> None:
+def test_more_capacity_starts_jobs_and_less_stops_none() -> None:
     node = Node(MAIL, capacity=1)
     jobs = node.enqueue("mail", 5)
     node.capacity(3)
@@ -53,7 +53,7 @@ def test_more_room_is_filled_and_less_takes_nothing_back() -> None:
     assert node.started_jobs == [jobs[3]]
 
 
-def test_a_node_without_workers_is_a_home_that_lends_itself_nothing() -> None:
+def test_node_without_slots_runs_no_jobs() -> None:
     node = Node(MAIL)
     node.enqueue("mail", 2)
     assert node.starts == []
@@ -61,7 +61,7 @@ def test_a_node_without_workers_is_a_home_that_lends_itself_nothing() -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 2, 3, 8])
-def test_jobs_that_were_delayed_and_jobs_that_were_not_take_turns(at_once: int) -> None:
+def test_delayed_and_immediate_jobs_take_turns(at_once: int) -> None:
     node = Node(MAIL, SMS)
     node.enqueue("mail", 24)
     node.enqueue("sms", 24, delay_ms=10)
@@ -75,7 +75,7 @@ def test_jobs_that_were_delayed_and_jobs_that_were_not_take_turns(at_once: int) 
     assert 10 <= shares <= 14
 
 
-def test_a_flood_holds_up_no_job_that_becomes_due() -> None:
+def test_flood_does_not_delay_a_job_that_becomes_due() -> None:
     node = Node(MAIL, SMS, capacity=1)
     node.enqueue("mail", 500)
     (due,) = node.enqueue("sms", delay_ms=10)
@@ -88,7 +88,7 @@ def test_a_flood_holds_up_no_job_that_becomes_due() -> None:
     assert claims <= 3
 
 
-def test_a_run_says_which_it_is() -> None:
+def test_run_carries_arguments_attempt_and_tries() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail", params=b"\x81\xa1n\x07")
     node.finished(job, Verdict.SNOOZE, delay_ms=1)

@@ -1,4 +1,4 @@
-"""The table of steps: each row does what it says, each race is ignored, and every other step is refused."""
+"""Tests of the job transition table: listed transitions work, races are ignored, and all others are rejected."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ ENTRIES: dict[type[Entry], Entry] = {
     Replaced: Replaced(JOB, b"new", 20),
     Saved: Saved(JOB, b"state"),
 }
-"""One of each that is about a job."""
+"""One example of each entry type that affects a job."""
 
 TAKEN = Record(JOB, replace(HEADER, once=True), NO_PARAMS, 1, State.DOUBTFUL, target=OTHER)
 WAY: dict[State, list[Entry]] = {
@@ -76,12 +76,12 @@ WAY: dict[State, list[Entry]] = {
     State.DEAD: [ENTRIES[Put], ENTRIES[Lent], ENTRIES[DeadLettered]],
     State.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[TAKEN]))],
 }
-"""State -> the entries that lead there."""
+"""For each state, the entries that bring a job into it."""
 
 
 def slice_with_job_in(state: State) -> Shard:
     shard = Shard("own", ME, 1, Limits())
-    shard.apply(Planned("mail", 1000, False, 4, 10))  # so that a round may begin
+    shard.apply(Planned("mail", 1000, False, 4, 10))  # so that `ScheduleAdvanced` is valid
     for entry in WAY[state]:
         shard.apply(entry)
     if state is State.RUNNING:
@@ -92,7 +92,7 @@ def slice_with_job_in(state: State) -> Shard:
 
 
 def refuse(shard: Shard, entry: Entry) -> None:
-    """The entry is refused, and nothing has changed."""
+    """Assert that applying `entry` raises `Bug` and leaves the job unchanged."""
     state, info = shard.state(JOB), shard.info(JOB)
     with pytest.raises(Bug, match=f"{JOB:032x}"):
         shard.apply(entry)
@@ -100,12 +100,12 @@ def refuse(shard: Shard, entry: Entry) -> None:
     shard.check()
 
 
-def test_the_table_speaks_of_every_entry_that_is_about_a_job() -> None:
+def test_table_covers_every_entry_type_that_affects_a_job() -> None:
     assert {entry for _, entry in STEPS} == ENTRIES.keys()
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in STEPS.items() if to is not None])
-def test_a_step_leads_where_the_table_says(state: State, kind: type[Entry]) -> None:
+def test_each_transition_reaches_the_listed_state(state: State, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
@@ -113,11 +113,11 @@ def test_a_step_leads_where_the_table_says(state: State, kind: type[Entry]) -> N
     assert shard.state(JOB) is STEPS[state, kind]
 
 
-def test_a_put_with_a_due_time_leads_to_delayed() -> None:
+def test_put_with_due_time_makes_job_delayed() -> None:
     assert slice_with_job_in(State.DELAYED).state(JOB) is State.DELAYED
 
 
-def test_what_is_cleared_before_its_time_leads_to_delayed() -> None:
+def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(TAKEN, due_at_ms=50)])))
     shard.apply(Cleared([JOB]))
@@ -127,7 +127,7 @@ def test_what_is_cleared_before_its_time_leads_to_delayed() -> None:
     assert shard.due(50) == [JOB]
 
 
-def test_what_was_lent_by_a_home_that_fell_silent_and_comes_back_unbegun_is_doubtful() -> None:
+def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
     shard = Shard("own", ME, 1, Limits())
     lent = replace(TAKEN, state=State.LENT, executor=ME, attempt=1)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[lent])))
@@ -137,21 +137,21 @@ def test_what_was_lent_by_a_home_that_fell_silent_and_comes_back_unbegun_is_doub
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in STEPS.items() if to is None])
-def test_what_a_race_has_overtaken_is_to_be_ignored_and_no_entry(state: State, kind: type[Entry]) -> None:
+def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: State, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     assert not shard.allows(JOB, kind)
     refuse(shard, ENTRIES[kind])
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row in product(State, ENTRIES) if row not in STEPS])
-def test_a_step_without_a_row_is_a_bug(state: State, kind: type[Entry]) -> None:
+def test_unlisted_transition_is_a_bug(state: State, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     with pytest.raises(Bug, match=f"{kind.__name__}.*{state.value}"):
         shard.allows(JOB, kind)
     refuse(shard, ENTRIES[kind])
 
 
-def test_only_what_is_lent_can_start_and_only_once() -> None:
+def test_only_an_assigned_job_can_start() -> None:
     for state in State:
         shard = slice_with_job_in(state)
         assert (shard.note_started(JOB, 8) is not None) is (state is State.LENT)

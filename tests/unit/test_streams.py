@@ -1,4 +1,4 @@
-"""Shards: what is appended in one turn, and when several puts become one entry."""
+"""Tests of `ShardLog`: when several `Put` entries of one loop iteration are merged into one."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def put(log: ShardLog, size: int = 1, *, count: int = 1, header: Header = HEADER
 
 
 def sizes(entries: list[Entry]) -> list[int]:
-    """Jobs in each entry."""
+    """Return the number of jobs in each entry."""
     return [len(entry.jobs) for entry in entries if isinstance(entry, Put | Lent)]
 
 
-def test_puts_of_one_turn_are_one_entry() -> None:
+def test_puts_in_one_loop_iteration_are_merged() -> None:
     log = stream_of()
     jobs = [job for _ in range(3) for job in put(log)]
     assert sizes(log.pending) == [3]
@@ -47,7 +47,7 @@ def test_puts_of_one_turn_are_one_entry() -> None:
     assert (copy.ready, copy.bytes, copy.last) == (log.shard.ready, log.shard.bytes, log.last)
 
 
-def test_what_has_left_does_not_grow() -> None:
+def test_sealed_entry_is_not_extended() -> None:
     for journaled in (False, True):
         log = stream_of(journaled=journaled)
         put(log)
@@ -57,7 +57,7 @@ def test_what_has_left_does_not_grow() -> None:
         assert log.last == 2
 
 
-def test_puts_that_are_not_alike_are_entries_of_their_own() -> None:
+def test_puts_with_different_metadata_are_not_merged() -> None:
     log = stream_of()
     put(log)
     put(log, header=Header("other"))
@@ -72,7 +72,7 @@ def test_puts_that_are_not_alike_are_entries_of_their_own() -> None:
     assert log.last == len(log.pending)
 
 
-def test_a_batch_stays_in_its_parts() -> None:
+def test_entries_of_a_batch_are_not_merged() -> None:
     log = stream_of()
     put(log)
     log.append(Put(HEADER, [(next(IDS), b"")], 5, more=True))
@@ -82,7 +82,7 @@ def test_a_batch_stays_in_its_parts() -> None:
     assert sizes(log.pending) == [1, 1, 1]
 
 
-def test_an_entry_grows_up_to_a_limit() -> None:
+def test_merging_stops_at_count_and_size_limits() -> None:
     log = stream_of()
     put(log, count=JOINED_MAX_COUNT)
     put(log)
@@ -91,7 +91,7 @@ def test_an_entry_grows_up_to_a_limit() -> None:
     assert sizes(log.pending) == [JOINED_MAX_COUNT, 1, 1, 1]
 
 
-def test_where_nobody_follows_nothing_is_kept() -> None:
+def test_entries_are_not_buffered_without_backups() -> None:
     log = stream_of(followed=False)
     put(log)
     put(log)
@@ -99,12 +99,12 @@ def test_where_nobody_follows_nothing_is_kept() -> None:
     assert log.last == 2
 
 
-def test_what_a_journal_alone_gets_grows_too() -> None:
+def test_puts_are_merged_for_the_journal_without_backups() -> None:
     log = stream_of(followed=False, journaled=True)
     put(log)
     put(log)
     assert sizes(log.kept_entries) == [2]
-    log.others_count = 1  # somebody comes, and gets what there is: from then on it stays as it is
+    log.others_count = 1  # a new backup gets a snapshot, which seals the last entry
     log.seal()
     put(log)
     assert (sizes(log.kept_entries), sizes(log.pending)) == ([2, 1], [1])

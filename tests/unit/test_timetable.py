@@ -1,4 +1,4 @@
-"""Rounds by the calendar, at one node: a made-up calendar whose instants are those of a grid, or a given few."""
+"""Tests of cron schedules, with a fake calendar whose times are multiples of a period."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ FIRST = (START_MS // MINUTE_MS + 1) * MINUTE_MS
 
 
 def grid(cron: str, instant: int) -> int | None:
-    """Each multiple of the number that the expression begins with."""
+    """Return the next multiple of the number with which the fake cron expression begins."""
     period_ms = int(cron.split()[0])
     return (instant // period_ms + 1) * period_ms
 
@@ -48,19 +48,19 @@ def node_with(*specs: TaskSpec, calendar: Callable[[str, int], int | None] = gri
 
 
 def go_to(node: Node, instant: int) -> None:
-    """Let the time come at which the round of that instant is due."""
+    """Advance the clock to when the occurrence for the given cron time is due."""
     node.tick(instant + EARLY_MS - node.now_ms)
 
 
 def next_run(node: Node) -> Run:
-    """Let time pass until something runs."""
+    """Advance the clock until a run starts, and return that run."""
     while not node.starts:
         node.tick_until_due()
     (run,) = node.starts
     return run
 
 
-def test_each_instant_has_one_round_that_is_numbered_by_it() -> None:
+def test_each_cron_time_has_one_occurrence_numbered_by_that_time() -> None:
     node = node_with(REPORT)
     for instant in (FIRST, FIRST + MINUTE_MS, FIRST + 2 * MINUTE_MS):
         node.tick(instant - 1 - node.now_ms)
@@ -71,7 +71,7 @@ def test_each_instant_has_one_round_that_is_numbered_by_it() -> None:
         node.finished(run.job)
 
 
-def test_what_became_due_while_nobody_was_there_runs_once_for_the_latest_instant() -> None:
+def test_only_the_latest_missed_cron_time_runs() -> None:
     node = node_with(REPORT)
     go_to(node, FIRST + 1000 * MINUTE_MS + 20_000)
     (run,) = node.starts
@@ -82,7 +82,7 @@ def test_what_became_due_while_nobody_was_there_runs_once_for_the_latest_instant
 
 
 @pytest.mark.parametrize(("late_ms", "runs"), [(5_000, True), (5_001, False)])
-def test_a_round_that_would_be_too_late_is_left_out(late_ms: int, runs: bool) -> None:
+def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> None:
     node = node_with(replace(REPORT, max_late_ms=5_000))
     node.tick(FIRST + late_ms - node.now_ms)
     assert [run.number for run in node.starts] == [FIRST] * runs
@@ -92,7 +92,7 @@ def test_a_round_that_would_be_too_late_is_left_out(late_ms: int, runs: bool) ->
     assert next_run(node).number == FIRST + MINUTE_MS
 
 
-def test_what_becomes_due_while_the_last_round_runs_is_left_out() -> None:
+def test_cron_times_during_the_previous_run_are_skipped() -> None:
     node = node_with(REPORT)
     go_to(node, FIRST)
     (run,) = node.starts
@@ -102,12 +102,12 @@ def test_what_becomes_due_while_the_last_round_runs_is_left_out() -> None:
     node.finished(run.job)
     assert node.starts == []
     (left_out,) = (it for it in node.facts if isinstance(it, RoundLeftOut))
-    assert left_out == RoundLeftOut("report", FIRST + 3 * MINUTE_MS, "the round before it still ran")
+    assert left_out == RoundLeftOut("report", FIRST + 3 * MINUTE_MS, "the previous run was still running")
     go_to(node, FIRST + 4 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 4 * MINUTE_MS]
 
 
-def test_a_retry_belongs_to_its_round() -> None:
+def test_retry_keeps_its_occurrence_number() -> None:
     node = node_with(REPORT)
     go_to(node, FIRST)
     (run,) = node.starts
@@ -117,7 +117,7 @@ def test_a_retry_belongs_to_its_round() -> None:
     assert (again.job, again.number, again.attempt) == (run.job, FIRST, 2)
 
 
-def test_each_member_of_an_all_task_leaves_out_what_it_is_busy_for() -> None:
+def test_busy_member_skips_a_cron_broadcast() -> None:
     node = node_with(replace(REPORT, scope="all"))
     go_to(node, FIRST)
     (run,) = node.starts
@@ -128,7 +128,7 @@ def test_each_member_of_an_all_task_leaves_out_what_it_is_busy_for() -> None:
     assert [run.number for run in node.starts] == [FIRST + 2 * MINUTE_MS]
 
 
-def test_jitter_puts_a_round_off_by_a_part_of_it_that_is_always_the_same() -> None:
+def test_jitter_is_bounded_and_deterministic() -> None:
     lates: list[list[int]] = []
     for _ in range(2):
         node = node_with(replace(REPORT, jitter_ms=30_000))
@@ -142,7 +142,7 @@ def test_jitter_puts_a_round_off_by_a_part_of_it_that_is_always_the_same() -> No
     assert all(0 <= late <= 30_000 for late in lates[0])
 
 
-def test_a_jitter_longer_than_the_period_leaves_no_instant_out() -> None:
+def test_schedule_keeps_running_with_jitter_longer_than_period() -> None:
     node = node_with(replace(REPORT, jitter_ms=3 * MINUTE_MS))
     numbers: set[int] = set()
     while node.now_ms < FIRST + 60 * MINUTE_MS:
@@ -154,19 +154,19 @@ def test_a_jitter_longer_than_the_period_leaves_no_instant_out() -> None:
     assert len(numbers) >= 15
 
 
-def test_a_changed_expression_holds_from_now_on() -> None:
+def test_changed_expression_applies_only_to_future_times() -> None:
     node = node_with(replace(REPORT, cron=f"{HOUR_MS} UTC"))
     go_to(node, (START_MS // HOUR_MS + 1) * HOUR_MS)
     node.finished(node.starts[0].job)
     node.tick(10 * MINUTE_MS)
-    node.define(replace(REPORT, cron=f"{7 * MINUTE_MS} UTC"))  # of which one instant was in these ten minutes
+    node.define(replace(REPORT, cron=f"{7 * MINUTE_MS} UTC"))  # one of its times was in the last ten minutes
     assert node.starts == []
     now_ms = node.now_ms
     assert next_run(node).number == (now_ms // (7 * MINUTE_MS) + 1) * 7 * MINUTE_MS
 
 
 @pytest.mark.parametrize("runs", [False, True])
-def test_a_task_may_change_between_periods_and_the_calendar(runs: bool) -> None:
+def test_task_can_switch_between_period_and_cron(runs: bool) -> None:
     node = node_with(TaskSpec("report", frequency_ms=1000))
     for spec, period_ms in ((REPORT, MINUTE_MS), (TaskSpec("report", frequency_ms=1000), 1000), (REPORT, MINUTE_MS)):
         run = next_run(node)
@@ -183,7 +183,7 @@ def test_a_task_may_change_between_periods_and_the_calendar(runs: bool) -> None:
         node.finished(run.job)
 
 
-def test_the_time_of_day_counts_and_not_the_clock_of_the_engine() -> None:
+def test_cron_follows_the_wall_clock_not_the_engine_clock() -> None:
     node = node_with(REPORT)
     node.time_of_day(30_000)
     node.tick(FIRST - 30_000 - 1 - node.now_ms)
@@ -192,7 +192,7 @@ def test_the_time_of_day_counts_and_not_the_clock_of_the_engine() -> None:
     assert [run.number for run in node.starts] == [FIRST]
 
 
-def test_a_time_of_day_that_is_set_back_a_little_repeats_no_round() -> None:
+def test_small_clock_rollback_repeats_no_occurrence() -> None:
     node = node_with(REPORT)
     go_to(node, FIRST)
     node.finished(node.starts[0].job)
@@ -203,7 +203,7 @@ def test_a_time_of_day_that_is_set_back_a_little_repeats_no_round() -> None:
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
-def test_a_clock_that_was_far_ahead_does_not_silence_a_task() -> None:
+def test_schedule_resumes_after_clock_was_far_ahead() -> None:
     node = node_with(REPORT)
     node.time_of_day(10 * 365 * 24 * HOUR_MS)
     node.tick(1)
@@ -215,7 +215,7 @@ def test_a_clock_that_was_far_ahead_does_not_silence_a_task() -> None:
     assert [run.number for run in node.starts] == [FIRST]
 
 
-def test_a_round_can_be_cancelled_and_whoever_waits_for_it_hears_so() -> None:
+def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
     node = node_with(REPORT)
     job = round_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
@@ -228,7 +228,7 @@ def test_a_round_can_be_cancelled_and_whoever_waits_for_it_hears_so() -> None:
     assert [run.number for run in node.starts] == [FIRST + MINUTE_MS]
 
 
-def test_whoever_waits_for_a_round_that_a_later_one_stands_for_hears_so() -> None:
+def test_caller_awaiting_a_superseded_occurrence_gets_cancelled_status() -> None:
     node = node_with(REPORT)
     job = round_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
@@ -237,7 +237,7 @@ def test_whoever_waits_for_a_round_that_a_later_one_stands_for_hears_so() -> Non
     assert node.answers[waiter] == Ended(job, Outcome(Status.CANCELLED))
 
 
-def test_a_schedule_is_stopped_and_goes_on_with_what_comes_next() -> None:
+def test_restarted_cron_schedule_continues_with_next_time() -> None:
     node = node_with(REPORT)
     assert node.ask(StopTask("report")) == Did(True)
     go_to(node, FIRST + 10 * MINUTE_MS)
@@ -252,7 +252,7 @@ def test_a_schedule_is_stopped_and_goes_on_with_what_comes_next() -> None:
     assert [run.number for run in node.starts] == [FIRST + 16 * MINUTE_MS]
 
 
-def test_it_is_said_when_it_runs_next() -> None:
+def test_event_and_status_show_the_next_cron_time() -> None:
     node = node_with()
     node.define(REPORT)
     assert node.facts == [TaskScheduled("report", FIRST + EARLY_MS - START_MS - 1, REPORT.cron, FIRST)]
@@ -262,7 +262,7 @@ def test_it_is_said_when_it_runs_next() -> None:
     assert (plan.cron, plan.instant, plan.due_in_ms) == (REPORT.cron, FIRST, FIRST + EARLY_MS - START_MS - 1)
 
 
-def test_an_owner_that_can_not_tell_says_so_and_makes_no_rounds() -> None:
+def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
     def lacks(cron: str, instant: int) -> int | None:
         raise TaskInvalid("install it")
 
@@ -273,7 +273,7 @@ def test_an_owner_that_can_not_tell_says_so_and_makes_no_rounds() -> None:
     assert node.starts == []
 
 
-def test_a_calendar_that_ends_makes_no_more_rounds() -> None:
+def test_exhausted_cron_expression_creates_no_more_occurrences() -> None:
     node = node_with(REPORT, calendar=lambda cron, instant: FIRST if instant < FIRST else None)
     go_to(node, FIRST)
     node.finished(node.starts[0].job)
@@ -284,7 +284,7 @@ def test_a_calendar_that_ends_makes_no_more_rounds() -> None:
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_what_all_have_missed_runs_though_somebody_began_a_schedule_without_it() -> None:
+def test_missed_occurrence_runs_although_a_new_node_recreated_the_schedule() -> None:
     cluster = Cluster()
     cluster.now_ms, cluster.calendar = START_MS, grid
     with_journal = cluster.start("a", has_disk=True)
@@ -307,7 +307,7 @@ def test_what_all_have_missed_runs_though_somebody_began_a_schedule_without_it()
 
 
 def formed_by_day(*names: str) -> Cluster:
-    """A cluster whose members have the task, a while before the first full minute."""
+    """Form a cluster whose members define the cron task, shortly before the first full minute."""
     cluster = Cluster()
     cluster.now_ms, cluster.calendar = START_MS, grid
     for name in names:
@@ -319,7 +319,7 @@ def formed_by_day(*names: str) -> Cluster:
     return cluster
 
 
-def test_both_sides_of_a_split_make_the_same_job_and_go_on_as_one() -> None:
+def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     cluster = formed_by_day("a", "b", "c", "d")
     for one in "ab":
         for other in "cd":
@@ -337,11 +337,12 @@ def test_both_sides_of_a_split_make_the_same_job_and_go_on_as_one() -> None:
     assert [it.run.number for it in cluster.begun] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
 
 
-def test_whoever_owns_the_schedule_dies_each_instant_has_its_round() -> None:
+def test_no_cron_time_is_missed_when_owners_die() -> None:
     cluster = formed_by_day("a", "b", "c", "d")
     for minute in range(3):
         at_ms = FIRST + minute * MINUTE_MS + EARLY_MS
-        cluster.run(at_ms + (1, 4, 20)[minute] - cluster.now_ms)  # as it makes the round, as that runs, and later
+        # while the occurrence is created, while it runs, and after
+        cluster.run(at_ms + (1, 4, 20)[minute] - cluster.now_ms)
         owner = next(peer for peer in cluster.peers.values() if peer.running and peer.owns)
         cluster.kill(owner.name)
     cluster.run(2 * MINUTE_MS)

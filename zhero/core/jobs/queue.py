@@ -320,7 +320,7 @@ class Queue(Store):
         The caller must assign the jobs immediately. Only ordinary jobs that were never assigned are taken. At-most-once
         jobs, scheduled runs, broadcasts, jobs with limits and jobs for a specific member keep waiting.
         """
-        # These jobs must not overtake runnable jobs that are already queued, or jobs of a higher priority.
+        # Uncommitted jobs must not overtake runnable jobs that are already queued, or jobs of a higher priority.
         if (
             count <= 0
             or self._holds is not None
