@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 import zhero
 from zhero.core.limits import PROFILES
 
-from .book import Fault, Reader, judge
 from .herd import Failed, Patience, verdict, workplace
 from .rolling import CLIENTS, LOOK_S, PAUSE_S, Rolling
+from .run_log import Fault, Reader, judge
 
 NODES = 3
 LOADED_S = (0.3, 2.0)

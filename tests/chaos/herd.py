@@ -23,7 +23,7 @@ from typing import Any, Protocol
 
 from zhero.core.limits import PROFILES
 
-from .book import Fault, Judgement, Reader, judge
+from .run_log import Fault, Judgement, Reader, judge
 
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 60.0

@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from .book import Run
 from .herd import Child, Failed, Herd, herd
+from .run_log import Run
 
 HOME_JOBS = 10_000
 DELAYED_JOBS = 1_000

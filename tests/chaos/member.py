@@ -19,7 +19,7 @@ from typing import Any
 
 import zhero
 
-from .book import LogWriter
+from .run_log import LogWriter
 
 LINE_MAX_BYTES = 1024 * 1024
 pen: LogWriter

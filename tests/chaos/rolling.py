@@ -4,7 +4,7 @@
 
 In the first restart each node also accepts the new secret, in the second it listens with it, and in the third it
 forgets the old one. Nodes are `zhero run` with journals, and clients enqueue all the time. No job may be lost or run
-twice (`book.py`). The longest stall, wait and enqueue are printed too. Ordinary deploys belong to `tests/platform`.
+twice (`run_log.py`). The longest stall, wait and enqueue are printed too. Ordinary deploys belong to `tests/platform`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ import zhero
 from zhero.cluster.secrets import generate
 from zhero.core.limits import PROFILES
 
-from .book import LogWriter, Reader, judge
 from .herd import PATIENCE_S, ROOT, Failed, Patience, verdict, workplace
+from .run_log import LogWriter, Reader, judge
 
 NODES = 3
 CLIENTS = 4
@@ -39,7 +39,7 @@ LOOK_S = 0.05
 TASKS = """
 import asyncio, os, pathlib
 import zhero
-from tests.chaos.book import LogWriter
+from tests.chaos.run_log import LogWriter
 
 writer = LogWriter(pathlib.Path(os.environ["LOG_DIR"]), os.environ["PROCESS"])
 

@@ -24,9 +24,9 @@ from pathlib import Path
 
 from zhero.core.limits import PROFILES
 
-from .book import Fault, Reader, judge
 from .herd import Patience, verdict, workplace
 from .rolling import CLIENTS, LOOK_S, Rolling
+from .run_log import Fault, Reader, judge
 
 NODES = 4
 EVERY_S = 20.0

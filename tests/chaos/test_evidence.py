@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from . import __main__ as command
-from .book import BOOK, LogWriter
 from .herd import Failed, herd
+from .run_log import BOOK, LogWriter
 
 
 async def trial(ends: BaseException | None) -> None:

@@ -8,9 +8,8 @@ from functools import partial
 
 import pytest
 
+from tests.unit.cluster import ALL, TICK, Begun, Cluster, Peer, T, formed
 from zhero.core.schema.values import TaskSpec
-
-from .cluster import ALL, TICK, Begun, Cluster, Peer, T, formed
 
 TICK_ALL = replace(TICK, scope="all")
 

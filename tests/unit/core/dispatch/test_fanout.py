@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from tests.conversations.harness import BAD, GOOD, ME, Node
+from tests.unit.cluster import ALL, Cluster, Peer, T, formed
 from zhero.core.limits import Limits
 from zhero.core.schema.requests import AwaitResult, Cancel, Did, Ended, Enqueue, PartEnded, Retry
 from zhero.core.schema.values import (
@@ -21,9 +23,6 @@ from zhero.core.schema.values import (
     keyed_id,
     part_id,
 )
-
-from ..conversations.harness import BAD, GOOD, ME, Node
-from .cluster import ALL, Cluster, Peer, T, formed
 
 CLEAN = TaskSpec("clean", "all")
 SWEEP = TaskSpec("sweep", "all", frequency_ms=1000)

@@ -6,13 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.unit.cluster import Cluster, Peer, formed
 from zhero.core.schema.entries import Done, Due, Entry, Lent, PlanStopped, Put, RetryAt, Returned
 from zhero.core.schema.facts import PeerMisbehaved
 from zhero.core.schema.messages import Copied, Entries, Frame, Message, Received, ShardMoved
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, Header, JobId, Life, NodeId, ShardId
-
-from .cluster import Cluster, Peer, formed
 
 T = Header("t")
 J = JobId(9 << 64)

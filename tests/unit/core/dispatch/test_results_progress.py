@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
+from tests.conversations.harness import BAD, Node
+from tests.unit.cluster import Peer, T, formed
 from zhero.core.schema.requests import FindJob, Listed
 from zhero.core.schema.values import JobId, Progress, Verdict
-
-from ..conversations.harness import BAD, Node
-from .cluster import Peer, T, formed
 
 HALF = Progress(1, 2, "half")
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
 from zhero.codec.values import decode, encode
 from zhero.core.schema.requests import Accepted, AwaitResult, Ended, Enqueue, Leave, NewStep
 from zhero.core.schema.values import (
@@ -29,8 +30,6 @@ from zhero.core.schema.values import (
     TaskSpec,
     Verdict,
 )
-
-from .cluster import ALL, ONCE, Cluster, Peer, T, formed
 
 SPECS = (TaskSpec(FLOWS, result_ttl_ms=3_600_000), *[TaskSpec(it, result_ttl_ms=3_600_000) for it in ("add", "list")])
 WORKS_MS = 100

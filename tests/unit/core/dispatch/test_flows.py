@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.unit.cluster import Cluster, Peer, formed
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import AT_ONCE_COUNT
@@ -25,8 +26,6 @@ from zhero.core.schema.values import (
     Verdict,
     step_id,
 )
-
-from .cluster import Cluster, Peer, formed
 
 FLOW = TaskSpec(FLOWS, result_ttl_ms=3_600_000)
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.conversations.harness import ME, START_MS, Node
 from zhero.core.dispatch.scheduler import DUE_MAX_COUNT
 from zhero.core.schema.effects import Reply
 from zhero.core.schema.facts import TaskScheduled, TaskUnscheduled
@@ -25,8 +26,6 @@ from zhero.core.schema.requests import (
     StopTask,
 )
 from zhero.core.schema.values import NO_PARAMS, Finished, Outcome, State, Status, TaskSpec, Verdict, part_id, round_id
-
-from ..conversations.harness import ME, START_MS, Node
 
 MAIL = TaskSpec("mail")
 TICK = TaskSpec("tick", frequency_ms=1000)

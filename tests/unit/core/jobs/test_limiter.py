@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from tests.conversations.harness import Node
 from tests.unit.cluster import Begun, Cluster, T, formed
 from tests.unit.test_recovery import back, crash
 from zhero.codec.values import encode
@@ -17,8 +18,6 @@ from zhero.core.schema.effects import Start
 from zhero.core.schema.entries import Replaced
 from zhero.core.schema.requests import Accepted, AskStatus, Cancel, ClusterStatus, Did, Leave, PauseJobs
 from zhero.core.schema.values import Finished, JobId, Limit, Outcome, Status, TaskSpec, Verdict
-
-from ..conversations.harness import Node
 
 THREE = TaskSpec("three", limits=(Limit("three()", running=3),))
 WORKS_MS = 20

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.conversations.harness import Node
+from tests.unit.cluster import Cluster, T, formed
 from zhero.codec.matching import matches
 from zhero.codec.values import encode
 from zhero.core.api.tasks import REMIND_MS
@@ -21,9 +23,6 @@ from zhero.core.schema.requests import (
     Refused,
 )
 from zhero.core.schema.values import NO_PARAMS, Pause, TaskSpec, Verdict
-
-from ..conversations.harness import Node
-from .cluster import Cluster, T, formed
 
 START_MS = 1_790_000_012_345
 MAIL, OTHER = TaskSpec("mail"), TaskSpec("other")

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from tests.conversations.harness import BAD, Node
+from tests.unit.cluster import Cluster, Peer, T, formed
 from zhero.core.limits import SAVED_MAX_BYTES
 from zhero.core.membership import membership
 from zhero.core.schema.entries import Saved
 from zhero.core.schema.messages import Entries
 from zhero.core.schema.requests import Did, Refused, Save
 from zhero.core.schema.values import JobId, Verdict
-
-from ..conversations.harness import BAD, Node
-from .cluster import Cluster, Peer, T, formed
 
 PAGE = b"\x28"
 

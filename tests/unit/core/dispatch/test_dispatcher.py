@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.conversations.harness import Node
 from zhero.core.schema.values import TaskSpec, Verdict
-
-from ..conversations.harness import Node
 
 MAIL, SMS = TaskSpec("mail"), TaskSpec("sms")
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from . import kills, promises, spread
+from . import guarantees, kills, spread
 from .herd import Failed
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 def test_trial_runs_at_the_requested_size(capsys: pytest.CaptureFixture[str]) -> None:
-    assert promises.main(["worker", "--size", "1", "--profile", "fast"]) == 0
+    assert guarantees.main(["worker", "--size", "1", "--profile", "fast"]) == 0
     said = capsys.readouterr().out.splitlines()
     assert said[0] == "worker, size 1"
     assert said[-1] == "1 of 1 passed"
@@ -32,7 +32,7 @@ def test_violations_are_printed_and_set_the_exit_code(
     monkeypatch.setattr(kills, "kill_executors", slow)
     monkeypatch.setattr(spread, "flood", uneven)
     monkeypatch.setattr(spread, "everywhere", lost)
-    assert promises.main(["worker", "flood", "all"]) == 1
+    assert guarantees.main(["worker", "flood", "all"]) == 1
     said = [line for line in capsys.readouterr().out.splitlines() if "FAILED" in line]
     assert [line.partition("FAILED: ")[2].rpartition(", ")[0] for line in said] == [
         "median recovery time is 1.400 s",
@@ -44,5 +44,5 @@ def test_violations_are_printed_and_set_the_exit_code(
 @pytest.mark.parametrize("wrong", [["nothing"], ["--size", "3"], ["primary", "--size", "0"]])
 def test_invalid_arguments_exit_with_usage_error(wrong: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        promises.main(wrong)
+        guarantees.main(wrong)
     assert ended.value.code == 2

@@ -7,6 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from tests.conversations.harness import Node
+from tests.unit.cluster import Cluster
 from zhero.core.dispatch.calendar import AHEAD_MAX_MS, EARLY_MS
 from zhero.core.schema.facts import RoundLeftOut, TaskScheduled, TaskUnscheduled
 from zhero.core.schema.requests import (
@@ -25,9 +27,6 @@ from zhero.core.schema.requests import (
 )
 from zhero.core.schema.values import NO_PARAMS, Outcome, Run, Status, TaskSpec, Verdict, round_id
 from zhero.errors import TaskInvalid
-
-from ..conversations.harness import Node
-from .cluster import Cluster
 
 START_MS = 1_790_000_012_345
 MINUTE_MS = 60_000

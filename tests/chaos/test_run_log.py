@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .book import BOOK, RECEIPTS, Fault, Reader, judge
+from .run_log import BOOK, RECEIPTS, Fault, Reader, judge
 
 KILLED = {"n1": [Fault(20.0)]}
 
