@@ -34,7 +34,7 @@ class PartByPart:
         self._at_ms = 0
 
     def tell(self, parts: Parts, say: Say, now_ms: int, to: Asker | None = None) -> None:
-        """Send the first page now, and the remaining pages on later ticks. `caller` is the receiver, if known."""
+        """Send the first page now, and the remaining pages on later ticks. `receiver` is the caller, if known."""
         part, more = next(parts)
         if more:
             self._open.append((parts, say, to))

@@ -1,0 +1,88 @@
+"""Delivery of answers to callers, either at once or when the change that they confirm is replicated."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from ..limits import Limits
+from ..membership.roster import Roster
+from ..replication.log import ShardLog
+from ..schema.effects import Asker, Outbox, Peer
+from ..schema.requests import Accepted, Answer, Refusal, Refused
+from ..schema.values import Life
+
+
+class Replies:
+    """The sender of answers. It tracks at most one unreplicated enqueue per caller.
+
+    Args:
+        correct_refusal: Adjusts a refusal for a call that was forwarded before; see `Routing.correct_refusal`.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        limits: Limits,
+        outbox: Outbox,
+        correct_refusal: Callable[[Asker, Answer], Answer],
+    ) -> None:
+        self._roster = roster
+        self._limits = limits
+        self._outbox = outbox
+        self._correct_refusal = correct_refusal
+        # Enqueues that wait for replication, with their deadlines.
+        self._accepting: dict[Asker, tuple[int, Accepted]] = {}
+
+    def send(self, asker: Asker, answer: Answer) -> None:
+        """Send an answer to a caller, unless the caller is a member that has left."""
+        if type(answer) is Refused:
+            answer = self._correct_refusal(asker, answer)
+        if type(asker) is not Peer or asker.life in self._roster:
+            self._outbox.answer(asker, answer)
+
+    def send_when_replicated(self, log: ShardLog, asker: Asker, answer: Answer) -> None:
+        """Send the answer once all current entries of the log are replicated."""
+        log.when_committed(self._limits.backups, partial(self.send, asker, answer))
+
+    def accept(self, log: ShardLog, asker: Asker, answer: Accepted, copies: int, now_ms: int) -> None:
+        """Send `Accepted` once `backups` backups have the jobs, or `NOT_ACCEPTED` after `accept_timeout`.
+
+        The jobs stay in the shard after a timeout.
+        """
+        if log.is_committed(copies):
+            self.send(asker, answer)
+            return
+        self._accepting[asker] = (now_ms + self._limits.accept_timeout_ms, answer)
+        log.wait(copies, partial(self._accepted, asker, answer))
+
+    def _accepted(self, asker: Asker, answer: Accepted) -> None:
+        waits = self._accepting.get(asker)
+        if waits is not None and waits[1] is answer:
+            del self._accepting[asker]
+            self.send(asker, answer)
+
+    def tick(self, now_ms: int) -> None:
+        """Time out the enqueues that have waited too long for replication."""
+        for asker, (until_ms, answer) in list(self._accepting.items()):
+            if now_ms >= until_ms:
+                del self._accepting[asker]
+                self.send(asker, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))
+
+    def deadlines_ms(self) -> list[int]:
+        """Return the deadline of each enqueue that waits for replication."""
+        return [until_ms for until_ms, _ in self._accepting.values()]
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether any enqueue waits for replication."""
+        return bool(self._accepting)
+
+    def forget_caller(self, asker: Asker) -> None:
+        """Drop the pending answer of a caller that no longer waits."""
+        self._accepting.pop(asker, None)
+
+    def forget_member(self, life: Life) -> None:
+        """Drop the pending answers of a member that has left."""
+        for asker in [it for it in self._accepting if isinstance(it, Peer) and it.life == life]:
+            del self._accepting[asker]
