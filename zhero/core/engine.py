@@ -32,83 +32,30 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Any
 
 from ..errors import Bug
-from .api.admission import Admission
-from .api.calls import Calls
-from .api.inspection import Inspection
-from .api.tasks import TaskTables
 from .api.unique import KeyOf
 from .api.unique import none as key_of_bytes
+from .components import Components
 from .dispatch.calendar import Following, never
-from .dispatch.dispatcher import Dispatcher
-from .dispatch.fanout import FanOut
-from .dispatch.flows import NO_VALUES, Flows, Values
-from .dispatch.loans import Loans
-from .dispatch.results import Results
-from .dispatch.scheduler import Schedule
-from .dispatch.starts import Starts
-from .dispatch.verdicts import Verdicts
-from .dispatch.waiters import Waiters
-from .draining import Draining
+from .dispatch.flows import NO_VALUES, Values
 from .failover.phases import Phase
-from .failover.placement import Placement
 from .jobs.limited import ReadParam, no_param
-from .jobs.shard import Shard
-from .journal.writer import JournalWriter
 from .limits import PROFILES, Limits, Profile
-from .membership.membership import Membership
 from .membership.pauses import Matches
 from .membership.pauses import never as matches_never
-from .membership.roster import Gone, Roster, Row, definition_of
-from .recovery import Recovery
+from .membership.roster import definition_of
+from .message_router import MessageRouter
 from .replication.backup import Replicas
-from .replication.home import Replication
-from .replication.log import ShardLog, Shards
+from .replication.log import Shards
 from .schema.definitions import parse_definition
-from .schema.effects import Effect, Outbox, Peer
-from .schema.facts import PeerMisbehaved, Reborn, VerdictIgnored
+from .schema.effects import Effect
+from .schema.facts import VerdictIgnored
 from .schema.journal import DiskFault, Found
-from .schema.messages import (
-    Began,
-    CannotStop,
-    CheckLoans,
-    Copied,
-    Entries,
-    Follow,
-    Followers,
-    Frame,
-    GiveBack,
-    Grant,
-    Message,
-    NotHeld,
-    NotYours,
-    NoWork,
-    Recall,
-    Received,
-    Reported,
-    Settled,
-    Unfollow,
-    WindowUpdate,
-    WorkAvailable,
-)
-from .schema.requests import (
-    Answered,
-    Ask,
-    Call,
-    Enqueue,
-    GiveUp,
-    Hello,
-    Leave,
-    MemberStatus,
-    Request,
-    Welcome,
-)
+from .schema.messages import Frame
+from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.validation import misbehaved
 from .schema.values import Finished, JobId, Life, Listener, Member, NodeId, Progress, ShardId, TaskSpec, earliest
-
-_Hear = Callable[[Life, Any, int], None]
 
 
 class Engine:
@@ -144,138 +91,48 @@ class Engine:
             values: Passes the results of workflow steps to later steps.
         """
         self.limits = limits
-        outbox = self._outbox = Outbox()
-        self._agenda = outbox.agenda
-        roster = self._roster = Roster(me, matches)
-        self._membership = Membership(
-            roster,
-            profile,
-            outbox,
-            rng,
+        components = self._components = Components(
+            me,
+            limits,
             now_ms,
-            self._on_joined,
-            self._on_reborn,
-            lambda now_ms: self._task_tables.on_changed(now_ms),
-            lambda: self._loans.held_count,
-            limits,
+            rng,
+            profile=profile,
+            journal=journal,
+            calendar=calendar,
+            matches=matches,
+            read_param=read_param,
+            key_of=key_of,
+            values=values,
         )
-        majority = self._majority = self._membership.majority
-        shards = self._shards = Shards(ShardLog(Shard("own", me.life, 1, limits)))
-        self._replication = Replication(
-            *(roster, shards, majority, limits, outbox, self._membership.link.has_room),
-            lambda: homes.takeover.lacking(),
-        )
-        self._replicas = Replicas(shards, limits, outbox)
-        self._admission = Admission(
-            *(me.name, shards, roster.specs, majority, limits, outbox),
-            lambda: self._replicas.disk_is_full,
-            self._replication.full_backup,
-            lambda: homes.takeover.coming(),
-            key_of,
-            self._replication.knows_all,
-            roster.signatures,
-        )
-        self._starts = Starts(outbox, self._replicas.receipt_reaches)
-        self._loans = Loans(roster, majority, outbox, shards, self._starts)
-        self._schedule = Schedule(shards, roster.specs, outbox, self._loans.rounds, calendar, roster.pauses.tasks)
-        self._dispatcher = Dispatcher(
-            roster, shards, majority, self._loans, outbox, self._replication.flush, read_param
-        )
-        self._fanout = FanOut(roster, shards)
-        waiters = self._waiters = Waiters(roster, shards, limits, outbox)
-        self._inspection = Inspection(roster, shards, waiters.by_task, now_ms, lambda: homes.takeover.homeless())
-        self._inspection.waits = self._dispatcher.wait_times.by_task
-        self._verdicts = Verdicts(roster, waiters, outbox)
-        homes = self._placement = Placement(
-            roster,
-            shards,
-            majority,
-            self._replicas,
-            self._loans,
-            self._replication,
-            self._dispatcher,
-            self._verdicts,
-            limits,
-            outbox,
-            self._on_owner_changed,
-            self._on_given,
-            self._on_resumed,
-        )
-        self._ownership = homes.ownership
-        self._task_tables = TaskTables(
-            roster, shards, self._ownership, self._admission, self._schedule, self._inspection, outbox
-        )
-        self._calls = Calls(
-            roster,
-            shards,
-            self._membership,
-            self._ownership,
-            self._replication,
-            self._schedule,
-            self._admission,
-            waiters,
-            self._inspection,
-            profile,
-            limits,
-            outbox,
-            homes.transfer.knows,
-            self._task_tables.on_changed,
-            self._starts.stop,
-        )
-        self._flows = Flows(
-            *(roster, shards, waiters, limits, values),
-            lambda: not homes.takeover.coming(),
-            self._calls.cancel_now,
-        )
+        self._router = MessageRouter(components, limits)
+        self._agenda = components.outbox.agenda
+        self._outbox = components.outbox
+        self._roster = components.roster
+        self._membership = components.membership
+        self._majority = components.majority
+        self._shards = components.shards
+        self._replication = components.replication
+        self._replicas = components.replicas
+        self._admission = components.admission
+        self._starts = components.starts
+        self._loans = components.loans
+        self._schedule = components.schedule
+        self._dispatcher = components.dispatcher
+        self._fanout = components.fanout
+        self._waiters = components.waiters
+        self._inspection = components.inspection
+        self._verdicts = components.verdicts
+        self._placement = components.placement
+        self._ownership = components.ownership
+        self._task_tables = components.task_tables
+        self._calls = components.calls
+        self._flows = components.flows
+        self._reports = components.reports
+        self._journal = components.journal
+        self._recovery = components.recovery
+        self._draining = components.draining
         self.has_more = False  # A call of `process_pending` must follow.
         self._noticed_at_ms = -1
-        self._reports = Results(
-            roster,
-            shards,
-            self._verdicts,
-            self._dispatcher,
-            waiters,
-            self._fanout,
-            self._schedule,
-            outbox,
-            limits.backups,
-        )
-        self._hear = self._table()
-        self._journal = JournalWriter(
-            roster, shards, self._replicas, outbox, self._loans.parts_of, limits.journal_wait_ms, is_on=journal
-        )
-        self._recovery = Recovery(
-            roster,
-            shards,
-            majority,
-            self._replicas,
-            self._loans,
-            homes.takeover,
-            self._ownership,
-            homes.rejoin,
-            self._journal,
-            self._calls.routing,
-            limits,
-            outbox,
-        )
-        self._draining = Draining(
-            roster,
-            shards,
-            self._membership,
-            self._admission,
-            self._calls,
-            self._loans,
-            self._dispatcher,
-            self._replication,
-            self._replicas,
-            homes.takeover,
-            homes.transfer,
-            homes.rejoin,
-            self._ownership,
-            self._journal,
-            self._inspection,
-            outbox,
-        )
         self._seeds, self._has_elder = seeds, has_elder
         if not journal:
             self._membership.start(seeds, has_elder, now_ms)
@@ -401,11 +258,14 @@ class Engine:
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle a frame from another process. Invalid content never raises."""
         self._notice(now_ms)
-        roster, sender = self._roster, frame.sender
+        roster, router, sender = self._roster, self._router, frame.sender
         for message in self._membership.receive(frame, now_ms):
             if roster.arrived or roster.departed:
-                self._follow_roster(now_ms)
-            hear = self._hear.get(type(message), self._hear_nonsense) if sender in roster.rows else self._hear_client
+                self._components.apply_member_changes(now_ms)
+            if sender in roster.rows:
+                hear = router.handlers.get(type(message), router.handle_unexpected)
+            else:
+                hear = router.handle_client_message
             try:
                 hear(sender, message, now_ms)
             except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
@@ -420,62 +280,6 @@ class Engine:
         # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
         may_wait = sender in roster.rows and not (roster.arrived or roster.departed)
         return self._put_off() if more and may_wait else self.settle(now_ms)
-
-    def _table(self) -> dict[type[Any], _Hear]:
-        """Build the table of handlers for messages from members, by message type."""
-        calls, replicas, loans = self._calls, self._replicas, self._loans
-        seldom: dict[type[Any], _Hear] = {
-            Follow: replicas.on_follow,
-            Copied: replicas.on_copied,
-            Followers: lambda sender, it, now_ms: replicas.on_followers(sender, it),
-            Unfollow: lambda sender, it, now_ms: replicas.on_unfollow(sender, it),
-            **self._placement.hear,
-            Recall: lambda sender, it, now_ms: loans.on_recall(sender, it),
-            NotYours: lambda sender, it, now_ms: loans.on_not_yours(sender, it),
-            CheckLoans: lambda sender, it, now_ms: loans.on_check(sender, it),
-            CannotStop: self._reports.on_cannot_stop,
-            NotHeld: self._reports.on_not_held,
-        }
-        return {
-            Ask: calls.on_ask,
-            Answered: calls.on_answered,
-            GiveUp: lambda sender, it, now_ms: calls.give_up(Peer(sender, it.ref)),
-            Entries: replicas.on_entries,
-            Received: self._replication.on_received,
-            Grant: lambda sender, it, now_ms: loans.on_grant(sender, it),
-            Settled: lambda sender, it, now_ms: loans.on_settled(sender, it),
-            NoWork: lambda sender, it, now_ms: loans.on_no_work(sender, it),
-            WorkAvailable: lambda sender, it, now_ms: loans.on_work_available(sender, it),
-            WindowUpdate: lambda sender, it, now_ms: self._dispatcher.on_window_update(sender, it),
-            Began: self._reports.on_began,
-            Reported: self._reports.on_reported,
-            GiveBack: self._reports.on_give_back,
-            **{kind: partial(self._hear_for_all, hear) for kind, hear in seldom.items()},
-        }
-
-    def _hear_for_all(self, hear: _Hear, sender: Life, message: Message, now_ms: int) -> None:
-        """Run the handler with the cluster flag set, so that it need not know which components its message affects."""
-        self._agenda.cluster = True
-        hear(sender, message, now_ms)
-
-    def _hear_nonsense(self, sender: Life, message: Message, now_ms: int) -> None:
-        self._outbox.tell(PeerMisbehaved(sender, f"sent an unexpected {type(message).__name__}"))
-
-    def _hear_client(self, sender: Life, message: Message, now_ms: int) -> None:
-        """Handle a message from a process that is not a member."""
-        if isinstance(message, Request):
-            if isinstance(message.call, Leave):
-                self._outbox.tell(PeerMisbehaved(sender, "sent Leave, which clients are not allowed to send"))
-            else:
-                self._draining.on_client(sender, now_ms)
-                self._calls.take((sender, message.ref), message.call, now_ms)
-        elif isinstance(message, Hello):
-            self._outbox.send(sender, Welcome(self.me, self.limits.payload_max_bytes, now_ms))
-            self._draining.on_client(sender, now_ms)
-        elif isinstance(message, GiveUp):
-            self._calls.give_up((sender, message.ref))
-        elif sender not in self._roster.gone:  # Late messages from a departed member are expected.
-            self._hear_nonsense(sender, message, now_ms)
 
     def seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
         """Update the addresses of the nodes to join."""
@@ -594,7 +398,7 @@ class Engine:
             self._verdicts.on_not_held(log, self.me.life, lost, now_ms)
         if self._outbox.is_empty and not self._is_due(now_ms):
             return self.settle(now_ms)  # Only link or failure detector timers were due.
-        self._follow_roster(now_ms)
+        self._components.apply_member_changes(now_ms)
         for log in self._shards:
             log.shard.memory.forget(now_ms)
         self._admission.forget(now_ms)
@@ -694,7 +498,7 @@ class Engine:
         """Update membership and the primaries of shards. This runs first, because job processing depends on it."""
         agenda = self._agenda
         self._membership.settle(now_ms)
-        self._follow_roster(now_ms)
+        self._components.apply_member_changes(now_ms)
         if self._majority.take_end_of_wait():
             self._calls.go_on(now_ms)
         self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
@@ -796,49 +600,6 @@ class Engine:
         self.has_more = True
         return self._outbox.drain()
 
-    # --- lives ----------------------------------------------------------------------------------------------------
-
-    def _on_joined(self, now_ms: int) -> None:
-        """Resume the work that waited for the node to join a cluster or to form one."""
-        self._placement.on_joined(now_ms)
-        self._calls.go_on(now_ms)
-
-    def _on_reborn(self, before: Life, now_ms: int) -> None:
-        """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
-        self._placement.be_reborn(before, now_ms)
-        self._calls.be_reborn(now_ms)
-        for row in self._roster.others:
-            self._membership.show_tasks(row.life)
-        self._placement.rejoin.begin(now_ms)
-        self._outbox.tell(Reborn(self.me.life))
-
-    def _follow_roster(self, now_ms: int) -> None:
-        """Notify the components of the members that have joined or left since the last call."""
-        roster = self._roster
-        while roster.arrived or roster.departed:
-            arrived, roster.arrived = roster.arrived, []
-            departed, roster.departed = roster.departed, []
-            for row in arrived:
-                self._on_arrived(row)
-                self._calls.routing.on_arrived(now_ms)
-            for gone in departed:
-                self._on_gone(gone, now_ms)
-
-    def _on_arrived(self, row: Row) -> None:
-        if row.life in self._roster:
-            if not self._roster.is_crowd:
-                self._membership.show_tasks(row.life)
-            self._placement.on_arrived(row)
-            if self._draining.is_begun or self._draining.is_visitor:
-                self._draining.on_arrived(row)
-
-    def _on_gone(self, gone: Gone, now_ms: int) -> None:
-        life = gone.member.life
-        self._placement.on_gone(gone, now_ms)
-        self._calls.on_gone(life, now_ms)
-        self._draining.on_gone(life)
-        self._task_tables.on_changed(now_ms)
-
     def _notice(self, now_ms: int) -> None:
         """Check whether this process was paused. Every input calls this first.
 
@@ -854,33 +615,3 @@ class Engine:
             self._draining.on_slept(late_ms, now_ms)
             if self._placement.on_slept(late_ms, now_ms):
                 self._calls.routing.doubt(now_ms)
-
-    # --- homes ----------------------------------------------------------------------------------------------------
-
-    def _on_owner_changed(self, now_ms: int) -> None:
-        if self._ownership.is_mine and self._ownership.owner == self.me.life:
-            self._schedule.on_tasks({}, now_ms)
-        self._calls.routing.ask_owner_again(now_ms)
-
-    def _on_given(self, log: ShardLog, now_ms: int) -> None:
-        """Clean up after a local shard has moved to another primary, and forward the calls that waited for its jobs."""
-        self._recovery.on_given(log)
-        waiters = self._waiters.take_waiters(log)
-        if log.name == "own":
-            self._admission.on_given(log.shard, now_ms)
-            term = log.term + 1 if log.home == self.me.life else 1
-            self._shards.begin(ShardLog(Shard("own", self.me.life, log.shard.epoch, self.limits), term))
-        else:
-            self._shards.lose_delayed()
-            self._ownership.lose(now_ms)
-        log.let_go()
-        for asker, job, cancel in waiters:
-            self._calls.put_again(asker, job, cancel, now_ms)
-        if not self._shards.own.frozen:
-            self._calls.go_on(now_ms)
-
-    def _on_resumed(self, log: ShardLog, now_ms: int) -> None:
-        if log.name == "delayed":
-            self._ownership.renew(now_ms)
-        else:
-            self._calls.go_on(now_ms)
