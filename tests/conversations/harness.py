@@ -1,19 +1,22 @@
-"""An engine driven by hand, and transcripts of what it says.
+"""A manually driven engine (`Node`), and a player for transcripts of its behaviour.
 
-A transcript is a text file. A line at the left margin is a command: something is asked of the engine, or time passes.
-The indented lines below it are all that the engine wants or tells because of it, and nothing else may come:
+A transcript is a text file. A line at the left margin is a command, which passes an input to the engine or advances
+time. The indented lines below it list all effects of that command:
 
-    → start    run this (`attempt`, `tries`, its round)       · told     a fact: a log line, an event
-    → stop     end that run, if it can be ended               ← client   a message to a client: all others cost none
-    reply      the answer to a call, at once                  reply to   the answer to a call of before
+    → start     start a run
+    → stop      stop a run if possible
+    · ...       an event
+    ← client    a message to a client; no other line involves a message
+    reply       the immediate answer to the command
+    reply to    the answer to an earlier command
 
-`#` begins a comment. Jobs have the names that the transcript gives them, the rounds of a periodic task are `task.1`,
-`task.2`, ..., and the part of an "all" job is `job@n1`. Instants are told as spans from now. The commands are the
-methods of `Conversation`; `client NAME: COMMAND` says it as a client, which is no member, in a frame.
+`#` starts a comment. Jobs have the names that the transcript gives them. The occurrences of a periodic task are
+`task.1`, `task.2` and so on, and the child of a broadcast job is `job@n1`. Times are shown relative to now. The
+commands are the `on_*` methods of `Conversation`. `client NAME: COMMAND` sends a command in a frame from a client.
 
-After each command every invariant is checked. A tick, and a report of the executor, is given twice: the second must
-change nothing. `ZHERO_REWRITE=1 pytest tests/conversations` writes what the engine says
-now into the transcripts; review the change as you would review code.
+All invariants are checked after each command. Ticks and run reports are delivered twice, and the second must change
+nothing. `ZHERO_REWRITE=1 pytest tests/conversations` writes the current output into the transcripts; review that change
+as you would review code.
 """
 
 from __future__ import annotations
@@ -103,9 +106,9 @@ BAD = Outcome(Status.FAILED, failure=Failure("ValueError", "no"))
 
 
 class Node:
-    """An engine, the clock it is given, and everything that came of it.
+    """A single engine with a manual clock and a record of its effects.
 
-    Every input is a method of its own; after each the invariants are checked.
+    There is one method for each input. The invariants are checked after every input.
     """
 
     def __init__(
@@ -125,8 +128,8 @@ class Node:
             read_param=read_param,
             key_of=unique_key,
         )
-        self.runs: dict[JobId, Run] = {}  # the last start of each job
-        self.effects: list[Effect] = []  # of the last input
+        self.runs: dict[JobId, Run] = {}  # The last run of each job.
+        self.effects: list[Effect] = []  # The effects of the last input.
         self.all_effects: list[Effect] = []
         self.clients: dict[str, Life] = {}
         self._ref = 0
@@ -145,7 +148,7 @@ class Node:
         return self._done(self.engine.capacity(count, self.now_ms))
 
     def ask(self, call: Call) -> Answer | None:
-        """A call of the own process. Returns: the answer, if it came at once."""
+        """Make a call from the node's own process. Return the answer, or None if it is not immediate."""
         self._ref += 1
         self._done(self.engine.call(self._ref, call, self.now_ms))
         return next((it.answer for it in self.effects if isinstance(it, Reply) and it.ref == self._ref), None)
@@ -155,12 +158,12 @@ class Node:
         return self._ref
 
     def say(self, client: str, *messages: Request | GiveUp | Hello | Response) -> list[Effect]:
-        """A frame from a client."""
+        """Deliver a frame with these messages from a client."""
         life = self.clients.setdefault(client, Life(NodeId(client.encode().ljust(16, b".")), 1, 0))
         return self._done(self.engine.receive(Frame(life, None, list(messages)), self.now_ms))
 
     def enqueue(self, task: str, count: int = 1, delay_ms: int = 0, *, params: bytes = NO_PARAMS) -> list[JobId]:
-        """Enqueue some, and have them accepted."""
+        """Enqueue `count` jobs, assert that they are accepted, and return their ids."""
         jobs = [self.new_id() for _ in range(count)]
         answer = self.ask(Enqueue(task, [(job, params) for job in jobs], delay_ms=delay_ms))
         assert isinstance(answer, Accepted), answer
@@ -177,7 +180,7 @@ class Node:
     def finished(
         self, job: JobId, verdict: Verdict = Verdict.DONE, outcome: Outcome | None = None, delay_ms: int = 0
     ) -> list[Effect]:
-        """The last start of that job has ended."""
+        """Report that the job's last run has finished."""
         return self.report(self.verdict(job, verdict, outcome, delay_ms))
 
     def verdict(
@@ -188,7 +191,7 @@ class Node:
         return Finished(job, self.runs[job].attempt, verdict, outcome, delay_ms)
 
     def report(self, *reports: Finished) -> list[Effect]:
-        """What the executor says; twice, as it may, and the second time is ignored."""
+        """Deliver run reports twice, as an executor may, and assert that the second delivery is ignored."""
         effects = self._done(self.engine.finished(reports, self.now_ms))
         ignored = [Tell(VerdictIgnored(report.job, report.attempt)) for report in reports]
         assert self.engine.finished(reports, self.now_ms) == ignored
@@ -203,25 +206,25 @@ class Node:
         self.engine.check()
 
     def tick(self, span_ms: int = 0) -> list[Effect]:
-        """Time passes, and the engine hears of it; twice, as it may, and the second time it has nothing to do."""
+        """Advance time and tick twice, as a runtime may, and assert that the second tick has no effects."""
         self.now_ms += span_ms
         effects = self._done(self.engine.tick(self.now_ms))
         assert self.engine.tick(self.now_ms) == []
         return effects
 
     def time_of_day(self, ahead_ms: int) -> list[Effect]:
-        """The wall clock is set, and so much ahead of the engine's now."""
+        """Set the wall clock to `offset_ms` ahead of the engine's clock."""
         return self._done(self.engine.time_of_day(ahead_ms, self.now_ms))
 
     def go_on(self) -> None:
-        """Have all the turns that follow at once, as those of a long list do, and take them for one."""
+        """Run all ticks that are due now, such as those of a long listing, and record them as one input."""
         effects = self.effects
         while self.engine.deadline_ms() == self.now_ms:
             effects = effects + self.engine.tick(self.now_ms)
         self._done(effects)
 
     def tick_until_due(self) -> list[Effect]:
-        """Let time pass until the engine wants it."""
+        """Advance time to the engine's next deadline and tick."""
         deadline_ms = self.engine.deadline_ms()
         assert deadline_ms is not None
         return self.tick(max(0, deadline_ms - self.now_ms))
@@ -234,7 +237,7 @@ class Node:
             self.runs[run.job] = run
         return effects
 
-    # --- what came of the last one --------------------------------------------------------------------------------
+    # --- effects of the last input ------------------------------------------------------------------------------------
 
     @property
     def starts(self) -> list[Run]:
@@ -260,7 +263,7 @@ class Node:
     def messages(self) -> list[object]:
         return [message for effect in self.effects if isinstance(effect, Send) for message in effect.frame.messages]
 
-    # --- looking --------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def queues(self) -> dict[str, int]:
         answer = self.ask(CountJobs())
@@ -288,20 +291,20 @@ class Node:
 
 
 class Conversation:
-    """Takes commands, tells what comes of them. Each method `on_X` is the command `X`."""
+    """An interpreter of transcript commands. The method `on_X` implements the command `X`."""
 
     def __init__(self) -> None:
         self.node = Node()
         self._specs: dict[str, TaskSpec] = {}
         self._ids: dict[str, JobId] = {}
         self._names: dict[JobId, str] = {}
-        self._asked: dict[object, str] = {}  # who asked -> the command that did
+        self._asked: dict[object, str] = {}  # The command that each caller issued.
         self._client = ""
         self._client_ref = 0
         self._said: list[str] = []
 
     def lines_of(self, command: str) -> Iterator[str]:
-        """Carry it out; tell what came of it, one line each."""
+        """Run a command and yield its output lines."""
         asked = command
         self._client = ""
         if command.startswith("client "):
@@ -335,8 +338,11 @@ class Conversation:
     # --- commands -------------------------------------------------------------------------------------------------
 
     def on_tasks(self, words: list[str]) -> None:
-        """`tasks NAME[:OPTION]...`: all tasks of the node. Options: all, every=MS, fixed_rate, at_once, keep=MS,
-        once (not re-enqueued on error), priority=N, quiet."""
+        """`tasks NAME[:OPTION]...`: set all tasks of the node.
+
+        The options are all, every=MS, fixed_rate, at_once, keep=MS, once (stop the schedule on error), priority=N and
+        quiet.
+        """
         specs: list[TaskSpec] = []
         for word in words:
             name, *options = word.split(":")
@@ -359,16 +365,16 @@ class Conversation:
         self.node.define(*specs)
 
     def on_limits(self, words: list[str]) -> None:
-        """`limits NAME=VALUE...`, before all else: `Limits` by their names."""
+        """`limits NAME=VALUE...`: set fields of `Limits`. This must be the first command."""
         changes = {name: int(value) for name, _, value in (word.partition("=") for word in words)}
         self.node = Node(limits=replace(Limits(), **changes))
 
     def on_capacity(self, words: list[str]) -> None:
-        """`capacity N`: the executor wants to hold so many unfinished jobs."""
+        """`capacity N`: set how many unfinished jobs the executor wants to hold."""
         self.node.capacity(int(words[0]))
 
     def on_enqueue(self, words: list[str]) -> None:
-        """`enqueue TASK JOB... [in=MS] [priority=N] [quiet] [keyed] [bytes=N]`; `keyed`: the id is the caller's own."""
+        """`enqueue TASK JOB... [in=MS] [priority=N] [quiet] [keyed] [bytes=N]`: `keyed` makes each name a custom id."""
         task, *rest = words
         given = dict(word.partition("=")[::2] for word in rest if "=" in word or word in ("quiet", "keyed"))
         names = [word for word in rest if word.partition("=")[0] not in given]
@@ -388,12 +394,15 @@ class Conversation:
         )
 
     def on_started(self, words: list[str]) -> None:
-        """`started JOB...`: the executor has begun them."""
+        """`started JOB...`: report that the executor has started the jobs."""
         self.node.started(*map(self._job, words))
 
     def on_finished(self, words: list[str]) -> None:
-        """`finished JOB=VERDICT...`: done, failed, timed_out, crashed, discarded, cancelled, retry+MS, snooze+MS; all
-        in one report. `JOB#N=...`: of attempt N, not of the last."""
+        """`finished JOB=RESULT...`: report finished runs in one batch.
+
+        RESULT is done, failed, timed_out, crashed, discarded, cancelled, retry+MS or snooze+MS. `JOB#N=RESULT` reports
+        attempt N instead of the last attempt.
+        """
         self.node.report(*map(self._report, words))
 
     def _report(self, word: str) -> Finished:
@@ -408,15 +417,15 @@ class Conversation:
         return report if attempt else replace(report, attempt=self.node.runs[job].attempt)
 
     def on_cannot_stop(self, words: list[str]) -> None:
-        """`cannot_stop JOB`: the executor can't end that run."""
+        """`cannot_stop JOB`: report that the executor cannot stop the run."""
         self.node.cannot_stop(self._job(words[0]))
 
     def on_tick(self, words: list[str]) -> None:
-        """`tick +MS`: so much time passes, then the engine is told."""
+        """`tick +MS`: advance time and tick."""
         self.node.tick(int(words[0]))
 
     def on_deadline(self, words: list[str]) -> None:
-        """`deadline`: when the engine next wants a tick, if nothing else happens."""
+        """`deadline`: show the time until the engine needs its next tick."""
         at_ms = self.node.engine.deadline_ms()
         self._said.append("none" if at_ms is None else f"in {at_ms - self.node.now_ms}")
 
@@ -436,15 +445,15 @@ class Conversation:
         self._call(FindJob(self._job(words[0])))
 
     def on_stop(self, words: list[str]) -> None:
-        """`stop TASK`: its schedule."""
+        """`stop TASK`: stop the task's schedule."""
         self._call(StopTask(words[0]))
 
     def on_start(self, words: list[str]) -> None:
-        """`start TASK`: its schedule, again."""
+        """`start TASK`: restart the task's schedule."""
         self._call(StartTask(words[0]))
 
     def on_list(self, words: list[str]) -> None:
-        """`list [TASK] [dead] [limit=N]`"""
+        """`list [TASK] [dead] [limit=N]`: list jobs."""
         limits = [int(word.partition("=")[2]) for word in words if word.startswith("limit=")]
         tasks = [word for word in words if word in self._specs]
         self._call(ListJobs(tasks[0] if tasks else None, "dead" in words, limits[0] if limits else 0))
@@ -459,14 +468,14 @@ class Conversation:
         self._call(AskStatus())
 
     def on_leave(self, words: list[str]) -> None:
-        """`leave MS`: the node is to leave, in so much time at most."""
+        """`leave MS`: shut the node down within this time."""
         self._call(Leave(int(words[0])))
 
     def on_hello(self, words: list[str]) -> None:
         self.node.say(self._client, Hello())
 
     def on_give_up(self, words: list[str]) -> None:
-        """`give_up COMMAND`: whoever said that does not wait any more."""
+        """`give_up COMMAND`: stop waiting for the answer to an earlier command."""
         command = " ".join(words)
         who = next(asker for asker, asked in self._asked.items() if asked.rpartition(": ")[2] == command)
         if isinstance(who, int):
@@ -476,7 +485,7 @@ class Conversation:
             self.node.say(self._client, GiveUp(who[1]))
 
     def on_again(self, words: list[str]) -> None:
-        """`again`: the client says its last request once more, with the same ref."""
+        """`again`: repeat the client's last request with the same ref."""
         self.node.say(self._client, self._last_request)
 
     def _call(self, call: Call) -> None:
@@ -491,7 +500,7 @@ class Conversation:
             self._asked[self.node.last_ref + 1] = self._asking
             self.node.ask(call)
 
-    # --- telling --------------------------------------------------------------------------------------------------
+    # --- formatting ---------------------------------------------------------------------------------------------------
 
     def _told(self, effect: Effect) -> Iterator[str]:
         match effect:
@@ -533,9 +542,9 @@ class Conversation:
             case Accepted(jobs):
                 return ["accepted " + " ".join(self._names[job] for job in jobs)]
             case Did(done):
-                return [f"did {'it' if done else 'nothing'}"]
+                return ["done" if done else "no change"]
             case Ended(job, outcome, parts):
-                ended = [f"ended {self._names[job]} {_outcome(outcome)}"]
+                ended = [f"finished {self._names[job]} {_outcome(outcome)}"]
                 return ended + [f"{part.member.name} {_outcome(part.outcome)}" for part in parts or ()]
             case Listed(jobs, total):
                 return [f"listed {len(jobs)} of {total}", *(self._info(info) for info in jobs)]
@@ -548,7 +557,7 @@ class Conversation:
                     f"status {_counts(answer.queues)} dead={answer.dead} missing={','.join(answer.missing) or '-'}",
                     *(f"{it.member.name} owner={it.owner} slots={it.slots} busy={it.busy}" for it in answer.members),
                     *(
-                        f"plan {plan.task} every={plan.frequency_ms} "
+                        f"schedule {plan.task} every={plan.frequency_ms} "
                         + ("stopped" if plan.stopped else "waits" if plan.due_in_ms is None else f"in={plan.due_in_ms}")
                         for plan in answer.plans
                     ),
@@ -557,7 +566,7 @@ class Conversation:
                 return [f"left lost={lost}"]
 
     def _words(self, text: str) -> str:
-        """Ids in a text by their names."""
+        """Replace the job ids in a text with their names."""
         return " ".join(self._names.get(JobId(int(it, 16)), it) if len(it) == 32 else it for it in text.split())
 
     def _info(self, info: JobInfo) -> str:
@@ -565,7 +574,7 @@ class Conversation:
         if info.run_at_ms > self.node.now_ms:
             words.append(f"in={info.run_at_ms - self.node.now_ms}")
         if info.parent != NO_JOB:
-            words.append(f"part of {self._names[info.parent]}")
+            words.append(f"child of {self._names[info.parent]}")
         if info.outcome is not None:
             words.append(f"({_outcome(info.outcome)})")
         return " ".join(words)
@@ -580,7 +589,7 @@ class Conversation:
                 what = "snoozed" if snoozed else "retried"
                 return f"{what} {self._names[job]} {task} attempt={attempt} in={run_in_ms}{_quiet(announce)}"
             case JobEnded(job, task, announce, attempt, status):
-                return f"ended {self._names[job]} {task} attempt={attempt} {status.value}{_quiet(announce)}"
+                return f"finished {self._names[job]} {task} attempt={attempt} {status.value}{_quiet(announce)}"
             case TaskScheduled(task, run_in_ms):
                 return f"scheduled {task} in={run_in_ms}"
             case TaskUnscheduled(task, why):
@@ -590,13 +599,13 @@ class Conversation:
             case DeadLetterDropped(job, task):
                 return f"dropped the dead letter {self._names[job]} {task}"
             case VerdictIgnored(job, attempt):
-                return f"ignored a verdict {self._names[job]} attempt={attempt}"
+                return f"ignored a report {self._names[job]} attempt={attempt}"
             case PeerMisbehaved(_, what):
                 return f"misbehaved: {what}"
             case OwnerChanged(owner, epoch):
                 return f"owner {owner.name} epoch={epoch}"
             case _:
-                raise AssertionError(f"{fact} is told to nobody who is alone")
+                raise AssertionError(f"unexpected event on a single node: {fact}")
 
 
 def _under(what: str, lines: Sequence[str]) -> Iterator[str]:
@@ -617,7 +626,7 @@ def _quiet(announce: bool) -> str:
 
 
 def play(transcript: str) -> str:
-    """The transcript as the engine makes it now: its commands and comments, and what comes of them."""
+    """Run the commands of a transcript, and return it with the engine's current output."""
     conversation = Conversation()
     lines: list[str] = []
     for line in transcript.splitlines():

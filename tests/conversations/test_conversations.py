@@ -1,4 +1,4 @@
-"""What the engine says in each transcript of this folder is what stands there. See `harness.py`."""
+"""Replay each transcript in this folder and compare the engine's output with it. See `harness.py`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REWRITE = os.environ.get("ZHERO_REWRITE") == "1"
 
 
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-def test_a_conversation_goes_as_written(path: Path) -> None:
+def test_engine_output_matches_the_transcript(path: Path) -> None:
     written = path.read_text(encoding="utf-8")
     played = play(written)
     if REWRITE:

@@ -1,4 +1,4 @@
-"""The released zhero beside the one of this tree: what is in clusters that are upgraded node by node."""
+"""Access to the released zhero 0.1.0, for tests of clusters that are upgraded node by node."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def released_zhero(folder: Path) -> dict[str, str]:
-    """Unpack it there; returns the variables with which Python imports it in the place of this one.
+    """Extract the release into `folder`, and return the environment variables that make Python import it.
 
-    Skips the test in a clone that lacks the commit.
+    The test is skipped if the clone lacks the release's commit.
     """
     found = subprocess.run(["git", "-C", ROOT, "archive", RELEASED, "zhero"], capture_output=True)
     if found.returncode:

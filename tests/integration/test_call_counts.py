@@ -1,8 +1,8 @@
-"""How many functions are called on the way of one job alone, by stage: `python -m bench.calls`.
+"""A budget for the function calls of a single job, by stage, as measured by `python -m bench.calls`.
 
-A count is the same on any machine, so what slows each job down a little is seen here, and not in a time. A stage that
-needs more than its row says has got something to do for every job: let it say when there is something to do
-(`core/schema/agenda.py`). Where a stage needs fewer, lower its row.
+Call counts are the same on every machine, so they reveal small slowdowns that timing would miss. A stage that exceeds
+its baseline has gained work for every job: put that work behind a dirty flag (`core/schema/pending_work.py`). If a
+stage needs fewer calls, lower its baseline.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ WAS = {
         "run": 20,
     },
 }
-"""Way -> stage -> calls, with Python 3.11; later ones need fewer."""
+"""The calls by scenario and stage, with Python 3.11. Later versions need fewer."""
 
 
 @pytest.fixture(scope="module")
@@ -60,13 +60,13 @@ def ways():
 
 
 @pytest.mark.parametrize("way", WAS)
-def test_no_stage_calls_5_percent_more_functions_than_before(way, ways):
+def test_call_counts_stay_within_5_percent_of_the_baseline(way, ways):
     stages = {stage: calls for stage, calls in ways[way].items() if calls and stage != "others"}
     assert {"enqueue", "accept", "run"} <= stages.keys()
     for stage, calls in stages.items():
         count, was = sum(calls.values()), WAS[way].get(stage, 0)
-        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls in place of {was}: {calls}"
+        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls, baseline {was}: {calls}"
 
 
-def test_a_round_trip_on_one_node_takes_350_calls_at_most_with_those_of_asyncio(ways):
+def test_round_trip_takes_at_most_350_calls_including_asyncio(ways):
     assert sum(sum(calls.values()) for calls in ways["round trip"].values()) <= 350

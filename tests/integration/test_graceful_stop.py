@@ -1,4 +1,4 @@
-"""Real jobs on a node that is stopping."""
+"""Tests of real jobs on a node that is shutting down."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def test_old_node_accepts_a_new_clients_argument_while_a_new_node_runs():
         with pytest.raises(zhero.ParamsInvalid):
             await client.enqueue(send, {"to": "ann", "colour": "blue"})
         async with zhero.Node(tasks=[send]) as new:
-            await old.result((await new.enqueue(send, {"to": "ann"})).id, 20)  # the two have met
+            await old.result((await new.enqueue(send, {"to": "ann"})).id, 20)  # The two nodes have joined.
             await old.queue_length("global")
             jobs = [await client.enqueue(send, {"to": "ann", "colour": "blue"}) for _ in range(10)]
             assert {await job.result(20) for job in jobs} == {"blue"}

@@ -1,4 +1,4 @@
-"""A node as a process among others: forks, limits of descriptors, child processes."""
+"""Tests of a node as an operating system process: forks, file descriptor limits and child processes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def double(number: int) -> int:
     return 2 * number
 
 MAKE = {"node": lambda: zhero.Node([double], cluster="fork-test"), "client": lambda: zhero.Client("fork-test")}
-made = MAKE[sys.argv[1]]()  # before the fork, as with --preload
+made = MAKE[sys.argv[1]]()  # Created before the fork, as with --preload.
 
 async def by_client():
     async with made as client:
@@ -67,17 +67,17 @@ async def by_client():
 def by_node():
     made.start()
     jobs = [double.enqueue_soon(number=number) for number in range(5)]
-    told = made.name, [job.result_sync(20) for job in jobs], [job.id for job in jobs]
+    output = made.name, [job.result_sync(20) for job in jobs], [job.id for job in jobs]
     made.stop()
-    return told
+    return output
 
 pids = []
 for _ in range(2):
     pids.append(os.fork())
     if pids[-1] == 0:
         import asyncio
-        told = by_node() if sys.argv[1] == "node" else asyncio.run(by_client())
-        os.write(1, json.dumps(told).encode() + b"\\n")
+        output = by_node() if sys.argv[1] == "node" else asyncio.run(by_client())
+        os.write(1, json.dumps(output).encode() + b"\\n")
         os._exit(0)
 assert [os.waitpid(pid, 0)[1] for pid in pids] == [0, 0]
 """
@@ -113,14 +113,15 @@ def told_by(code: str, *args: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-def test_a_forked_process_is_told_to_start_its_own_node_and_the_parent_is_unharmed() -> None:
+def test_forked_child_must_start_its_own_node() -> None:
+    """The inherited node raises in the child, and the parent's node keeps working."""
     error, forked, parent = told_by(FORKED)
     assert "after the fork" in error
     assert (forked, parent) == ("8", "42")
 
 
 @pytest.mark.parametrize("kind", ["node", "client"])
-def test_what_was_built_before_a_fork_enqueues_jobs_of_its_own_in_each_child(kind: str) -> None:
+def test_node_or_client_created_before_a_fork_works_in_each_child(kind: str) -> None:
     @zhero.task
     def double(number: int) -> int:
         return 2 * number
@@ -134,11 +135,11 @@ def test_what_was_built_before_a_fork_enqueues_jobs_of_its_own_in_each_child(kin
     assert [results for _, results, _ in told] == 2 * [[0, 2, 4, 6, 8]]
     assert len({job for _, _, jobs in told for job in jobs}) == 10
     if kind == "node":
-        assert len({name for name, _, _ in told}) == 2  # that of its process
+        assert len({name for name, _, _ in told}) == 2  # Each node is named after its own process.
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only there it is known which connections are the node's")
-def test_a_child_that_outlives_its_parent_keeps_neither_its_port_nor_its_journal(tmp_path: Path) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows which connections belong to the node")
+def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) -> None:
     command = [sys.executable, "-c", SURVIVED, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdin is not None
@@ -146,13 +147,13 @@ def test_a_child_that_outlives_its_parent_keeps_neither_its_port_nor_its_journal
         address = address_of(parent.stdout.readline().strip())
         assert address is not None
         with socket.create_connection(address, PATIENCE_S) as connection:
-            assert connection.recv(1)  # it was taken
-            time.sleep(0.2)  # and the gate knows of it
+            assert connection.recv(1)  # The connection was accepted.
+            time.sleep(0.2)  # Let the node register the connection.
             parent.stdin.write("\n")
             parent.stdin.flush()
             child = int(parent.stdout.readline())
             try:
-                time.sleep(0.2)  # the child has closed what it had
+                time.sleep(0.2)  # Let the child close its inherited descriptors.
                 parent.kill()
                 parent.wait()
                 connection.settimeout(2)
@@ -168,12 +169,12 @@ def test_a_child_that_outlives_its_parent_keeps_neither_its_port_nor_its_journal
                 os.kill(child, signal.SIGKILL)
 
 
-def test_too_few_descriptors_are_a_clear_error_before_the_start() -> None:
+def test_low_descriptor_limit_fails_startup_with_a_clear_error() -> None:
     (error,) = told_by(LIMITED)
     assert "ulimit -n" in error
 
 
-# --- at the limit of descriptors ----------------------------------------------------------------------------------
+# --- at the file descriptor limit -------------------------------------------------------------------------------------
 
 CROWDED = """
 import asyncio, json, os, resource, sys, time, zhero
@@ -194,7 +195,7 @@ async def main() -> None:
         while await asked.get():
             try:
                 open_now = len(os.listdir("/dev/fd"))
-            except OSError:  # none left to look with
+            except OSError:  # No descriptor is left for the listing.
                 open_now = LIMIT
             alive = sorted(it.name for it in node.members() if it.standing == "alive")
             print(json.dumps([time.process_time(), open_now, alive, dict((await node.stats()).dropped)]), flush=True)
@@ -202,14 +203,14 @@ async def main() -> None:
 asyncio.run(main())
 """
 FREE_COUNT = 140
-"""Descriptors that the node has at its start: just enough."""
+"""The free file descriptors that the node has at startup, which is just enough."""
 KNOCKING_COUNT = 600
 CALM_S = 4.0
 LOOK_S = 1.0
 
 
 class Crowded:
-    """A node in a process that may open few files."""
+    """A node in a process with a low limit on open files."""
 
     def __init__(self, limit: int) -> None:
         command = [sys.executable, "-c", CROWDED, str(limit), "tcp://127.0.0.1:0"]
@@ -217,7 +218,7 @@ class Crowded:
         self.endpoint: str = self._heard()
 
     def ask(self) -> tuple[float, int, list[str], dict[str, int]]:
-        """Its CPU time in s, its open descriptors, the members alive, what it counts."""
+        """Return the node's CPU time in seconds, open descriptor count, live members and drop counters."""
         assert self._child.stdin is not None
         self._child.stdin.write("?\n")
         self._child.stdin.flush()
@@ -231,7 +232,7 @@ class Crowded:
     def _heard(self) -> Any:
         assert self._child.stdout is not None
         line = self._child.stdout.readline()
-        assert line, "it has ended"
+        assert line, "the node's process has exited"
         return json.loads(line)
 
 
@@ -248,7 +249,7 @@ async def double(number: int) -> int:
 
 
 def knock(place: tuple[str, int], held: list[socket.socket]) -> None:
-    """One more stranger, who waits for as long as it takes."""
+    """Open one more connection that never authenticates, and keep it open."""
     made = socket.socket()
     made.setblocking(False)
     with contextlib.suppress(BlockingIOError, OSError):
@@ -257,7 +258,8 @@ def knock(place: tuple[str, int], held: list[socket.socket]) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")
-def test_at_the_limit_the_listener_is_paused_members_notice_nothing_and_it_is_resumed(crowded: Crowded) -> None:
+def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: Crowded) -> None:
+    """Existing members keep working while the listener is paused."""
     place = address_of(crowded.endpoint)
     assert place is not None
 
@@ -279,7 +281,7 @@ def test_at_the_limit_the_listener_is_paused_members_notice_nothing_and_it_is_re
                 began = time.monotonic()
                 for _ in range(KNOCKING_COUNT):
                     knock(place, held)
-                while True:  # until it has been paused, with strangers at the door all the time
+                while True:  # Keep opening connections until the listener pauses.
                     knock(place, held)
                     _, count, _, dropped = await ask()
                     assert count <= FREE_COUNT + 10
@@ -289,7 +291,7 @@ def test_at_the_limit_the_listener_is_paused_members_notice_nothing_and_it_is_re
                 while time.monotonic() - began < CALM_S:
                     knock(place, held)
                     await runs()
-                # One thread that tries again and again takes all of a core, for as long as strangers come.
+                # A thread that retried `accept` in a loop would use a whole core while connections keep coming.
                 share = 1.0
                 while share > 0.5:
                     began_s, _, alive, _ = await ask()
@@ -302,7 +304,7 @@ def test_at_the_limit_the_listener_is_paused_members_notice_nothing_and_it_is_re
             finally:
                 for it in held:
                     it.close()
-            # It takes people again: a client gets through, and a third member.
+            # The node accepts connections again, from a client and from a third member.
             async with zhero.Client("limit-test", crowded.endpoint, timeout=PATIENCE_S) as client:
                 assert await client.queue_length("global") == 0
             async with zhero.Node([], name="three", cluster="limit-test", profile="fast", workers=0) as three:
@@ -342,7 +344,7 @@ def sleep(file: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGTERM"])
-def test_a_node_that_is_killed_leaves_no_child_process_behind(how: str, tmp_path: Path) -> None:
+def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     with subprocess.Popen([sys.executable, "-c", PARENT, str(tmp_path)]) as parent:
         try:

@@ -1,4 +1,4 @@
-"""Which modules a plain node loads: each process pays for them at its start, so one more is a decision, made here."""
+"""The list of modules that a plain node imports. Each one slows down every start, so an addition must be deliberate."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ asyncio zmq zmq.utils.z85 msgpack
 array base64 bisect dataclasses datetime decimal fcntl hashlib importlib.util ipaddress json pathlib queue
 random resource unicodedata uuid
 """
-"""What a node may load of others, with all that these load in their turn."""
+"""The external modules that a node may import, together with their own imports."""
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
 OWN = """
 _version client cluster codec core errors hub logger node planning runtime serving settings spelling tasks views
@@ -43,10 +43,10 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("has_journal", [False, True])
-def test_a_node_loads_these_modules_and_none_once_it_runs(has_journal: bool, tmp_path: Path) -> None:
+def test_node_imports_only_listed_modules_and_none_after_startup(has_journal: bool, tmp_path: Path) -> None:
     given = f"auto {NEEDED} {NEEDED_BY_JOURNAL}" if has_journal else f"none {NEEDED}"
     command = [sys.executable, "-c", PROGRAM, *given.split()]
     at_start, later = json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=30))
     assert [name for name in at_start if not name.startswith("zhero.")] == ["zhero"]
     assert {name.split(".")[1] for name in at_start if name != "zhero"} == set(OWN.split())
-    assert later == []  # a deploy may have replaced the files by then, or no descriptor may be left
+    assert later == []  # By then a deploy may have replaced the files, or file descriptors may have run out.

@@ -1,4 +1,4 @@
-"""A node does not deny a job that is in a journal which it has yet to recover."""
+"""Tests that a node does not report a job as unknown while it is still recovering the journal that has it."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ async def test_lookups_wait_for_the_journals_of_other_slots(tmp_path, monkeypatc
         waiting, unwanted = [await old.enqueue(double, {"x": 2}, run_in=3600) for _ in range(2)]
         await old.enqueue(double, {"x": 3}, run_in=3600, id="own-id")
     slot = old.settings.data_dir / "0"
-    shutil.move(slot, slot.with_name("1"))  # the next node takes the empty slot 0
+    shutil.move(slot, slot.with_name("1"))  # The next node takes the empty slot 0.
 
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         hub = await stack.enter_async_context(zhero.Node([double], **options))

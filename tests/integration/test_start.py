@@ -1,4 +1,4 @@
-"""What a node does not wait for before its first job."""
+"""Tests that a starting node does not wait needlessly before it runs its first job."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LONG_S = 10 * PATIENCE_S
 
 
 @pytest.mark.parametrize("has_journal", [False, True])
-def test_a_worker_begins_while_a_known_neighbour_does_not_answer(
+def test_worker_starts_jobs_while_a_known_peer_is_unresponsive(
     has_journal: bool, own_runtime_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(seeds, "NEARBY_S", LONG_S)
@@ -32,10 +32,11 @@ def test_a_worker_begins_while_a_known_neighbour_does_not_answer(
         async with asyncio.timeout(PATIENCE_S), zhero.Node([hello], cluster="shop", workers=0):
             job = await hello.enqueue()
             Meeting("shop", own_runtime_dir).announce(Entry(NodeId(bytes(16)), 1, "stopped", silent, 1, "0", 1))
-            await asyncio.sleep(0.005)  # which node is older is told by milliseconds
+            await asyncio.sleep(0.005)  # Start times, which decide the older node, are in milliseconds.
             data_dir = tmp_path if has_journal else "none"
             async with zhero.Node([hello], cluster="shop", solo_after=LONG_S, data_dir=data_dir):
                 assert await job.result() == "done"
 
-    with socket.create_server(("127.0.0.1", 0)) as stopped:  # as of a process that is: the system takes connects
+    # Like a stopped process, this accepts connections and never answers.
+    with socket.create_server(("127.0.0.1", 0)) as stopped:
         asyncio.run(main(f"tcp://127.0.0.1:{stopped.getsockname()[1]}"))

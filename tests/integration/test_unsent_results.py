@@ -1,4 +1,4 @@
-"""A job whose result can't be sent has done its work: it is no dead letter, and whoever asks for the result is told."""
+"""Tests of results that cannot be encoded: the job is not retried, and a caller that wants the result gets an error."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ created: list[str] = []
 
 
 class User:
-    """As that of an object-relational mapper."""
+    """A class that the codec cannot encode, like an ORM model."""
 
 
 @zhero.task(retries=3)
@@ -30,7 +30,7 @@ def open_everywhere() -> Any:
     return User()
 
 
-def test_work_that_is_done_stays_done(tmp_path: Path) -> None:
+def test_unencodable_result_causes_no_retry_or_dead_letter(tmp_path: Path) -> None:
     async def scenario() -> None:
         first = zhero.Node(tasks=[create_user, open_everywhere], cluster="unsent", runtime_dir=tmp_path, workers=0)
         other = zhero.Node(tasks=[create_user, open_everywhere], cluster="unsent", runtime_dir=tmp_path, name="other")
@@ -49,7 +49,7 @@ def test_work_that_is_done_stays_done(tmp_path: Path) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_a_task_whose_annotation_says_so_is_told_when_it_is_defined(caplog: pytest.LogCaptureFixture) -> None:
+def test_unencodable_return_annotation_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     def user() -> User: ...  # type: ignore[empty-body]
     def numbers() -> Iterator[int]: ...  # type: ignore[empty-body]
     def maybe() -> User | None: ...

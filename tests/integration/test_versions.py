@@ -1,4 +1,4 @@
-"""Nodes of other builds at the port: one that says more is understood, one of another wire version is told so."""
+"""Tests of clusters with mixed versions: extra fields are accepted, and another protocol version is refused."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ PATIENCE_S = 30.0
 MORE = """
 from zhero.codec import encodings, records
 
-# As a later build of this version may be: each record has two fields more, and each table a column. Forms are compiled
-# when they are first met, so only that of a frame has been.
+# Imitate a later build of this protocol version: each record has two more fields, and each table one more column.
+# Encoders are compiled on first use, so only that of the frame exists so far.
 assert records._record.cache_info().currsize == 1
 rows_of, table = encodings._rows_of, encodings.table
 
@@ -93,14 +93,14 @@ async def told(child: subprocess.Popen[str], what: str) -> str:
         while line := await asyncio.to_thread(child.stdout.readline):
             if what in line:
                 return line
-    raise AssertionError(f"it ended, and did not say {what!r}")
+    raise AssertionError(f"the process exited without printing {what!r}")
 
 
 def go(work: Any) -> None:
     asyncio.run(asyncio.wait_for(work, 3 * PATIENCE_S))
 
 
-def test_a_later_build_of_this_version_is_a_member_like_any_other() -> None:
+def test_later_build_with_extra_fields_joins_and_runs_jobs() -> None:
     async def work() -> None:
         async with zhero.Node([], cluster=CLUSTER, name="one", profile="fast", workers=0) as one:
             with other_build(MORE) as child:
@@ -112,13 +112,13 @@ def test_a_later_build_of_this_version_is_a_member_like_any_other() -> None:
     go(work())
 
 
-def test_a_node_of_the_next_version_is_refused_and_both_are_told_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_next_protocol_version_is_refused_and_both_nodes_log_why(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         async with zhero.Node([double], cluster=CLUSTER, name="one", profile="fast") as one:
             with other_build(NEXT) as child:
                 why = await told(child, "no neighbour")
                 assert "protocol version 1 was spoken, 2 is understood" in why or "version 2 was spoken" in why
-                async with asyncio.timeout(PATIENCE_S):  # either may hear first what the other speaks
+                async with asyncio.timeout(PATIENCE_S):  # Either node may detect the mismatch first.
                     while "version" not in caplog.text or "WireVersion" not in (await one.stats()).dropped:
                         await asyncio.sleep(0.05)
                 assert len(one.members()) == 1
@@ -127,7 +127,7 @@ def test_a_node_of_the_next_version_is_refused_and_both_are_told_why(caplog: pyt
     go(work())
 
 
-def test_a_client_of_this_version_is_told_what_the_node_speaks() -> None:
+def test_client_error_names_the_nodes_protocol_version() -> None:
     async def work() -> None:
         with other_build(NEXT) as child:
             await told(child, "members 1")
@@ -147,7 +147,7 @@ tasks = []
 if "cron" in sys.argv:
     from zhero.runtime import cron
 
-    cron.following = lambda text, after_ms: (after_ms // 1000 + 1) * 1000  # minutes that are over in a second
+    cron.following = lambda text, after_ms: (after_ms // 1000 + 1) * 1000  # One occurrence per second.
 
     @zhero.task(cron="* * * * *", announce=False)
     def minutely() -> None:
@@ -162,10 +162,10 @@ node.stop()
 
 
 class Member:
-    """A node in a process of its own, and what it has said.
+    """A node in a child process, and its output.
 
     Args:
-        folder: where it is started, as Python looks there first.
+        folder: The working directory, which comes first on Python's import path.
     """
 
     def __init__(self, stack: ExitStack, folder: Path, *words: str, **variables: str) -> None:
@@ -191,7 +191,7 @@ class Member:
             self.lines.append(line.rstrip())
 
     def has_said(self, what: str, after: int = 0) -> None:
-        """Wait until one of its lines begins so."""
+        """Wait for an output line that starts with `prefix`."""
         deadline = time.monotonic() + PATIENCE_S
         while not any(line.startswith(what) for line in self.lines[after:]):
             assert time.monotonic() < deadline, (what, self.lines)
@@ -202,14 +202,14 @@ class Member:
         return [int(line.split()[1]) for line in self.lines if line.startswith("round ")]
 
 
-def test_members_that_know_no_cron_keep_its_schedules_and_do_them_no_harm(tmp_path: Path) -> None:
+def test_member_without_cron_support_preserves_cron_schedules(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
     with ExitStack() as stack:
         first = Member(stack, tmp_path, "first", "cron")
         first.has_said("round")
         old = Member(stack, tmp_path, "old", **released)
         first.has_said("· joined old")
-        for _ in range(3):  # the old one has a copy of the schedule
+        for _ in range(3):  # Let the old member replicate the schedule.
             first.has_said("round", after=len(first.lines))
         first.process.kill()
         old.has_said("· owner old")
@@ -219,13 +219,13 @@ def test_members_that_know_no_cron_keep_its_schedules_and_do_them_no_harm(tmp_pa
         old.process.stdin.close()
         last.has_said("round")
         last.has_said("round", after=len(last.lines))
-        cut = first.rounds[-1:]  # the kill may have come before anybody heard of its end
+        cut = first.rounds[-1:]  # The kill may have come before this run's finish was replicated.
         rounds = first.rounds + [it for it in last.rounds if it not in cut]
         assert rounds == sorted(set(rounds))
         assert not [line for line in old.lines if line.startswith(("! peer", "Traceback"))]
 
 
-def test_beside_the_released_version_pauses_hold_and_schedules_at_runtime_wait_for_its_end(tmp_path: Path) -> None:
+def test_old_owner_allows_pauses_but_not_runtime_schedules(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
 
     async def work(old: Member) -> None:
@@ -261,7 +261,7 @@ async def requested_by() -> str:
     return REQUEST.get()
 
 
-def test_beside_the_released_version_jobs_run_whose_headers_it_does_not_know(tmp_path: Path) -> None:
+def test_jobs_with_carried_headers_run_beside_an_old_member(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
 
     async def work(old: Member) -> None:
@@ -271,9 +271,9 @@ def test_beside_the_released_version_jobs_run_whose_headers_it_does_not_know(tmp
         ) as node:
             await asyncio.to_thread(old.has_said, "· joined new")
             REQUEST.set("17")
-            jobs = [await requested_by.enqueue() for _ in range(20)]  # the old one has copies
+            jobs = [await requested_by.enqueue() for _ in range(20)]  # The old member is their backup.
             assert {await job.result(PATIENCE_S) for job in jobs} == {"17"}
-            for delay_s in (0.01, 60):  # the old one is their home
+            for delay_s in (0.01, 60):  # The old member is their primary.
                 jobs.append(await requested_by.options(run_in=delay_s).enqueue())
             assert await jobs[-2].result(PATIENCE_S) in ("", "17")
             assert old.process.stdin is not None

@@ -1,8 +1,7 @@
-"""How far the properties are searched: as far as every change, or as long as somebody wants to wait.
+"""Settings for the number of examples in property tests.
 
-A change is judged by what it changes: the same tree gets the same examples each time. What they miss is found by a
-search that is another one each time: `make properties TIMES=20` has twenty times as many examples, drawn at random, and
-prints the lines that bring a failure back.
+By default the examples are deterministic, so a test fails only because of a change. `make properties TIMES=20` runs
+twenty times as many examples, drawn at random, and prints how to reproduce a failure.
 """
 
 from __future__ import annotations
@@ -12,10 +11,10 @@ import os
 from hypothesis import settings
 
 TIMES = int(os.environ.get("ZHERO_TIMES", "0"))
-"""0: the same examples each time; n: n times as many, others each time."""
+"""The multiplier for the number of examples. 0 selects deterministic examples; any other value selects random ones."""
 
 
 def searched(examples: int, steps: int | None = None) -> settings:
-    """The settings of a property: its number of examples, and of steps, where it has any."""
+    """Return hypothesis settings with this number of examples and, for a state machine, of steps."""
     found = settings(max_examples=examples * max(1, TIMES), derandomize=not TIMES, print_blob=bool(TIMES))
     return found if steps is None else settings(found, stateful_step_count=steps)

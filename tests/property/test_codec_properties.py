@@ -1,4 +1,4 @@
-"""Whatever is supported comes back the same, and whatever bytes come in, nothing but `ParamsInvalid` comes out."""
+"""Properties of the value codec: supported values round-trip, and invalid bytes raise only `ParamsInvalid`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def fixed_zones() -> st.SearchStrategy[timezone]:
 
 
 def hashable_scalars(*, nan: bool) -> st.SearchStrategy[Any]:
-    """Without NaN they can be compared, so be keys."""
+    """Return a strategy for hashable scalars. Without NaN they are comparable, and can be keys."""
     zones = st.none() | fixed_zones() | st.timezones()
     return st.one_of(
         st.none(),
@@ -64,17 +64,17 @@ VALUES = st.recursive(
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal, and of the same types all the way down."""
+    """Return whether two values are equal and have the same types at every level."""
     if type(one) is not type(other):
         return False
     if isinstance(one, list | tuple):
         return len(one) == len(other) and all(map(same, one, other))
     if isinstance(one, dict):
-        return same(list(one.items()), list(other.items()))  # in the same order
+        return same(list(one.items()), list(other.items()))  # The order must match too.
     if isinstance(one, set | frozenset):
         return len(one) == len(other) and all(any(same(a, b) for b in other) for a in one)
     if isinstance(one, float | Decimal):
-        return repr(one) == repr(other)  # tells -0.0 from 0.0 and one NaN from another
+        return repr(one) == repr(other)  # This distinguishes -0.0 from 0.0, and different NaNs.
     if isinstance(one, datetime | time) and one.tzinfo is not None:
         return (
             one.replace(tzinfo=None) == other.replace(tzinfo=None)
@@ -95,7 +95,7 @@ def same_zone(one: Any, other: Any) -> bool:
 
 
 @given(VALUES)
-def test_a_value_comes_back_with_all_its_types(value: Any) -> None:
+def test_value_round_trips_with_its_types(value: Any) -> None:
     data = encode(value, "params")
     back = decode(data)
     assert same(back, value)
@@ -103,13 +103,13 @@ def test_a_value_comes_back_with_all_its_types(value: Any) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_a_value_or_refused(data: bytes) -> None:
+def test_random_bytes_decode_or_are_refused(data: bytes) -> None:
     decode_or_refuse(data)
 
 
 @given(VALUES, st.data())
 @searched(300)
-def test_damaged_bytes_are_a_value_or_refused(value: Any, draw: st.DataObject) -> None:
+def test_damaged_bytes_decode_or_are_refused(value: Any, draw: st.DataObject) -> None:
     data = bytearray(encode(value, "params"))
     for _ in range(draw.draw(st.integers(1, 3))):
         place = draw.draw(st.integers(0, max(0, len(data) - 1)))
@@ -126,7 +126,7 @@ def test_damaged_bytes_are_a_value_or_refused(value: Any, draw: st.DataObject) -
 
 
 def decode_or_refuse(data: bytes) -> None:
-    """What is accepted is a value like any other: it can be sent on."""
+    """Assert that the bytes are refused, or decode to a value that round-trips."""
     try:
         value = decode(data)
     except ParamsInvalid:
@@ -135,7 +135,7 @@ def decode_or_refuse(data: bytes) -> None:
 
 
 @given(VALUES)
-def test_no_beginning_of_a_value_is_a_value(value: Any) -> None:
+def test_truncated_value_is_refused(value: Any) -> None:
     data = encode(value, "params")
     for length in range(len(data)):
         try:

@@ -1,6 +1,6 @@
-"""Whatever becomes of jobs: what a journal has after a fold is what the shard is, and it holds little else.
+"""Property: after any compaction, the journal reproduces the shard and holds little outdated data.
 
-The machine is that of `test_jobs_model.py`, with a journal beside it, which folds now and then.
+The state machine extends that of `test_jobs_model.py` with a journal that is compacted at random times.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from .searching import searched
 from .test_jobs_model import LIMITS, Jobs, look
 
 NAMED_MAX = 60
-"""Jobs that portions may name where at most 12 are live, and 2 dead letters."""
+"""The maximum number of jobs that the chunks may mention, with at most 12 live jobs and 2 dead letters."""
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _small() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
-    """Portions of a few jobs, and one job more with each fold where all are written again."""
+    """Shrink the chunks to a few jobs, and a rewrite to its smallest step per compaction."""
     with patch.multiple(folding, PORTION_BYTES=100, SLACK_BYTES=0, STEP_COUNT=2, AGAIN_FACTOR=0, RECORD_BYTES=20):
         yield
 
 
 @dataclass
 class Kept:
-    """What a journal has of a shard."""
+    """The journaled chunks of one shard."""
 
     log: ShardLog
     folding: Compaction = field(default_factory=Compaction)
@@ -61,7 +61,7 @@ class Kept:
         self.portions = {number: it for number, it in self.portions.items() if number >= self.folding.needed}
 
     def again(self) -> Shard:
-        """The shard that a start makes of it."""
+        """Return the shard that a restart would rebuild from the chunks."""
         shard = self.log.shard
         again = Shard(shard.name, shard.home, shard.epoch, LIMITS)
         chunk, plans = latest(reversed(self.portions.values()), shard.dead), export_plans(shard)
@@ -90,7 +90,7 @@ class Folds(Jobs):
 
     @rule()
     def start_again(self) -> None:
-        """Another process goes on with it."""
+        """Simulate a restart, which continues with new compaction state."""
         for kept in self.journal:
             kept.fold()
             size = sum(20 * len(it.gone) + 60 * len(it.chunk.jobs) for it in kept.portions.values())
@@ -98,7 +98,10 @@ class Folds(Jobs):
 
 
 def in_order(shard: Shard) -> dict[str, Any]:
-    """Records come back in the order of their enqueues; dead letters as they were: the oldest makes room."""
+    """Return the shard's state with the records sorted by id, because a restart reorders them.
+
+    Dead letters must keep their order, which decides the next eviction.
+    """
     seen = look(shard)
     return seen | {"records": sorted(seen["records"], key=attrgetter("job"))}
 

@@ -1,8 +1,8 @@
-"""Whatever is asked for, whatever ends and however time passes: jobs are where a small model of them says.
+"""Property: after any sequence of calls, reports and ticks, the jobs are in the states that a small model predicts.
 
-The model knows of a job whether it waits (and until when), is lent, or is a dead letter. It learns from the engine only
-what starts, and judges that: nothing starts that does not wait, or before its time, or without room; and while there
-is room nothing ready waits. After each step a copy of each shard, made of its entries alone, equals the original.
+The model tracks whether each job is waiting (and until when), assigned or a dead letter. From the engine it learns only
+which jobs start. It checks that only waiting jobs start, never early and never without capacity, and that no ready job
+waits while there is capacity. After each step, a replica built from the entries alone must equal its shard.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ STATES = {"delayed": "waits", "ready": "waits", "lent": "lent", "running": "lent
 
 @dataclass
 class Known:
-    """A live job or a dead letter. `parent`: the "all" job whose one part it is; `shard`: which one has it."""
+    """The model of a live job or dead letter. `parent` is the broadcast of a child job; `shard_name` holds the job."""
 
     task: str
     slice: str
@@ -81,10 +81,10 @@ class Jobs(RuleBasedStateMachine):
     def has(self, *states: str) -> bool:
         return any(known.state in states for known in self.known.values())
 
-    # --- what the model makes of it -------------------------------------------------------------------------------
+    # --- the model ----------------------------------------------------------------------------------------------------
 
     def close(self, job: JobId) -> Known:
-        """It has ended, and so has the job whose part it was."""
+        """Remove a finished job from the model, together with its parent."""
         known = self.known.pop(job)
         if known.parent is not None:
             self.known.pop(known.parent, None)
@@ -102,11 +102,14 @@ class Jobs(RuleBasedStateMachine):
         return known.state == "waits" and due and known.task in self.tasks
 
     def judge(self) -> None:
-        """What has come of the last step: parts without their task have ended, jobs were spread, others have begun."""
+        """Update the model after a step, and check the jobs that have started.
+
+        Child jobs whose task is gone have finished, and ready broadcasts have been split.
+        """
         for job, known in list(self.known.items()):
             due = known.not_before_ms <= self.node.now_ms
             if known.parent is not None and known.state == "waits" and due and known.task not in self.tasks:
-                self.close(job)  # only this member may run it
+                self.close(job)  # Only this member may run the child job.
         for job, known in list(self.known.items()):
             if known.is_whole and self.is_ready(known):
                 if self.capacity:
@@ -115,7 +118,7 @@ class Jobs(RuleBasedStateMachine):
                 else:
                     del self.known[job]
         for run in self.node.starts:
-            if run.number:  # rounds begin by themselves, and of an "all" one its part is seen
+            if run.number:  # Occurrences start without an enqueue. For a broadcast, the run is that of its child.
                 parent = NO_JOB if run.header.scope == "all" else None
                 self.known.setdefault(run.job, Known(run.header.task, "delayed", parent=parent))
             known = self.known[run.job]
@@ -239,7 +242,7 @@ class Jobs(RuleBasedStateMachine):
         self.node.tick(span_ms)
         self.judge()
 
-    # --- what always holds ----------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def every_job_is_where_the_model_says(self) -> None:
@@ -260,7 +263,7 @@ class Jobs(RuleBasedStateMachine):
 
 
 def copy_by_entries(log: ShardLog) -> Shard:
-    """A shard that is made of all that a shard has from now on."""
+    """Return a replica that receives every future entry of the log."""
     shard = log.shard
     copy = Shard(shard.name, shard.home, shard.epoch, LIMITS)
 
@@ -273,7 +276,7 @@ def copy_by_entries(log: ShardLog) -> Shard:
 
 
 def look(shard: Shard) -> dict[str, Any]:
-    """What can be seen of a shard, but for what is no entry: that a run has begun."""
+    """Return the comparable state of a shard. Starts are left out, because no entry records them."""
     seen = {name: getattr(shard, name) for name in ("ready", "delayed", "parts", "plans", "rounds", "keyed", "bytes")}
     for name, records in (("records", shard.peek()), ("dead", shard.dead)):
         seen[name] = [

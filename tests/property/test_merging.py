@@ -1,13 +1,13 @@
-"""Two shards that were one and went on apart come together: nothing is lost, and what has ended has ended.
+"""Properties of merging two shards that have diverged: no job is lost, and finished jobs stay finished.
 
-A shard lives through some entries, is copied as a taker-over would, and both go on: jobs are put, lent, end, fail, are
-cancelled or tried again on either side. Then one takes the other in. Whatever they did:
+A shard applies some entries and is copied, as in a takeover. Both sides then enqueue, assign, finish, fail, cancel and
+retry jobs. Finally one side is merged into the other. In every case:
 
-- the invariants of a shard hold, and a copy made of the entries is equal;
+- the shard's invariants hold, and a replica built from the entries equals it;
 - a job that was live on both sides, or live on one and unknown to the other, is live;
-- a job that ended on one side is not live, unless somebody wanted it run again there or its end left no mark;
-- a dead letter of either side is one still, or its job is live, or has ended for good on the other;
-- a dead letter of both that somebody wanted run again on either side is run again.
+- a job that finished on one side is not live, unless it was retried there or left no trace;
+- a dead letter of either side is still a dead letter, or is live, or has finished for good on the other side;
+- a dead letter of both sides that was retried on either side runs again.
 """
 
 from __future__ import annotations
@@ -75,13 +75,13 @@ NONE = Parts({}, {})
 IDS = [JobId(number) for number in range(1, 7)]
 
 Said = list[tuple[int, int, bool]]
-"""For each entry: which job, which of the entries that it allows, and a choice that some of them have."""
+"""Random choices for each entry: the job, one of the entries that its state allows, and an entry-specific flag."""
 
 steps = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 11), st.booleans()), max_size=25)
 
 
 def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) -> list[Entry]:
-    """What may happen to a job next."""
+    """Return the entries that the job's current state allows."""
     state, info = shard.state(job), shard.info(job)
     if info is None:
         if job in shard.memory or job not in IDS:
@@ -137,7 +137,7 @@ def seen(shard: Shard) -> dict[JobId, tuple[object, ...]]:
 
 @given(steps)
 @searched(150)
-def test_a_slice_in_pieces_is_the_same_slice(said: Said) -> None:
+def test_exported_chunks_reproduce_the_shard(said: Said) -> None:
     log = ShardLog(Shard("own", A, 1, LIMITS))
     live_through(log, said, 1_000)
     copy = copy_of(log.shard, A).shard
@@ -151,7 +151,7 @@ def test_a_slice_in_pieces_is_the_same_slice(said: Said) -> None:
 
 @given(steps, steps, steps)
 @searched(400)
-def test_two_that_went_on_apart_come_together(
+def test_diverged_shards_merge_without_losing_jobs(
     first: Said,
     of_one: Said,
     of_other: Said,
@@ -195,7 +195,7 @@ def test_two_that_went_on_apart_come_together(
 
 
 rounds = st.tuples(st.integers(2, 4), st.sampled_from(["ended", "waits", "begun"]))
-"""The last round of a schedule, and what has become of it."""
+"""The number and the state of a schedule's last occurrence."""
 
 
 def with_round(home: Life, number: int, state: str) -> ShardLog:
@@ -211,7 +211,7 @@ def with_round(home: Life, number: int, state: str) -> ShardLog:
 
 
 @given(rounds, rounds)
-def test_a_round_that_nobody_has_begun_yields_to_a_schedule_that_is_ahead_whichever_comes_in(
+def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
     first: tuple[int, str], second: tuple[int, str]
 ) -> None:
     (number, state), behind = max(first, second), min(first, second)
@@ -228,12 +228,12 @@ def test_a_round_that_nobody_has_begun_yields_to_a_schedule_that_is_ahead_whiche
             assert shard.plans["tick"].running == (goes_on or [NO_JOB])[0]
 
 
-def test_a_round_that_was_lent_when_two_schedules_met_and_comes_back_unbegun_yields_as_well() -> None:
+def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
     log, ahead = with_round(A, 2, "begun"), with_round(B, 4, "ended")
     for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = round_id("tick", 2)
-    assert list(log.shard.live()) == [job]  # it may have begun
+    assert list(log.shard.live()) == [job]  # The job may have started.
     log.append(Returned([job]))
     drop_overtaken(log, [job])
     log.shard.check()
@@ -241,13 +241,13 @@ def test_a_round_that_was_lent_when_two_schedules_met_and_comes_back_unbegun_yie
     assert log.shard.plans["tick"].number == 4
 
 
-@pytest.mark.parametrize("how", ["its member is gone", "its member does not hold it"])
-def test_a_round_that_may_have_begun_is_not_run_again_after_later_ones(how: str) -> None:
+@pytest.mark.parametrize("how", ["worker is gone", "worker lacks the job"])
+def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> None:
     log, ahead = with_round(A, 2, "begun"), with_round(B, 4, "ended")
     for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = round_id("tick", 2)
-    if how == "its member is gone":
+    if how == "worker is gone":
         orphan(log, A, 3_000, ended=Standing.DEAD, unseen=True)
     else:
         roster = Roster(Member(A, "a", "tcp://a:1", 1, "0"))
@@ -261,7 +261,7 @@ def test_a_round_that_may_have_begun_is_not_run_again_after_later_ones(how: str)
 
 @pytest.mark.parametrize("keyed", [False, True])
 @pytest.mark.parametrize("waits", [False, True])
-def test_what_has_ended_there_is_not_run_here_though_nobody_knows_how_it_ended(keyed: bool, waits: bool) -> None:
+def test_job_finished_elsewhere_does_not_run_even_without_its_result(keyed: bool, waits: bool) -> None:
     header, put_ms = Header("mail", result_ttl_ms=100 if keyed else 0), 1_000
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(header, [(IDS[0], b"")], put_ms, keyed=keyed))
@@ -275,12 +275,12 @@ def test_what_has_ended_there_is_not_run_here_though_nobody_knows_how_it_ended(k
     for chunk in (*export_all(one.shard), export_plans(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), now_ms)
     other.shard.check()
-    assert list(other.shard.live()) == ([] if waits else IDS[:1])  # what runs has an outcome to come
+    assert list(other.shard.live()) == ([] if waits else IDS[:1])  # A running job stays until its report arrives.
     assert other.shard.given == (IDS[:1] if waits else [])
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-def test_what_is_tried_again_there_is_live_here_though_it_had_ended(keyed: bool) -> None:
+def test_job_retried_on_the_other_side_stays_live(keyed: bool) -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail", result_ttl_ms=0), [(IDS[0], b"")], 1_000, keyed=keyed))
     other = copy_of(one.shard, B)
@@ -293,7 +293,7 @@ def test_what_is_tried_again_there_is_live_here_though_it_had_ended(keyed: bool)
 
 @pytest.mark.parametrize("retried", ["one", "other"])
 @pytest.mark.parametrize("far", [False, True])
-def test_a_dead_letter_that_is_tried_again_on_one_side_is_run_again(retried: str, far: bool) -> None:
+def test_dead_letter_retried_on_either_side_runs_again(retried: str, far: bool) -> None:
     job, header = JobId(1), Header("mail")
     one = ShardLog(Shard("own", A, 1, LIMITS))
     for entry in (Put(header, [(job, b"12")], 1_000), Lent([job], A), DeadLettered(job, FAILED, 1_010)):
@@ -306,10 +306,10 @@ def test_a_dead_letter_that_is_tried_again_on_one_side_is_run_again(retried: str
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
     assert other.shard.state(job) is (State.LENT if far else State.READY)
-    assert other.shard.memory.outcome(job) is None  # else it would be told to those who wait
+    assert other.shard.memory.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
-def test_the_run_that_made_a_dead_letter_here_is_not_run_again_as_its_old_home_has_not_heard_of_its_end() -> None:
+def test_dead_letter_wins_over_a_stale_assignment() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail"), [(IDS[0], b"12")], 1_000))
     one.append(Lent([IDS[0]], C))
@@ -323,7 +323,7 @@ def test_the_run_that_made_a_dead_letter_here_is_not_run_again_as_its_old_home_h
         assert into.shard.state(IDS[0]) is State.DEAD
 
 
-def test_an_all_job_that_is_spread_over_there_and_not_yet_here_keeps_its_parts() -> None:
+def test_broadcast_split_on_the_other_side_keeps_its_child_jobs() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("clean", "all"), [(IDS[0], b"12")], 1_000))
     other = copy_of(one.shard, B)
@@ -334,4 +334,4 @@ def test_an_all_job_that_is_spread_over_there_and_not_yet_here_keeps_its_parts()
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
     assert other.shard.state(IDS[0]) is State.SPREAD
-    assert other.shard.state(part) is State.LENT  # it runs already
+    assert other.shard.state(part) is State.LENT  # The child job is already assigned.

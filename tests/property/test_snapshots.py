@@ -1,6 +1,6 @@
-"""Whatever becomes of jobs while a snapshot is told: all its pieces together are the shard as it was at the beginning.
+"""Property: the chunks of a snapshot reproduce the shard as it was at the start, however it changes meanwhile.
 
-The machine is that of `test_jobs_model.py`; beside it snapshots are begun, and told piece by piece.
+The state machine extends that of `test_jobs_model.py` with snapshots that are read one chunk at a time.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from .searching import searched
 from .test_jobs_model import LIMITS, Jobs, look
 
 PIECE_BYTES = 60
-"""Room for one job, or two."""
+"""A chunk size that fits one or two jobs."""
 
 
 @dataclass
 class Telling:
-    """A snapshot on its way. `seen`: the shard when it began."""
+    """A snapshot in progress. `expected` is the state of the shard when the snapshot started."""
 
     log: ShardLog
     snapshot: Snapshot = field(init=False)
@@ -44,14 +44,14 @@ class Telling:
         self.pieces = self.snapshot.pieces()
 
     def tell(self) -> bool:
-        """The next piece; whether there was one."""
+        """Read the next chunk, and return whether there was one."""
         piece = next(self.pieces, None)
         if piece is not None:
             self.told.append(deepcopy(piece))
         return piece is not None
 
     def copy(self) -> Shard:
-        """What a follower makes of it."""
+        """Return the replica that a backup would build from the chunks."""
         shard = self.log.shard
         copy = Shard(shard.name, shard.home, shard.epoch, LIMITS, is_claimed=False)
         for piece in (*self.told, self.snapshot.plans):
@@ -69,7 +69,7 @@ class Snapshots(Jobs):
                 setattr(log.shard, name, partial(self.take, log, getattr(log.shard, name)))
 
     def take(self, log: ShardLog, take: Callable[[Entry], None], entry: Entry) -> None:
-        """An entry comes."""
+        """Let the open snapshots preserve the old state, then apply the entry."""
         for it in self.telling:
             if it.log is log:
                 it.snapshot.before(entry)
@@ -94,7 +94,7 @@ class Snapshots(Jobs):
 
 
 def in_order(shard: Shard) -> dict[str, Any]:
-    """What can be seen of it, records by job: a copy may have them in another order."""
+    """Return the comparable state of a shard, with the records sorted by id because a replica may reorder them."""
     seen = look(shard)
     queued = {
         queue: [(job, shard.headers.of(held), held[4:]) for job, held in seen.pop(queue).items()]

@@ -1,4 +1,4 @@
-"""Every message comes back the same, and whatever bytes come in, nothing but a `WireError` comes out."""
+"""Properties of the wire format: every message round-trips, and invalid bytes raise only `WireError`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HEADER = b"zh\x01"
 
 
 def values(hint: Any) -> st.SearchStrategy[Any]:
-    """Values of a type hint, with the bounds that the wire has."""
+    """Return a strategy for the values of a type hint, within the bounds of the wire format."""
     origin, args = get_origin(hint), get_args(hint)
     leaves: dict[Any, st.SearchStrategy[Any]] = {
         int: st.integers(-(2**63), 2**64 - 1),
@@ -74,7 +74,7 @@ JUNK = st.recursive(
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
 @searched(20)
-def test_each_kind_comes_back_the_same(kind: type, data: st.DataObject) -> None:
+def test_each_message_type_round_trips(kind: type, data: st.DataObject) -> None:
     said = data.draw(values(kind))
     if isinstance(said, Call):
         said = Request(1, said)
@@ -86,7 +86,7 @@ def test_each_kind_comes_back_the_same(kind: type, data: st.DataObject) -> None:
 
 
 @given(FRAMES)
-def test_a_frame_comes_back_the_same(frame: Frame) -> None:
+def test_frame_round_trips(frame: Frame) -> None:
     comes_back(frame)
 
 
@@ -94,18 +94,18 @@ def comes_back(frame: Frame) -> None:
     data = wire.encode(frame, TAG)
     back = wire.decode(data, TAG)
     assert back == frame
-    assert repr(back) == repr(frame)  # tells 1 from True and a Life from another tuple
+    assert repr(back) == repr(frame)  # This distinguishes 1 from True, and a named tuple from a plain one.
     assert wire.encode(back, TAG) == data
 
 
 @given(st.binary(max_size=200), st.booleans())
-def test_random_bytes_are_a_frame_or_refused(data: bytes, headed: bool) -> None:
+def test_random_bytes_decode_or_are_refused(data: bytes, headed: bool) -> None:
     decode_or_refuse(HEADER + data if headed else data)
 
 
 @given(FRAMES, st.data())
 @searched(300)
-def test_damaged_bytes_are_a_frame_or_refused(frame: Frame, draw: st.DataObject) -> None:
+def test_damaged_bytes_decode_or_are_refused(frame: Frame, draw: st.DataObject) -> None:
     data = bytearray(wire.encode(frame, TAG))
     for _ in range(draw.draw(st.integers(1, 3))):
         place = draw.draw(st.integers(0, max(0, len(data) - 1)))
@@ -123,8 +123,8 @@ def test_damaged_bytes_are_a_frame_or_refused(frame: Frame, draw: st.DataObject)
 
 @given(FRAMES, st.data())
 @searched(300)
-def test_a_field_replaced_by_anything_is_a_frame_or_refused(frame: Frame, draw: st.DataObject) -> None:
-    """Well-formed msgpack of the wrong shape: what checks of types and lengths are for."""
+def test_frame_with_an_arbitrary_field_decodes_or_is_refused(frame: Frame, draw: st.DataObject) -> None:
+    """Well-formed msgpack of the wrong shape exercises the type and length checks."""
     row = unpackb(wire.encode(frame, TAG)[len(HEADER) :])
     inner = row
     while True:
@@ -146,7 +146,7 @@ def test_a_field_replaced_by_anything_is_a_frame_or_refused(frame: Frame, draw: 
 
 
 def decode_or_refuse(data: bytes) -> None:
-    """What is accepted is a frame like any other: it can be sent on."""
+    """Assert that the bytes are refused, or decode to a frame that round-trips."""
     try:
         frame = wire.decode(data, TAG)
     except wire.WireError:

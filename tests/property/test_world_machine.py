@@ -1,4 +1,4 @@
-"""Worlds that hypothesis drives: any order of calls, faults and time keeps every promise, of jobs and of members."""
+"""Simulations driven by hypothesis: all invariants hold under any order of calls, faults and delays."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SPANS_MS = st.sampled_from([0, 1, 7, 100, 1500, 10_000])
 
 
 class AnyWorld(RuleBasedStateMachine):
-    """One node and one caller; what a seed would draw is drawn here, and shrunk when it fails."""
+    """One node and one caller. Hypothesis makes the choices that a seed normally makes, and shrinks a failure."""
 
     jobs = Bundle("jobs")
 
@@ -47,7 +47,7 @@ class AnyWorld(RuleBasedStateMachine):
         self.do(self.world.start)
 
     def do(self, act: Any) -> None:
-        """Anything may break a promise; then the story is told too."""
+        """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
             act()
         except BrokenPromise as broken:
@@ -131,9 +131,9 @@ PLACES = st.integers(0, 2)
 
 
 class AnyCluster(RuleBasedStateMachine):
-    """Three places and a process at each, as long as it lives.
+    """Three hosts with at most one process each.
 
-    At the end those that live have to agree, and what they have accepted has to end.
+    At the end, the surviving members must agree, and all jobs that they accepted must finish.
     """
 
     jobs = Bundle("jobs")
@@ -147,7 +147,7 @@ class AnyCluster(RuleBasedStateMachine):
         self.let_time_pass(1500)
 
     def do(self, act: Any) -> None:
-        """Anything may break a promise; then the story is told too."""
+        """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
             act()
         except BrokenPromise as broken:
@@ -258,6 +258,6 @@ def _thorough(examples: int, steps: int, *, shrinks: bool) -> settings:
 
 
 AnyWorld.TestCase.settings = _thorough(60, 30, shrinks=True)
-AnyCluster.TestCase.settings = _thorough(25, 25, shrinks="ZHERO_SHRINK" in os.environ)  # it takes very long
+AnyCluster.TestCase.settings = _thorough(25, 25, shrinks="ZHERO_SHRINK" in os.environ)  # Shrinking takes very long.
 TestAnyWorld = AnyWorld.TestCase
 TestAnyCluster = AnyCluster.TestCase

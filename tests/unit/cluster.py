@@ -1,9 +1,11 @@
-"""Several engines in one process, over a network that loses nothing unless told to: for tests of a few messages.
+"""A cluster of engines in one process, for deterministic tests that involve a few messages.
 
-Time goes in steps of a millisecond; a frame takes one. Beats are published as a heart does it. What can go wrong is
-said by the test: a node is killed or stopped, a way between two is cut. (The simulator draws its faults itself.)
+Time advances in whole milliseconds, and a frame takes one millisecond to arrive. The network is reliable, and the test
+injects each fault explicitly: it kills or stops a node, or cuts a link. (The simulator, by contrast, draws faults at
+random.)
 
-A peer has an executor if the test says how long its runs take (`Peer.works_ms`); all that begins is in `Cluster.begun`.
+A peer has an executor only if the test sets its run duration (`Peer.run_duration_ms`). `Cluster.started_runs` records
+every run.
 """
 
 from __future__ import annotations
@@ -45,12 +47,12 @@ from zhero.sim.surroundings.disk import Disk
 
 F = TypeVar("F")
 WRITES_MS = 2
-"""How long a write to a disk takes."""
+"""The default duration of a journal write."""
 
 
 @dataclass(frozen=True)
 class Begun:
-    """A run that an executor has begun."""
+    """A run that a peer's executor has started."""
 
     peer: str
     run: Run
@@ -58,7 +60,7 @@ class Begun:
 
 
 class Peer:
-    """One engine and what it has said to the world."""
+    """One engine with a fake runtime that performs and records its effects."""
 
     def __init__(
         self,
@@ -80,11 +82,11 @@ class Peer:
         member = Member(life, name, endpoint, number, "0", f"tcp://{name}:2")
         limits = limits or Limits()
         self.cluster = cluster
-        self.ahead_ms = ahead_ms  # its clock is wrong by so much
+        self.ahead_ms = ahead_ms  # The error of this peer's clock.
         self.disk = disk
-        self.writes = True  # else its disk is stuck
-        self.writes_ms = WRITES_MS  # how long a write takes
-        self._writes_until_ms = 0  # one after the other
+        self.writes = True  # If false, writes never complete.
+        self.writes_ms = WRITES_MS  # The duration of a write.
+        self._writes_until_ms = 0  # Writes complete one after another.
         self.engine = Engine(
             member,
             limits,
@@ -105,22 +107,23 @@ class Peer:
         self.links: dict[Life, Member] = {}
         self.running = True
         self.stopped = False
-        self.age_from_ms: int | None = None  # its loop is blocked since then
+        self.age_from_ms: int | None = None  # Set this to block the peer's event loop from that time on.
         self.beats = 0
         self.next_beat_ms = cluster.now_ms + 1
         self.inbox: deque[tuple[int, Frame]] = deque()
-        self.works_ms: int | None = None  # how long a run takes; None: it has no executor
+        self.works_ms: int | None = None  # The duration of a run; None means that the peer has no executor.
         self.executing: dict[JobId, Run] = {}
         self.interrupted: list[JobId] = []
         self._ref = 0
 
     def do(self, act: Callable[[int], list[Effect]]) -> None:
+        """Pass one input to the engine, perform its effects and check the invariants."""
         for effect in act(self.clock_ms):
             self._carry_out(effect)
         self.engine.check()
 
     def do_in_one_turn(self, acts: Sequence[Callable[[int], list[Effect]]]) -> None:
-        """Inputs that are made with `more`, as a driver makes those of one turn."""
+        """Pass a batch of inputs made with `more=True`, as the driver does in one loop iteration."""
         for act in acts:
             for effect in act(self.clock_ms):
                 self._carry_out(effect)
@@ -129,42 +132,43 @@ class Peer:
         self.engine.check()
 
     def ask(self, call: Call) -> int:
+        """Make a call and return its ref, without waiting for the answer."""
         self._ref += 1
         ref = self._ref
         self.do(partial(self.engine.call, ref, call))
         return ref
 
     def put(self, task: str, count: int = 1, delay_ms: int = 0, *, params: bytes = NO_PARAMS) -> list[JobId]:
-        """Enqueue some. `accepted` says whether they were accepted."""
+        """Enqueue `count` jobs and return their ids. `answer` later shows whether they were accepted."""
         jobs = [self.cluster.new_id() for _ in range(count)]
         self.ask(Enqueue(task, [(job, params) for job in jobs], delay_ms=delay_ms))
         return jobs
 
     @property
     def answer(self) -> Answer | None:
-        """Of the last call; None: there is none yet."""
+        """The answer to the last call, or None if it has not arrived."""
         return self.replies.get(self._ref)
 
     def hear(self, call: Call, within_ms: int = 10_000) -> Answer:
-        """Ask, and let time pass until there is an answer."""
+        """Make a call and advance time until its answer arrives."""
         ref = self.ask(call)
         self.cluster.until(lambda: ref in self.replies, within_ms)
         return self.replies[ref]
 
     def outcomes(self, jobs: Iterable[JobId], within_ms: int = 10_000) -> Counter[str]:
-        """How those jobs have ended, or will within that span."""
+        """Wait for the jobs to finish, and count their outcomes by status."""
         answers = [self.hear(AwaitResult(job), within_ms) for job in jobs]
         return Counter(it.outcome.status.value if isinstance(it, Ended) else repr(it) for it in answers)
 
     def hear_lost(self, life: Life) -> None:
-        """Its connection to that one is lost."""
+        """Report to the engine that its connection to a member was lost."""
         self.do(partial(self.engine.peer_lost, life))
 
     def define(self, *specs: TaskSpec) -> None:
         self.do(partial(self.engine.define, specs))
 
     def told(self, kind: type[F]) -> list[F]:
-        """The facts of one kind."""
+        """Return the emitted events of one type."""
         return [fact for fact in self.facts if isinstance(fact, kind)]
 
     @property
@@ -177,17 +181,17 @@ class Peer:
 
     @property
     def turns(self) -> bool:
-        """Whether its loop does."""
+        """Whether the peer's event loop is running."""
         return not self.stopped and self.age_from_ms is None
 
     @property
     def owns(self) -> bool:
-        """Whether it believes that it is the owner."""
+        """Whether the peer considers itself the owner."""
         return self.engine.owner == self.life
 
     @property
     def view(self) -> list[str]:
-        """Names of the members that it sees, oldest first."""
+        """The names of the members that the peer sees, oldest first."""
         return [status.member.name for status in self.engine.members(self.clock_ms)]
 
     def _carry_out(self, effect: Effect) -> None:
@@ -234,7 +238,7 @@ class Peer:
             self.disk.write([persist])
             self.do(partial(self.engine.persisted, persist.ticket))
 
-    # --- its executor ---------------------------------------------------------------------------------------------
+    # --- executor -----------------------------------------------------------------------------------------------------
 
     def _begin(self, run: Run) -> None:
         assert self.works_ms is not None
@@ -260,26 +264,27 @@ class Peer:
 
 
 class Cluster:
-    """Peers, their time and the ways between them."""
+    """A set of peers with a shared virtual clock and a fake network."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = limits
         self.now_ms = 1_000_000
         self.calendar: Following = never
-        self.work: Callable[[Run], tuple[Verdict, Outcome]] = lambda run: (Verdict.DONE, SUCCEEDED)  # what runs give
+        # Decides the result of each run.
+        self.work: Callable[[Run], tuple[Verdict, Outcome]] = lambda run: (Verdict.DONE, SUCCEEDED)
         self.begun: list[Begun] = []
         self.peers: dict[str, Peer] = {}
-        self.cuts: set[tuple[str, str]] = set()  # from, to
-        self.refused: set[tuple[str, str]] = set()  # the same: there is a firewall that says so
+        self.cuts: set[tuple[str, str]] = set()  # Cut links, as (sender, receiver).
+        self.refused: set[tuple[str, str]] = set()  # Links on which a firewall refuses connections.
         self.is_one_host = True
-        self.mad: set[str] = set()  # who may say what makes no sense
-        self.way_ms = 1  # how long a frame takes
-        self.frames: list[Frame] = []  # all that was said, beats apart
+        self.mad: set[str] = set()  # The peers that are allowed to send invalid messages.
+        self.way_ms = 1  # The time that a frame takes to arrive.
+        self.frames: list[Frame] = []  # All frames that were sent, except heartbeats.
         self._later: list[tuple[int, Peer, Callable[[], None]]] = []
         self._ids = 77 << 64
 
     def judge(self, fact: PeerMisbehaved) -> None:
-        """One says of another that it makes no sense: where that is an engine like this one it is a fault of ours."""
+        """Fail the test if a correct peer is reported as misbehaving, because that indicates a bug in the engine."""
         sane = [peer.life for name, peer in self.peers.items() if name not in self.mad]
         assert fact.peer not in sane, fact
 
@@ -299,9 +304,14 @@ class Cluster:
         has_elder: bool = False,
         visits: bool = False,
     ) -> Peer:
-        """A process begins; `seeds` are names. `disk`: that of an earlier one; `has_disk`: a new one.
+        """Start a peer.
 
-        `node`: its id, if it has that from an earlier one, though no disk; `visits`: see `Engine.visit`.
+        Args:
+            seeds: The names of the peers to join.
+            disk: The disk of an earlier process, to restart from.
+            has_disk: Give the peer a new, empty disk.
+            node: The node id to reuse, for a peer without a disk.
+            is_recovery_node: See `Engine.become_recovery_node`.
         """
         endpoints = [f"tcp://{seed}:1" for seed in seeds]
         boot = self.now_ms + len(self.peers)
@@ -329,32 +339,32 @@ class Cluster:
         return peer
 
     def runs_of(self, jobs: Iterable[JobId]) -> list[Begun]:
-        """All runs of those jobs, in the order in which they began."""
+        """Return all runs of these jobs, in the order in which they started."""
         wanted = set(jobs)
         return [it for it in self.begun if it.run.job in wanted]
 
     def shares(self, jobs: Iterable[JobId]) -> Counter[str]:
-        """Who has begun how many of these."""
+        """Count the runs of these jobs by peer name."""
         return Counter(it.peer for it in self.runs_of(jobs))
 
     def repeats(self, jobs: Iterable[JobId]) -> set[JobId]:
-        """Which of these have begun more than once."""
+        """Return the jobs that have started more than once."""
         counts = Counter(it.run.job for it in self.runs_of(jobs))
         return {job for job, count in counts.items() if count > 1}
 
     def said(self, kind: type[Message]) -> list[Message]:
-        """Everything of one kind that was said, repeats among it."""
+        """Return all sent messages of one type, including retransmissions."""
         return [it for frame in self.frames for it in (*frame.messages, *frame.numbered) if isinstance(it, kind)]
 
     def restart(self, name: str, *seeds: str) -> Peer:
-        """A new process on the same endpoints."""
+        """Replace a peer with a new process that has the same endpoints and disk."""
         old = self.peers.pop(name)
         self.peers[f"{name} of before"] = old
         old.running = False
         return self.start(name, *seeds, disk=old.disk)
 
     def kill(self, name: str) -> None:
-        """Its connections break, and whoever had one is told."""
+        """Kill a peer. The peers that were connected to it notice the lost connection."""
         dead = self.peers[name]
         dead.running = False
         for peer in self._alive():
@@ -370,7 +380,7 @@ class Cluster:
         self.cuts.clear()
 
     def run(self, span_ms: int) -> None:
-        """Let time pass; it jumps from one moment at which something happens to the next."""
+        """Advance time by `duration_ms`, jumping from one scheduled event to the next."""
         until_ms = self.now_ms + span_ms
         while (next_ms := self._next_ms()) <= until_ms:
             self.now_ms = max(self.now_ms, next_ms)
@@ -384,10 +394,10 @@ class Cluster:
         self.now_ms = until_ms
 
     def until(self, condition: Callable[[], bool], within_ms: int = 10_000) -> None:
-        """Let time pass until something is so."""
+        """Advance time until the condition is true. Fail the test after `within_ms`."""
         until_ms = self.now_ms + within_ms
         while not condition():
-            assert self.now_ms < until_ms, f"not within {within_ms} ms"
+            assert self.now_ms < until_ms, f"the condition was not met within {within_ms} ms"
             self.run(min(10, until_ms - self.now_ms))
 
     def _next_ms(self) -> int:
@@ -472,7 +482,7 @@ def formed(
     ahead_ms: dict[str, int] | None = None,
     disks: bool = False,
 ) -> Cluster:
-    """A cluster that has stood for a while, with an owner, and copies of what there is."""
+    """Return a stable cluster of these peers, with an elected owner and in-sync replicas."""
     cluster = Cluster(limits)
     for name in names:
         peer = cluster.start(

@@ -1,4 +1,4 @@
-"""Journals as nodes leave them behind, made without a node: for stories that begin with a restart."""
+"""Builders of journal contents, for tests that begin with a restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A, B = Life(NodeId(b"a" * 16), 5, 0), Life(NodeId(b"b" * 16), 5, 0)
 
 
 def slice_of(home: Life, first: int, count: int) -> Shard:
-    """One with so many jobs, each put by an entry of its own."""
+    """Return a shard with `count` jobs, each added by its own entry."""
     shard = Shard("own", home, 1, Limits())
     for number in range(first, first + count):
         shard.apply(Put(HEADER, [(JobId(number), NO_PARAMS)], 1_000 + number))
@@ -28,7 +28,7 @@ def slice_of(home: Life, first: int, count: int) -> Shard:
 
 
 def journal_of(home: Life, own: Shard, copied: Shard) -> Disk:
-    """What a node has on its disk that is home of the one, and has a copy of the other."""
+    """Return the disk of a node that is the primary of `own` and a backup of `replica`."""
     disk = Disk(home.node)
     disk.write(writes_of(home, own, copied))
     disk.boot = home.boot
@@ -36,7 +36,7 @@ def journal_of(home: Life, own: Shard, copied: Shard) -> Disk:
 
 
 def writes_of(home: Life, own: Shard, copied: Shard) -> list[Persist]:
-    """How that came there."""
+    """Return the journal writes of a node that is the primary of `own` and a backup of `replica`."""
     outbox = Outbox()
     shards = Shards(ShardLog(Shard("own", home, 1, Limits())))
     replicas = Replicas(shards, Limits(), outbox)

@@ -1,4 +1,4 @@
-"""Only those settle who have said that they have something to do, and no less is done than if all were asked."""
+"""Tests of the dirty flags: the engine calls only flagged components, with the same result as calling all of them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .cluster import formed
 
 
 def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str]]:
-    """Who runs what, and how often each thing is said."""
+    """Run a fixed workload. Return which peer ran each job, and the number of messages of each type."""
     cluster = formed(*names, disks=disks)
     cluster.frames.clear()
     jobs = []
@@ -38,7 +38,7 @@ def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
-def test_jobs_go_the_same_way_as_if_all_were_asked(names, disks, monkeypatch):
+def test_fast_path_behaves_like_the_full_path(names, disks, monkeypatch):
     quick = played(*names, disks=disks)
     monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
     assert played(*names, disks=disks) == quick
@@ -46,10 +46,10 @@ def test_jobs_go_the_same_way_as_if_all_were_asked(names, disks, monkeypatch):
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
-def test_failover_is_not_asked_for_jobs_results_and_beats(names, disks, monkeypatch):
+def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
     cluster = formed(*names, disks=disks)
     first, last = cluster.peers["a"], cluster.peers[names[-1]]
-    first.put("t")  # the first one says how many copies jobs want
+    first.put("t")  # The first job sets the requested number of backups.
     cluster.run(50)
     asked = []
     monkeypatch.setattr(Placement, "settle", lambda self, now_ms: asked.append(now_ms))
@@ -62,7 +62,7 @@ def test_failover_is_not_asked_for_jobs_results_and_beats(names, disks, monkeypa
 
 
 @pytest.mark.parametrize("item", ["receipts", "loans", "journal"])
-def test_whoever_has_work_and_does_not_say_so_is_found_out(item, monkeypatch):
+def test_check_detects_a_missing_dirty_flag(item, monkeypatch):
     cluster = formed("a", "b", disks=True)
     monkeypatch.setattr(Agenda, item, property(lambda self: False, lambda self, value: None))
 

@@ -1,7 +1,7 @@
-"""How many functions engines and codec call on the whole way of one job from its home to another node, and back.
+"""A budget for the function calls of the engines and the codec, for one job that runs on another node.
 
-Time is given here, so this holds what `integration/test_call_counts.py` can't with real sockets and threads: the
-receipts and writes that follow a start, whose order is up to chance there.
+Time is virtual here, so the counts include the acks and writes that follow a start. With real sockets and threads their
+order is random, and `integration/test_call_counts.py` cannot count them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WAS = {
         "finished": 15,
     },
 }
-"""Stage -> calls, of both nodes. A stage is an input of the engine, without the settling that follows it."""
+"""The calls of both nodes by stage. A stage is one engine input, without the `process_pending` that follows it."""
 STAGES = {
     **{f"Engine.{it}": it for it in ("call", "receive", "persisted", "started", "finished", "settle")},
     "encode": "encode",
@@ -40,7 +40,7 @@ STAGES = {
 
 
 @pytest.mark.parametrize("kept_in", WAS)
-def test_no_stage_calls_5_percent_more_functions_than_before(kept_in, monkeypatch):
+def test_call_counts_stay_within_5_percent_of_the_baseline(kept_in, monkeypatch):
     cluster = formed("a", "b", slots=0, disks=kept_in == "journal")
     home, other = cluster.peers.values()
     other.do(partial(other.engine.capacity, 4))
@@ -58,7 +58,7 @@ def test_no_stage_calls_5_percent_more_functions_than_before(kept_in, monkeypatc
             if frame is not None:
                 jobs[-1][STAGES[frame.f_code.co_qualname]][name] += 1
 
-    for _ in range(5):  # classes are made for the first, and beats fall into the way of some
+    for _ in range(5):  # Take the minimum: the first job compiles classes, and heartbeats add to some jobs.
         jobs.append(defaultdict(Counter))
         sys.setprofile(note)
         try:
@@ -70,4 +70,4 @@ def test_no_stage_calls_5_percent_more_functions_than_before(kept_in, monkeypatc
     assert calls.keys() == WAS[kept_in].keys()
     for stage, was in WAS[kept_in].items():
         count = calls[stage].total()
-        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls in place of {was}: {calls[stage].most_common()}"
+        assert count <= math.ceil(1.05 * was), f"{stage}: {count} calls, baseline {was}: {calls[stage].most_common()}"

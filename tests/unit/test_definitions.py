@@ -1,4 +1,4 @@
-"""Which members run a job while different versions of its task are in the cluster."""
+"""Tests of which members run a job while the cluster has several versions of its task."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Processes are stopped and replaced while there is work: nothing is lost, repeated or forgotten, and no word is false.
+"""Randomized tests of deploys under load: no job is lost or repeated, and the reported losses are correct.
 
-Each number is a deploy of its own: how many nodes, what they have to do, and when they are told to leave, by chance.
+Each seed chooses the number of nodes, their jobs, and the times at which they are asked to leave.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WITHIN_MS = 8_000
 
 
 class Deploy:
-    """Old nodes with work, and what became of it."""
+    """A cluster of old nodes with jobs, and the bookkeeping of their shutdown."""
 
     def __init__(self, seed: int, *, disks: bool) -> None:
         self.rng = rng = Random(seed)
@@ -42,7 +42,7 @@ class Deploy:
         self.asked[peer] = peer.ask(Leave(within_ms))
 
     def until_stopped(self) -> None:
-        """Each process ends when its node has left."""
+        """Advance time until all stopping nodes have left, and end each process when its node has left."""
         until_ms = self.cluster.now_ms + 2 * WITHIN_MS
         while self.asked:
             assert self.cluster.now_ms < until_ms, [peer.name for peer in self.asked]
@@ -53,7 +53,7 @@ class Deploy:
                     assert isinstance(left, Left)
                     self.lost += left.lost
                     del self.asked[peer]
-                    self.cluster.run(WRITES_MS)  # a process closes its journal before it ends
+                    self.cluster.run(WRITES_MS)  # A process closes its journal before it exits.
                     self.cluster.kill(peer.name)
 
     def results(self, peer: Peer, jobs: list[JobId], within_ms: int) -> Counter[str]:
@@ -65,7 +65,7 @@ class Deploy:
 
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("seed", range(30))
-def test_new_nodes_start_while_the_old_ones_leave(seed: int, disks: bool) -> None:
+def test_rolling_deploy_loses_and_repeats_no_job(seed: int, disks: bool) -> None:
     it = Deploy(seed, disks=disks)
     news = []
     for number in range(it.count):
@@ -85,7 +85,7 @@ def test_new_nodes_start_while_the_old_ones_leave(seed: int, disks: bool) -> Non
 
 
 @pytest.mark.parametrize("seed", [*range(30), 155])
-def test_all_nodes_leave_at_once_and_say_what_is_lost(seed: int) -> None:
+def test_simultaneous_shutdown_reports_the_lost_jobs(seed: int) -> None:
     it = Deploy(seed, disks=False)
     for peer in it.old:
         it.stop(peer)
@@ -98,8 +98,8 @@ def test_all_nodes_leave_at_once_and_say_what_is_lost(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_new_nodes_start_some_seconds_after_all_old_ones_were_told_to_leave(seed: int) -> None:
-    """As after `kill -HUP` of gunicorn. Nobody has a journal, so whoever has a job for later waits for them."""
+def test_leaving_nodes_wait_for_a_late_successor(seed: int) -> None:
+    """This is what `kill -HUP` does to gunicorn. There is no journal, so a node with delayed jobs must wait."""
     it = Deploy(seed, disks=False)
     it.later += it.old[0].put("t", 1, delay_ms=45_000)
     for peer in it.old:
@@ -116,7 +116,7 @@ def test_new_nodes_start_some_seconds_after_all_old_ones_were_told_to_leave(seed
 
 
 @pytest.mark.parametrize("seed", [*range(30), 47])
-def test_all_nodes_leave_at_once_and_others_find_their_journals(seed: int) -> None:
+def test_new_nodes_recover_the_journals_of_a_stopped_cluster(seed: int) -> None:
     it = Deploy(seed, disks=True)
     for peer in it.old:
         it.stop(peer)
@@ -136,7 +136,7 @@ def test_all_nodes_leave_at_once_and_others_find_their_journals(seed: int) -> No
 
 
 @pytest.mark.parametrize("ring", ["ab", "abc", "acb", "abcd", "adbc"])
-def test_nodes_that_leave_at_once_and_give_in_a_ring_do_not_wait_for_one_another(ring, monkeypatch) -> None:
+def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
     cluster = formed(*sorted(ring), works_ms=100)
     peers = [cluster.peers[name] for name in ring]
     jobs = [job for peer in peers for job in peer.put("t", 8)]
@@ -152,7 +152,7 @@ def test_nodes_that_leave_at_once_and_give_in_a_ring_do_not_wait_for_one_another
 
 @pytest.mark.parametrize("after_ms", range(16))
 @pytest.mark.parametrize("disks", [False, True])
-def test_a_home_whose_shard_was_refused_has_heard_what_ended_or_was_given_back_meanwhile(after_ms, disks) -> None:
+def test_refused_handoff_keeps_the_reports_received_meanwhile(after_ms, disks) -> None:
     cluster = formed("a", "b", "c", works_ms=5, disks=disks)
     peers = list(cluster.peers.values())
     jobs = [job for peer in peers for job in peer.put("t", 20)]

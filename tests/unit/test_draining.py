@@ -1,4 +1,4 @@
-"""A graceful stop is not a failure: calls still work, permits are kept, and jobs keep their order."""
+"""Tests of graceful shutdown: calls still work, permits are kept, and jobs keep their order."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def set_slots(peer, count, waiting=0):
 
 
 def start_long_job(cluster, peer, task="t"):
-    """Start a job on that member that outlasts every drain."""
+    """Start a job on `peer` that runs longer than any drain."""
     for other in cluster.peers.values():
         set_slots(other, 4 if other is peer else 0)
     cluster.run(1_500)
@@ -73,7 +73,7 @@ def test_last_node_runs_the_job_that_a_running_job_waits_for():
     node.ask(Leave(20_000))
     child = enqueue(node)
     cluster.run(500)
-    assert not cluster.runs_of([child])  # it is left in the journal
+    assert not cluster.runs_of([child])  # The job is left in the journal.
     set_slots(node, 5, waiting=1)
     answer = node.hear(AwaitResult(child))
     assert isinstance(answer, Ended)
@@ -95,7 +95,7 @@ def test_permit_is_kept_until_the_interrupted_run_has_stopped():
 
 
 @pytest.mark.parametrize("is_thread", [True, False])
-def test_graceful_stops_use_no_retry_and_poison_no_job(is_thread):
+def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
     cluster = formed("web", slots=0)
     web = cluster.peers["web"]
     (job,) = web.put("t")
@@ -112,7 +112,7 @@ def test_graceful_stops_use_no_retry_and_poison_no_job(is_thread):
         cluster.kill(worker.name)
 
 
-def test_new_member_can_save_at_once():
+def test_new_member_can_save_a_checkpoint_immediately():
     cluster = formed("web", slots=0)
     (job,) = cluster.peers["web"].put("t")
     worker = cluster.start("worker", "web")

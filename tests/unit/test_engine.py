@@ -1,4 +1,4 @@
-"""The engine as the worlds see it: what enters and what is refused, verdicts, clients, leaving, deadlines."""
+"""Tests of a single engine: admission, run reports, cancellation, events, clients, shutdown and deadlines."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def mail(*jobs: JobId, size: int = 1, delay_ms: int = 0, priority: int | None = 
     return Enqueue("mail", [(job, bytes(size)) for job in jobs], priority, None, delay_ms)
 
 
-# --- what enters ------------------------------------------------------------------------------------------------------
+# --- admission --------------------------------------------------------------------------------------------------------
 
 
 def test_enqueue_returns_before_the_job_starts_even_with_a_free_slot() -> None:
@@ -89,7 +89,7 @@ def test_enqueue_returns_before_the_job_starts_even_with_a_free_slot() -> None:
     assert kinds == [Tell, Reply, Start]
 
 
-def test_nothing_is_said_to_anybody_when_a_job_runs_where_it_was_enqueued() -> None:
+def test_local_jobs_send_no_messages() -> None:
     node = Node(MAIL, CLEAN, TICK, capacity=2)
     for job in (*node.enqueue("mail"), *node.enqueue("mail", delay_ms=10)):
         node.tick(11)
@@ -118,7 +118,7 @@ def test_nothing_is_said_to_anybody_when_a_job_runs_where_it_was_enqueued() -> N
         (Enqueue("tick", [(A, NO_PARAMS), (B, NO_PARAMS)]), Refusal.PARAMS_INVALID),
     ],
 )
-def test_what_is_wrong_is_refused_before_anything_is_queued(call: Enqueue, why: Refusal) -> None:
+def test_invalid_enqueue_is_refused_and_queues_nothing(call: Enqueue, why: Refusal) -> None:
     node = Node(MAIL, TICK, capacity=5, limits=Limits(batch_max_count=3, payload_max_bytes=100))
     assert refusal(node, call) is why
 
@@ -133,12 +133,12 @@ def test_what_is_wrong_is_refused_before_anything_is_queued(call: Enqueue, why: 
         replace(mail(A), carried=(("trace", "x" * (CARRIED_MAX_BYTES - 5)),)),
     ],
 )
-def test_what_is_just_within_the_limits_is_taken(call: Enqueue) -> None:
+def test_enqueue_exactly_at_the_limits_is_accepted(call: Enqueue) -> None:
     node = Node(MAIL, limits=Limits(batch_max_count=3, payload_max_bytes=100))
     assert node.ask(call) == Accepted([job for job, _ in call.jobs])
 
 
-def test_a_full_queue_takes_nothing_new_all_or_none() -> None:
+def test_full_queue_refuses_the_whole_batch() -> None:
     node = Node(MAIL, limits=Limits(jobs_max=3, jobs_max_bytes=100))
     node.ask(mail(A, B))
     assert refusal(node, mail(JobId(3), JobId(4))) is Refusal.QUEUE_FULL
@@ -150,7 +150,7 @@ def test_a_full_queue_takes_nothing_new_all_or_none() -> None:
 
 
 @pytest.mark.parametrize("limits", [Limits(jobs_max=100), Limits(jobs_max=1_000, jobs_max_bytes=1_000)])
-def test_a_home_that_is_nearly_full_takes_nothing_new_before_its_backups_are(limits: Limits) -> None:
+def test_nearly_full_primary_refuses_new_jobs(limits: Limits) -> None:
     node = Node(MAIL, limits=limits)
     jobs = [JobId(number) for number in range(1, 97)]
     for job in jobs:
@@ -160,7 +160,7 @@ def test_a_home_that_is_nearly_full_takes_nothing_new_before_its_backups_are(lim
     assert node.ask(mail(JobId(97), size=10)) == Accepted([JobId(97)])
 
 
-def test_neither_a_round_nor_a_retry_nor_a_part_is_refused_for_want_of_room() -> None:
+def test_full_queue_still_allows_retries_occurrences_and_child_jobs() -> None:
     node = Node(MAIL, TICK, CLEAN, limits=Limits(jobs_max=2), capacity=2)
     first, second = node.enqueue("mail", 2)
     node.finished(first, Verdict.RETRY, delay_ms=10)
@@ -171,7 +171,7 @@ def test_neither_a_round_nor_a_retry_nor_a_part_is_refused_for_want_of_room() ->
     assert sum(node.queues().values()) == 4
 
 
-def test_the_same_id_twice_is_one_job_wherever_the_first_is_by_then() -> None:
+def test_repeated_job_id_is_one_job_in_every_state() -> None:
     node = Node(MAIL, capacity=1)
     call = mail(A)
     node.ask(call)
@@ -191,14 +191,14 @@ def test_the_same_id_twice_is_one_job_wherever_the_first_is_by_then() -> None:
     assert node.queues() == {}
 
 
-def test_twins_in_one_call_are_one_job_with_the_params_of_the_first() -> None:
+def test_repeated_id_in_one_call_keeps_the_first_arguments() -> None:
     node = Node(MAIL, capacity=5)
     answer = node.ask(Enqueue("mail", [(A, b"first"), (B, b"other"), (A, b"second")]))
     assert answer == Accepted([A, B, A])
     assert [(run.job, run.params) for run in node.starts] == [(A, b"first"), (B, b"other")]
 
 
-def test_who_asks_again_is_told_accepted_even_when_there_is_no_room_or_the_node_leaves() -> None:
+def test_repeated_enqueue_is_accepted_when_full_or_leaving() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(jobs_max=1))
     node.ask(mail(A))
     assert node.ask(mail(A)) == Accepted([A])
@@ -210,7 +210,7 @@ def test_who_asks_again_is_told_accepted_even_when_there_is_no_room_or_the_node_
     assert refusal(node, mail(B)) is Refusal.LEAVING
 
 
-def test_an_id_of_the_callers_own_is_one_job_also_when_its_result_is_forgotten() -> None:
+def test_custom_id_is_remembered_after_its_result_expires() -> None:
     node = Node(TaskSpec("mail", result_ttl_ms=0), capacity=1, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("mail", "invoice-17")
     call = Enqueue("mail", [(job, NO_PARAMS)], keyed=True)
@@ -224,14 +224,14 @@ def test_an_id_of_the_callers_own_is_one_job_also_when_its_result_is_forgotten()
     assert node.started_jobs == [job]
 
 
-def test_an_id_of_the_callers_own_is_remembered_from_the_end_of_a_second_try_on() -> None:
+def test_custom_id_expiry_restarts_after_a_dead_letter_retry() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("mail", "invoice-17")
     call = Enqueue("mail", [(job, NO_PARAMS)], keyed=True)
     node.ask(call)
     node.finished(job, Verdict.DEAD)
     node.tick(80_000)
-    assert node.ask(call) == Accepted([job], existed=True)  # the dead letter is still here
+    assert node.ask(call) == Accepted([job], existed=True)  # The dead letter still exists.
     node.ask(Retry(job))
     node.finished(job)
     node.tick(69_999)
@@ -239,7 +239,7 @@ def test_an_id_of_the_callers_own_is_remembered_from_the_end_of_a_second_try_on(
     assert node.starts == []
 
 
-def test_what_is_delayed_or_has_an_id_of_the_callers_own_is_in_the_slice_that_is_elected_a_home() -> None:
+def test_delayed_and_keyed_jobs_go_to_the_delayed_shard() -> None:
     node = Node(MAIL)
     node.enqueue("mail", 1)
     node.enqueue("mail", 2, delay_ms=5)
@@ -247,7 +247,7 @@ def test_what_is_delayed_or_has_an_id_of_the_callers_own_is_in_the_slice_that_is
     assert [len(log.shard) for log in node.engine.shards] == [1, 3]
 
 
-def test_a_job_can_differ_from_its_definition_in_priority_and_announcement() -> None:
+def test_job_can_override_priority_and_announce() -> None:
     node = Node(TaskSpec("mail", priority=3, announce=True, result_ttl_ms=77), capacity=2)
     node.ask(Enqueue("mail", [(A, NO_PARAMS)]))
     node.ask(Enqueue("mail", [(B, NO_PARAMS)], priority=-1, announce=False))
@@ -256,7 +256,7 @@ def test_a_job_can_differ_from_its_definition_in_priority_and_announcement() -> 
     assert (special.priority, special.announce, special.result_ttl_ms) == (-1, False, 77)
 
 
-def test_a_changed_definition_holds_for_the_next_job() -> None:
+def test_changed_task_options_apply_to_the_next_job() -> None:
     node = Node(MAIL, capacity=2)
     node.enqueue("mail")
     node.define(TaskSpec("mail", priority=9))
@@ -264,11 +264,11 @@ def test_a_changed_definition_holds_for_the_next_job() -> None:
     assert node.runs[job].header.priority == 9
 
 
-# --- verdicts ---------------------------------------------------------------------------------------------------------
+# --- run reports ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("verdict", list(Verdict))
-def test_each_verdict_has_its_end_and_frees_its_slot(verdict: Verdict) -> None:
+def test_each_disposition_sets_the_state_and_frees_the_slot(verdict: Verdict) -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     node.finished(first, verdict, delay_ms=100)
@@ -278,7 +278,7 @@ def test_each_verdict_has_its_end_and_frees_its_slot(verdict: Verdict) -> None:
     assert (info.state if info else State.ABSENT) is states.get(verdict, State.DELAYED)
 
 
-def test_a_verdict_of_another_attempt_or_of_no_run_is_ignored() -> None:
+def test_report_for_wrong_attempt_or_unknown_job_is_ignored() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, Verdict.RETRY, delay_ms=10)
@@ -296,7 +296,7 @@ def test_a_verdict_of_another_attempt_or_of_no_run_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("second", list(Verdict))
-def test_of_two_verdicts_on_one_run_in_one_report_the_first_counts(second: Verdict) -> None:
+def test_first_of_two_reports_for_one_run_wins(second: Verdict) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.report(node.verdict(job), node.verdict(job, second, delay_ms=10))
@@ -305,7 +305,7 @@ def test_of_two_verdicts_on_one_run_in_one_report_the_first_counts(second: Verdi
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
 
 
-def test_many_verdicts_in_one_report_are_taken_each_for_itself() -> None:
+def test_batch_of_reports_applies_each_disposition() -> None:
     node = Node(MAIL, capacity=9)
     jobs = [*node.enqueue("mail", 3), *node.enqueue("mail", 2, delay_ms=5)]
     node.tick(6)
@@ -315,7 +315,7 @@ def test_many_verdicts_in_one_report_are_taken_each_for_itself() -> None:
     assert node.queues() == {"delayed": 1}
 
 
-def test_a_retry_longer_than_the_longest_wait_is_cut_and_a_negative_one_is_the_shortest() -> None:
+def test_retry_delay_is_clamped_to_the_allowed_range() -> None:
     node = Node(MAIL, capacity=2)
     long, short = node.enqueue("mail", 2)
     node.finished(long, Verdict.RETRY, delay_ms=10 * SPAN_MAX_MS)
@@ -324,7 +324,7 @@ def test_a_retry_longer_than_the_longest_wait_is_cut_and_a_negative_one_is_the_s
     assert runs_at == {long: SPAN_MAX_MS + 1, short: 2}
 
 
-def test_a_dead_letter_that_makes_room_is_told() -> None:
+def test_evicted_dead_letter_emits_an_event() -> None:
     node = Node(MAIL, capacity=2, limits=Limits(dead_max_count=1))
     first, second = node.enqueue("mail", 2)
     node.finished(first, Verdict.DEAD)
@@ -336,7 +336,7 @@ def test_a_dead_letter_that_makes_room_is_told() -> None:
 # --- cancel, retry, discard -------------------------------------------------------------------------------------------
 
 
-def test_what_waits_is_cancelled_at_once() -> None:
+def test_waiting_job_is_cancelled_immediately() -> None:
     node = Node(MAIL)
     for delay_ms in (0, 1000):
         (job,) = node.enqueue("mail", delay_ms=delay_ms)
@@ -347,7 +347,7 @@ def test_what_waits_is_cancelled_at_once() -> None:
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_what_was_lent_is_asked_to_stop_as_often_as_somebody_cancels_it(started: bool) -> None:
+def test_each_cancel_of_an_assigned_job_requests_a_stop(started: bool) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     if started:
@@ -361,7 +361,7 @@ def test_what_was_lent_is_asked_to_stop_as_often_as_somebody_cancels_it(started:
     assert node.answers == dict.fromkeys(refs, Did(True))
 
 
-def test_a_cancel_that_could_not_be_done_is_told_at_once_and_holds_for_the_next_run() -> None:
+def test_failed_cancel_answers_immediately_and_prevents_the_retry() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
@@ -376,7 +376,7 @@ def test_a_cancel_that_could_not_be_done_is_told_at_once_and_holds_for_the_next_
     assert node.jobs() == []
 
 
-def test_a_cancel_is_over_when_a_person_has_the_job_tried_again() -> None:
+def test_dead_letter_retry_clears_the_cancel_request() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(Cancel(job))
@@ -386,7 +386,7 @@ def test_a_cancel_is_over_when_a_person_has_the_job_tried_again() -> None:
     assert node.queues() == {"delayed": 1}
 
 
-def test_only_dead_letters_are_retried_and_discarded() -> None:
+def test_only_dead_letters_can_be_retried_or_discarded() -> None:
     node = Node(MAIL, capacity=1)
     live, dead = node.enqueue("mail", 2)
     node.finished(live, Verdict.RETRY, delay_ms=10)
@@ -399,10 +399,10 @@ def test_only_dead_letters_are_retried_and_discarded() -> None:
     assert node.ask(Retry(dead)) == Refused(Refusal.UNKNOWN_JOB, f"{dead:032x}")
 
 
-# --- facts ------------------------------------------------------------------------------------------------------------
+# --- events -----------------------------------------------------------------------------------------------------------
 
 
-def test_facts_about_jobs_that_go_well_are_made_only_while_somebody_listens() -> None:
+def test_routine_job_events_are_emitted_only_while_listening() -> None:
     node = Node(MAIL, capacity=4)
     single = (JobQueued, JobStarted, JobRetried, JobEnded)
 
@@ -423,7 +423,7 @@ def test_facts_about_jobs_that_go_well_are_made_only_while_somebody_listens() ->
     assert live() == [JobRetried, JobEnded]
 
 
-def test_an_end_says_how_long_the_run_took() -> None:
+def test_finish_event_has_the_run_duration() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.tick(5)
@@ -433,7 +433,7 @@ def test_an_end_says_how_long_the_run_took() -> None:
     assert node.facts == [JobEnded(job, "mail", True, 1, Status.SUCCEEDED, 70, None)]
 
 
-def test_an_end_of_a_run_that_never_began_took_no_time_whatever_the_one_before_took() -> None:
+def test_run_that_never_started_has_zero_duration() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.started(job)
@@ -446,7 +446,7 @@ def test_an_end_of_a_run_that_never_began_took_no_time_whatever_the_one_before_t
 # --- clients ----------------------------------------------------------------------------------------------------------
 
 
-def test_all_answers_to_one_frame_are_one_message_to_one_process() -> None:
+def test_answers_to_one_frame_share_one_frame() -> None:
     node = Node(MAIL, capacity=1)
     calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), Cancel(JobId(99))]
     node.say("cli", Hello(), *(Request(ref, call) for ref, call in enumerate(calls)))
@@ -462,7 +462,7 @@ def test_all_answers_to_one_frame_are_one_message_to_one_process() -> None:
     assert node.messages == [Response(1, Ended(A, GOOD))]
 
 
-def test_a_client_can_neither_make_the_node_leave_nor_answer_it() -> None:
+def test_client_cannot_send_leave_or_responses() -> None:
     node = Node(MAIL)
     node.say("cli", Request(1, Leave(0)))
     node.say("cli", Response(1, Did(True)))
@@ -471,7 +471,7 @@ def test_a_client_can_neither_make_the_node_leave_nor_answer_it() -> None:
     assert isinstance(node.ask(mail(A)), Accepted)
 
 
-def test_whatever_a_client_says_never_raises() -> None:
+def test_random_client_requests_never_raise() -> None:
     rng = random.Random(5)
     node = Node(MAIL, CLEAN, TICK, capacity=2, limits=Limits(waiters_max_count=3, jobs_max=20))
     jobs = [JobId(number) for number in range(6)]
@@ -507,13 +507,13 @@ def test_whatever_a_client_says_never_raises() -> None:
 # --- leaving ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_node_with_nothing_to_do_leaves_at_once_and_says_so_to_each_who_asks() -> None:
+def test_idle_node_answers_every_leave_immediately() -> None:
     node = Node(MAIL, TICK, capacity=1)
     assert node.ask(Leave(1000)) == Left(0)
     assert node.ask(Leave(1000)) == Left(0)
 
 
-def test_a_node_leaves_when_its_last_job_has_ended() -> None:
+def test_node_leaves_when_its_last_job_finishes() -> None:
     node = Node(MAIL, capacity=1)
     jobs = node.enqueue("mail", 3)
     assert node.ask(Leave(60_000)) is None
@@ -540,13 +540,13 @@ def test_node_leaves_even_if_an_interrupted_run_never_stops() -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [1, 500, 5000])
-def test_no_delayed_job_is_waited_for(delay_ms: int) -> None:
+def test_leave_does_not_wait_for_delayed_jobs(delay_ms: int) -> None:
     node = Node(MAIL, capacity=1)
     node.enqueue("mail", delay_ms=delay_ms)
     assert node.ask(Leave(1000)) == Left(1)
 
 
-def test_what_can_not_run_here_is_not_waited_for() -> None:
+def test_leave_does_not_wait_for_jobs_it_cannot_run() -> None:
     node = Node(MAIL)
     node.enqueue("mail")
     assert node.ask(Leave(1000)) == Left(1)
@@ -557,7 +557,7 @@ def test_what_can_not_run_here_is_not_waited_for() -> None:
     assert node.ask(Leave(1000)) == Left(1)
 
 
-def test_what_was_cancelled_in_its_queue_is_not_waited_for() -> None:
+def test_leave_does_not_wait_for_cancelled_jobs() -> None:
     node = Node(MAIL, CLEAN, capacity=1)
     (running,) = node.enqueue("mail")
     for task in ("mail", "clean"):
@@ -567,7 +567,7 @@ def test_what_was_cancelled_in_its_queue_is_not_waited_for() -> None:
     assert node.ask(Leave(60_000)) == Left(0)
 
 
-def test_an_all_job_is_one_lost_job_whatever_parts_it_has() -> None:
+def test_lost_broadcast_counts_as_one_job() -> None:
     node = Node(CLEAN, MAIL, capacity=1)
     (running,) = node.enqueue("mail")
     node.enqueue("clean", 2)
@@ -579,7 +579,7 @@ def test_an_all_job_is_one_lost_job_whatever_parts_it_has() -> None:
 # --- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_the_deadline_is_the_earliest_of_all_that_waits_for_a_time() -> None:
+def test_deadline_is_the_earliest_timer() -> None:
     node = Node(TaskSpec("mail", result_ttl_ms=300), capacity=1)
     assert node.engine.deadline_ms() is None
     (job,) = node.enqueue("mail")
@@ -591,7 +591,7 @@ def test_the_deadline_is_the_earliest_of_all_that_waits_for_a_time() -> None:
     assert node.engine.deadline_ms() == START_MS + 101
 
 
-def test_ticks_at_the_deadlines_alone_keep_everything_going() -> None:
+def test_ticking_only_at_deadlines_runs_every_job() -> None:
     node = Node(MAIL, TICK, CLEAN, capacity=3)
     node.enqueue("mail", 3, delay_ms=2500)
     node.enqueue("clean", delay_ms=1200)
@@ -602,7 +602,7 @@ def test_ticks_at_the_deadlines_alone_keep_everything_going() -> None:
     assert node.stats()["succeeded"] == 3 + 1 + 10
 
 
-def test_every_entry_reaches_a_copy_in_order_with_its_number() -> None:
+def test_entries_are_appended_with_consecutive_indexes() -> None:
     node = Node(MAIL, capacity=1)
     heard: dict[str, list[int]] = {}
     for log in node.engine.shards:

@@ -1,4 +1,4 @@
-"""A journal that nobody has asked for: nothing waits for long where its disk is full or slow, and it catches up."""
+"""Tests of the default journal: the node does not wait long for a full or slow disk, and the journal catches up."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def alone(works_ms: int | None = 5) -> tuple[Cluster, Peer]:
 
 
 def accepted_in(cluster: Cluster, node: Peer) -> int:
-    """Ms until one more job is accepted."""
+    """Enqueue one job, and return the time in ms until it is accepted."""
     began_ms = cluster.now_ms
     node.put("t")
     cluster.until(lambda: node.answer is not None)
@@ -38,7 +38,7 @@ def accepted_in(cluster: Cluster, node: Peer) -> int:
 
 
 def restarted(cluster: Cluster, name: str = "a", works_ms: int | None = 5) -> Peer:
-    """It is killed, and started again."""
+    """Kill a peer and start it again."""
     cluster.peers[name].running = False
     peer = cluster.restart(name)
     peer.works_ms = works_ms
@@ -46,7 +46,7 @@ def restarted(cluster: Cluster, name: str = "a", works_ms: int | None = 5) -> Pe
     return peer
 
 
-def test_nobody_waits_for_a_slow_disk_for_long_and_only_the_first() -> None:
+def test_slow_disk_delays_only_the_first_enqueue() -> None:
     cluster, node = alone()
     assert accepted_in(cluster, node) <= AT_ONCE_MS
     cluster.run(100)
@@ -66,7 +66,7 @@ def test_nobody_waits_for_a_slow_disk_for_long_and_only_the_first() -> None:
     assert cluster.repeats([*jobs, *later]) == set()
 
 
-def test_a_full_disk_refuses_nothing_and_the_journal_has_all_once_there_is_room() -> None:
+def test_full_disk_refuses_nothing_and_the_journal_catches_up() -> None:
     cluster, node = alone()
     before = node.put("t", 20, delay_ms=60_000)
     cluster.run(20)
@@ -84,7 +84,7 @@ def test_a_full_disk_refuses_nothing_and_the_journal_has_all_once_there_is_room(
     assert cluster.repeats([*before, *meanwhile, *ended]) == set()
 
 
-def test_a_disk_that_fails_costs_the_journal_and_not_the_node() -> None:
+def test_node_continues_without_a_failed_journal() -> None:
     cluster, node = alone()
     waiting = node.put("t", 3, delay_ms=1_000)
     node.writes = False
@@ -97,7 +97,7 @@ def test_a_disk_that_fails_costs_the_journal_and_not_the_node() -> None:
     assert node.told(DiskFailed) == []
 
 
-def test_a_backup_whose_journal_is_late_says_what_it_has_in_memory() -> None:
+def test_backup_with_a_late_journal_acknowledges_from_memory() -> None:
     cluster = formed("a", "b", works_ms=5, limits=LIMITS, disks=True)
     home, backup = cluster.peers.values()
     backup.writes_ms = 60_000
@@ -106,8 +106,8 @@ def test_a_backup_whose_journal_is_late_says_what_it_has_in_memory() -> None:
 
 
 @pytest.mark.parametrize("is_optional", [True, False])
-def test_a_program_that_enqueues_and_ends_leaves_only_what_is_due_later(is_optional: bool) -> None:
-    """Unless somebody has asked for the journal: then the next node runs it."""
+def test_shutdown_runs_ready_jobs_unless_the_journal_was_configured(is_optional: bool) -> None:
+    """With a configured journal, the ready jobs are left for the next node."""
     cluster = formed("a", works_ms=50, limits=LIMITS if is_optional else None, disks=True)
     node = cluster.peers["a"]
     ready, later = node.put("t", 20), node.put("t", 3, delay_ms=3_000)
@@ -122,7 +122,7 @@ def test_a_program_that_enqueues_and_ends_leaves_only_what_is_due_later(is_optio
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_its_disk_does_a_journal_that_has_caught_up_has_all(seed: int) -> None:
+def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
     rng = random.Random(seed)
     cluster, node = alone()
     jobs: list[JobId] = []
@@ -149,7 +149,7 @@ def test_whatever_its_disk_does_a_journal_that_has_caught_up_has_all(seed: int) 
     assert cluster.repeats(jobs) == set()
 
 
-def test_what_came_and_went_is_not_remembered_for_a_journal_that_is_late() -> None:
+def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
     shard, folding = slice_of(A, 1, 10), Compaction()
     there = [JobId(number) for number in range(1, 11)]
     folding.touch(Put(HEADER, [(job, NO_PARAMS) for job in there], 1_000), shard)

@@ -1,4 +1,4 @@
-"""Dataclasses that are completed when they are used behave like those of the standard library."""
+"""Tests that lazy dataclasses behave like those of the standard library."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def decorate(request: pytest.FixtureRequest) -> Any:
 
 
 def parcel(decorate: Any, *, frozen: bool) -> Any:
-    """A class that has not been used yet."""
+    """Return a new dataclass that has not been used yet."""
 
     class Parcel:
         to: str
@@ -34,7 +34,7 @@ def parcel(decorate: Any, *, frozen: bool) -> Any:
 
 @pytest.mark.parametrize("frozen", [False, True])
 @pytest.mark.parametrize("is_described_first", [False, True])
-def test_fields_get_what_is_given_or_their_defaults(decorate: Any, frozen: bool, is_described_first: bool) -> None:
+def test_fields_take_arguments_or_defaults(decorate: Any, frozen: bool, is_described_first: bool) -> None:
     kind = parcel(decorate, frozen=frozen)
     if is_described_first:
         assert len(dataclasses.fields(kind)) == 5
@@ -46,22 +46,22 @@ def test_fields_get_what_is_given_or_their_defaults(decorate: Any, frozen: bool,
     assert str(inspect.signature(kind).parameters["grams"]) == "grams: 'int' = 1"
 
 
-def test_a_wrong_call_names_the_class(decorate: Any) -> None:
+def test_missing_argument_error_names_the_class(decorate: Any) -> None:
     with pytest.raises(TypeError, match=r"Parcel.__init__\(\) missing 1 required positional argument: 'sender'"):
         parcel(decorate, frozen=False)("ann")
 
 
-def test_a_frozen_one_is_not_changed(decorate: Any) -> None:
+def test_frozen_instance_rejects_assignment(decorate: Any) -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         parcel(decorate, frozen=True)("ann", "bob").to = "eve"
 
 
-def test_there_may_be_no_fields(decorate: Any) -> None:
+def test_class_without_fields_works(decorate: Any) -> None:
     kind = decorate(slots=True)(type("Empty", (), {}))
     assert kind() == kind()
 
 
-def test_a_field_without_a_default_may_not_follow_one_that_has_one(decorate: Any) -> None:
+def test_required_field_cannot_follow_a_default(decorate: Any) -> None:
     class Wrong:
         grams: int = 1
         to: str
@@ -70,5 +70,5 @@ def test_a_field_without_a_default_may_not_follow_one_that_has_one(decorate: Any
         decorate(slots=True)(Wrong)(1, "ann")
 
 
-def test_an_instance_can_be_pickled() -> None:
+def test_instance_can_be_pickled() -> None:
     assert pickle.loads(pickle.dumps(TaskSpec("hello"))) == TaskSpec("hello")

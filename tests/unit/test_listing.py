@@ -1,4 +1,4 @@
-"""Lists of jobs that change hands meanwhile: each job is in them once, or it is said who did not answer."""
+"""Tests of listings during a failover or handoff: each job appears once, or the answer names an unreachable member."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def die(cluster: Cluster, peer: Peer) -> None:
 
 @pytest.mark.parametrize("end", [go, die])
 @pytest.mark.parametrize("delay_ms", [0, 60_000])
-def test_no_job_is_missing_or_there_twice_while_it_changes_its_home(
+def test_listing_has_each_job_once_while_its_primary_changes(
     end: Callable[[Cluster, Peer], None], delay_ms: int
 ) -> None:
     cluster = formed("a", "b", "c", works_ms=30_000)

@@ -1,4 +1,4 @@
-"""Members that define a task differently, as in a rolling restart: which definition counts, and who is told."""
+"""Tests of members that define a task differently, as in a rolling deploy: which definition wins, and the events."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SLOW = replace(TICK, frequency_ms=5_000)
 
 
 def plan_ms(cluster: Cluster) -> int:
-    """The period of the schedule, as its owner has it."""
+    """Return the interval of the "tick" schedule on the owner."""
     (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
     log = owner.engine.shards.delayed
     assert log is not None
@@ -26,7 +26,7 @@ def plan_ms(cluster: Cluster) -> int:
 
 
 def mixed(peer: Peer) -> list[str]:
-    """What it says of the cluster."""
+    """Return the tasks that the peer's status reports as defined differently."""
     status = peer.hear(AskStatus())
     assert isinstance(status, ClusterStatus)
     return status.mixed
@@ -36,7 +36,7 @@ def redefine(peer: Peer, tick: TaskSpec) -> None:
     peer.define(T, ONCE, ALL, tick)
 
 
-def test_of_equal_versions_the_owners_counts_and_all_are_told_once() -> None:
+def test_owners_definition_wins_among_equal_versions() -> None:
     cluster = formed("a", "b", "c", specs=(SLOW,))
     a, b, c = cluster.peers.values()
     assert a.owns
@@ -58,21 +58,21 @@ def test_of_equal_versions_the_owners_counts_and_all_are_told_once() -> None:
     assert [mixed(peer) for peer in (a, b, c)] == [[]] * 3
 
 
-def test_the_highest_version_counts_whoever_is_the_owner() -> None:
+def test_highest_task_version_wins() -> None:
     cluster = formed("a", "b", "c", specs=(SLOW,))
     a, _, c = cluster.peers.values()
     redefine(c, replace(TICK, version=1))
     cluster.run(2_000)
     assert a.owns
     assert plan_ms(cluster) == 1_000
-    assert a.told(TaskMixed) == [TaskMixed("tick", 2)]  # its own, and that of b
+    assert a.told(TaskMixed) == [TaskMixed("tick", 2)]  # Its own definition and that of "b" differ.
     cluster.kill("c")
     cluster.run(5_000)
     assert plan_ms(cluster) == 5_000
     assert mixed(a) == []
 
 
-def test_rounds_go_on_while_a_task_is_mixed_and_none_comes_twice() -> None:
+def test_conflicting_definitions_neither_skip_nor_repeat_occurrences() -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     for number, name in enumerate(("c", "b", "a"), 1):
         redefine(cluster.peers[name], replace(TICK, scope="all" if number == 2 else "any", priority=number))
@@ -82,7 +82,7 @@ def test_rounds_go_on_while_a_task_is_mixed_and_none_comes_twice() -> None:
     assert max(rounds) - min(rounds) + 1 == len(rounds) >= 20
 
 
-def test_a_rolling_restart_to_other_tasks_loses_no_job_of_the_old_ones_nor_of_the_new() -> None:
+def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
     old, new = TaskSpec("old"), TaskSpec("new")
     cluster = formed("a", "b", "c", works_ms=50, specs=(old,))
     jobs: list[JobId] = []
@@ -99,22 +99,23 @@ def test_a_rolling_restart_to_other_tasks_loses_no_job_of_the_old_ones_nor_of_th
         peer.define(T, ONCE, ALL, new)
         cluster.run(3_000)
     waiting = len(jobs) - len(cluster.runs_of(jobs))
-    assert 0 < waiting <= 40  # of the old task, which nobody has any more
+    assert 0 < waiting <= 40  # Jobs of the old task, which no member has any more.
     cluster.peers["a"].define(T, ONCE, ALL, new, old)
     cluster.run(10_000)
     assert len(cluster.runs_of(jobs)) == len(jobs) == 200
     assert cluster.repeats(jobs) == set()
 
 
-def test_a_task_table_has_the_hash_that_members_of_the_first_release_work_out() -> None:
+def test_task_table_hash_matches_the_first_release() -> None:
     table = (TaskSpec("tick", frequency_ms=1_000, sensitive=("token",)), TaskSpec("h\xe9\ud800", backups=2))
     assert roster.hash_of({spec.name: spec for spec in table}) == 6905661383838786143
 
 
-def test_a_member_whose_version_has_more_options_is_asked_for_its_tasks_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = formed("a", "b", "c")
     with monkeypatch.context() as later_version:
-        later_version.setattr(roster, "hash_of", lambda *_: 42)  # what it hashes is more than what arrives
+        # A newer version hashes options that this one does not decode.
+        later_version.setattr(roster, "hash_of", lambda *_: 42)
         redefine(cluster.peers["b"], TICK)
     cluster.run(5_000)
     a = cluster.peers["a"]

@@ -1,4 +1,4 @@
-"""Schedules that were made at runtime, as the owner has them: one live job of each name."""
+"""Tests of schedules created at runtime: the owner keeps exactly one live job for each name."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def put(node: Node, name: str, delay_ms: int = 1_000, follows: JobId = NO_JOB) -
     job = node.new_id()
     call = Enqueue(PLANS, [(job, NO_PARAMS)], delay_ms=delay_ms, key=name, only=True, follows=follows)
     answer = node.ask(call)
-    assert node.ask(call) in (answer, Accepted([job]))  # said twice it is one
+    assert node.ask(call) in (answer, Accepted([job]))  # Repeating the call changes nothing.
     return job if isinstance(answer, Accepted) else answer  # type: ignore[return-value]
 
 
@@ -26,7 +26,7 @@ def live(node: Node, name: str) -> list[JobId]:
     return [it.job for it in answer.jobs if it.state is not State.ABSENT] if isinstance(answer, Listed) else []
 
 
-def test_another_of_the_same_name_takes_its_place() -> None:
+def test_schedule_replaces_the_one_with_the_same_name() -> None:
     node = Node(SPEC, capacity=4)
     first, other = put(node, "a"), put(node, "b")
     second = put(node, "a")
@@ -36,7 +36,7 @@ def test_another_of_the_same_name_takes_its_place() -> None:
     assert first not in node.started_jobs
 
 
-def test_what_runs_puts_its_successor_in_its_place_and_does_not_begin_again() -> None:
+def test_running_schedule_job_is_replaced_by_its_successor() -> None:
     node = Node(SPEC, capacity=4)
     first = put(node, "a")
     assert isinstance(first, int)
@@ -50,7 +50,7 @@ def test_what_runs_puts_its_successor_in_its_place_and_does_not_begin_again() ->
 
 
 @pytest.mark.parametrize("how", ["changed", "removed"])
-def test_a_successor_comes_too_late_where_the_schedule_was_changed_or_removed(how: str) -> None:
+def test_successor_is_refused_after_the_schedule_changed(how: str) -> None:
     node = Node(SPEC, capacity=4)
     first = put(node, "a")
     assert isinstance(first, int)
@@ -59,14 +59,14 @@ def test_a_successor_comes_too_late_where_the_schedule_was_changed_or_removed(ho
     if how == "changed":
         changed = [put(node, "a", 5_000)]
     else:
-        assert node.ask(Cancel(first)) is None  # its verdict decides
+        assert node.ask(Cancel(first)) is None  # The run report decides the answer.
         changed = []
     assert put(node, "a", follows=first) == Refused(Refusal.ALREADY_QUEUED, "a")
     node.finished(first)
     assert live(node, "a") == changed
 
 
-def test_names_outlive_the_owner() -> None:
+def test_schedule_names_survive_the_death_of_the_owner() -> None:
     cluster = formed("a", "b", "c", specs=(SPEC,))
     owner = next(peer for peer in cluster.peers.values() if peer.owns)
     asker = next(peer for peer in cluster.peers.values() if not peer.owns)

@@ -1,4 +1,4 @@
-"""What people ask: lists, counts, results, statistics, status."""
+"""Tests of queries on one node: listings, counts, results, statistics and status."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def node_with_jobs_in_every_state() -> Node:
 # --- lists and counts -------------------------------------------------------------------------------------------------
 
 
-def test_a_list_has_every_live_job_once_and_counts_agree_with_it() -> None:
+def test_listing_has_each_live_job_once_and_matches_the_counts() -> None:
     node = node_with_jobs_in_every_state()
     infos = node.jobs()
     states = sorted(info.state.value for info in infos)
@@ -80,7 +80,7 @@ def test_a_list_has_every_live_job_once_and_counts_agree_with_it() -> None:
     assert node.queues() == {"delayed": 3, "local": 2, "global": 1, "processing": 1}
 
 
-def test_a_list_can_be_of_one_task_and_of_limited_length() -> None:
+def test_listing_supports_a_task_filter_and_a_limit() -> None:
     node = node_with_jobs_in_every_state()
     assert {info.task for info in node.jobs("mail")} == {"mail"}
     assert len(node.jobs("mail")) == 4
@@ -91,7 +91,7 @@ def test_a_list_can_be_of_one_task_and_of_limited_length() -> None:
     assert node.jobs("nobody") == []
 
 
-def test_dead_letters_are_listed_apart() -> None:
+def test_dead_letters_are_listed_separately() -> None:
     node = node_with_jobs_in_every_state()
     (info,) = node.jobs(dead=True)
     assert (info.state, info.task, info.outcome, info.tries) == (State.DEAD, "mail", BAD, 1)
@@ -99,7 +99,7 @@ def test_dead_letters_are_listed_apart() -> None:
     assert node.jobs("sms", dead=True) == []
 
 
-def test_a_spread_job_is_found_but_its_parts_are_listed() -> None:
+def test_listing_shows_child_jobs_instead_of_their_broadcast() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     found = node.find(job)
@@ -108,7 +108,7 @@ def test_a_spread_job_is_found_but_its_parts_are_listed() -> None:
     assert [info.job for info in node.jobs()] == [part_id(job, ME.life.node)]
 
 
-def test_a_job_is_shown_where_it_is_at_each_hop() -> None:
+def test_job_state_and_queue_are_shown_at_each_stage() -> None:
     node = Node(MAIL)
     (job,) = node.enqueue("mail", delay_ms=100)
 
@@ -135,18 +135,18 @@ def test_a_job_is_shown_where_it_is_at_each_hop() -> None:
     assert (info.node, info.started_at_ms) == (ME.life, START_MS + 101)
 
 
-def test_an_unknown_job_is_not_found() -> None:
+def test_unknown_job_is_not_found() -> None:
     assert Node(MAIL).ask(FindJob(NOBODY)) == Refused(Refusal.UNKNOWN_JOB, f"{NOBODY:032x}")
 
 
 def parts_of_list(node: Node, dead: bool = False) -> list[list[int]]:
-    """The sizes that the jobs of each part of a long list have on the wire, as far as they vary."""
+    """List the jobs as a client. Return, for each page, the sizes of its jobs' arguments and tracebacks."""
     effects = node.say("cli", Request(1, ListJobs(dead=dead)))
     parts: list[list[int]] = []
     more = True
     while more:
         messages = [it for effect in effects if isinstance(effect, Send) for it in effect.frame.messages]
-        assert len(messages) <= 1  # others have their turn in between
+        assert len(messages) <= 1  # One page per tick, so that other work can run in between.
         for message in messages:
             assert isinstance(message, Response)
             assert isinstance(message.answer, Listed)
@@ -165,7 +165,7 @@ def parts_of_list(node: Node, dead: bool = False) -> list[list[int]]:
     return parts
 
 
-def test_a_long_list_for_a_client_goes_out_in_parts_of_limited_size() -> None:
+def test_long_listing_reaches_a_client_in_bounded_pages() -> None:
     node = Node(MAIL, limits=Limits(answer_max_bytes=10_000))
     for size in (3000, 3000, 3000, 9000, 20_000, 10, 10):
         node.enqueue("mail", params=bytes(size))
@@ -174,7 +174,7 @@ def test_a_long_list_for_a_client_goes_out_in_parts_of_limited_size() -> None:
     assert all(sum(part) <= 10_000 or len(part) == 1 for part in parts)
 
 
-def test_tracebacks_count_towards_the_size_of_a_part() -> None:
+def test_tracebacks_count_towards_the_page_size() -> None:
     node = Node(MAIL, capacity=20, limits=Limits(answer_max_bytes=10_000))
     for job in node.enqueue("mail", 20):
         node.finished(job, Verdict.DEAD, Outcome(Status.FAILED, failure=Failure("E", "no", "x" * 4000)))
@@ -183,7 +183,7 @@ def test_tracebacks_count_towards_the_size_of_a_part() -> None:
     assert all(sum(part) <= 10_000 for part in parts)
 
 
-def test_a_client_that_asks_again_while_it_is_told_a_long_list_hears_each_job_once() -> None:
+def test_repeated_request_during_a_listing_returns_each_job_once() -> None:
     node = Node(MAIL, limits=Limits(answer_max_bytes=1_000))
     jobs = node.enqueue("mail", 30)
     heard: list[JobId] = []
@@ -200,7 +200,7 @@ def test_a_client_that_asks_again_while_it_is_told_a_long_list_hears_each_job_on
     assert heard == jobs
 
 
-def test_an_empty_list_is_one_answer() -> None:
+def test_empty_listing_is_one_page() -> None:
     assert parts_of_list(Node(MAIL)) == [[]]
 
 
@@ -210,7 +210,7 @@ def page(node: Node, limit: int, after: Place | None = None, *, dead: bool = Fal
     return answer.jobs
 
 
-def test_pages_follow_one_another_with_what_is_due_next_first() -> None:
+def test_pagination_orders_jobs_by_due_time() -> None:
     node = Node(MAIL, SMS)
     for delay_ms in (500, 0, 300, 0, 100):
         node.tick(1)
@@ -223,7 +223,7 @@ def test_pages_follow_one_another_with_what_is_due_next_first() -> None:
     assert [info.place for info in found] == sorted(info.place for info in found)
 
 
-def test_the_newest_dead_letter_comes_first() -> None:
+def test_newest_dead_letter_is_listed_first() -> None:
     node = Node(MAIL, capacity=3)
     jobs = node.enqueue("mail", 3)
     for job in jobs:
@@ -236,7 +236,7 @@ def test_the_newest_dead_letter_comes_first() -> None:
 
 
 @pytest.mark.parametrize("task", [None, "mail"])
-def test_what_is_due_first_comes_first_however_late_it_was_enqueued(task: str | None) -> None:
+def test_earliest_due_job_is_first_even_if_enqueued_last(task: str | None) -> None:
     node = Node(MAIL, SMS)
     later = node.enqueue("mail", STEP_COUNT, delay_ms=3_000)
     last = node.enqueue("mail", STEP_COUNT, delay_ms=9_000)
@@ -251,7 +251,7 @@ def test_what_is_due_first_comes_first_however_late_it_was_enqueued(task: str | 
 
 
 @pytest.mark.parametrize("limit", [0, 3])
-def test_a_long_list_is_looked_through_in_many_turns(limit: int) -> None:
+def test_long_listing_is_built_over_several_ticks(limit: int) -> None:
     node = Node(MAIL)
     jobs = node.enqueue("mail", STEP_COUNT + 1) + node.enqueue("mail", STEP_COUNT)
     assert node.ask(ListJobs(limit=limit)) is None
@@ -269,7 +269,7 @@ def test_a_long_list_is_looked_through_in_many_turns(limit: int) -> None:
     assert node.engine.tick(node.now_ms) == []
 
 
-def test_a_job_is_found_by_the_id_that_its_caller_gave_it_as_long_as_it_is_remembered() -> None:
+def test_job_is_found_by_custom_id_before_and_after_finishing() -> None:
     node = Node(MAIL, SMS, capacity=5)
     job = keyed_id("mail", "order-17")
     node.ask(Enqueue("mail", [(job, NO_PARAMS)], keyed=True, key="order-17"))
@@ -285,7 +285,7 @@ def test_a_job_is_found_by_the_id_that_its_caller_gave_it_as_long_as_it_is_remem
     assert node.ask(FindJob(NO_JOB, "order-18")) == Refused(Refusal.UNKNOWN_JOB, "order-18")
 
 
-def test_jobs_with_ids_of_their_own_leave_nothing_behind() -> None:
+def test_jobs_with_custom_ids_leak_no_headers() -> None:
     node = Node(MAIL, capacity=5)
     for number in range(10):
         job = keyed_id("mail", str(number))
@@ -298,7 +298,7 @@ def test_jobs_with_ids_of_their_own_leave_nothing_behind() -> None:
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def test_everybody_who_waits_is_told_once() -> None:
+def test_each_waiting_caller_gets_the_result_once() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     refs: list[int] = []
@@ -309,7 +309,7 @@ def test_everybody_who_waits_is_told_once() -> None:
     assert node.answers == dict.fromkeys(refs, Ended(job, GOOD))
 
 
-def test_whoever_gave_up_is_not_told() -> None:
+def test_caller_that_stopped_waiting_gets_no_result() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
@@ -322,7 +322,7 @@ def test_whoever_gave_up_is_not_told() -> None:
     assert list(node.answers) == [first + 1]
 
 
-def test_a_dead_letter_has_its_outcome_longer_than_results_are_kept() -> None:
+def test_dead_letter_outcome_outlives_the_result_ttl() -> None:
     node = Node(replace(MAIL, result_ttl_ms=100), capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, Verdict.DEAD)
@@ -332,22 +332,22 @@ def test_a_dead_letter_has_its_outcome_longer_than_results_are_kept() -> None:
     assert node.ask(AwaitResult(job)) is None
 
 
-def test_nobody_waits_for_a_job_that_is_not_known() -> None:
+def test_waiting_for_an_unknown_job_is_refused() -> None:
     assert Node(MAIL).ask(AwaitResult(NOBODY)) == Refused(Refusal.UNKNOWN_JOB, f"{NOBODY:032x}")
 
 
-def test_a_client_that_repeats_its_request_is_told_once() -> None:
+def test_repeated_client_request_is_answered_once() -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     for job in (first, first, second):
-        node.say("cli", Request(7, AwaitResult(job)))  # a ref stands for one request: the last one counts
+        node.say("cli", Request(7, AwaitResult(job)))  # A ref identifies one request, so the last one wins.
     node.finished(first)
     assert node.messages == []
     node.finished(second)
     assert node.messages == [Response(7, Ended(second, GOOD))]
 
 
-def test_equal_refs_of_two_clients_and_of_the_own_process_are_kept_apart() -> None:
+def test_equal_refs_of_different_callers_do_not_collide() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     for client in ("one", "two"):
@@ -359,7 +359,7 @@ def test_equal_refs_of_two_clients_and_of_the_own_process_are_kept_apart() -> No
     assert node.answers == {2: Ended(job, GOOD)}
 
 
-def test_waiters_are_bounded_and_a_place_that_is_left_is_free() -> None:
+def test_number_of_waiting_callers_is_limited() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(waiters_max_count=2))
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
@@ -381,7 +381,7 @@ def test_waiters_are_bounded_and_a_place_that_is_left_is_free() -> None:
         (Verdict.DEAD, False),
     ],
 )
-def test_whoever_cancels_what_runs_is_told_what_its_verdict_made_of_it(verdict: Verdict, cancelled: bool) -> None:
+def test_cancel_answer_depends_on_how_the_run_finished(verdict: Verdict, cancelled: bool) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     assert node.ask(Cancel(job)) is None
@@ -392,7 +392,7 @@ def test_whoever_cancels_what_runs_is_told_what_its_verdict_made_of_it(verdict: 
 # --- statistics and status --------------------------------------------------------------------------------------------
 
 
-def test_statistics_count_what_happened_by_task() -> None:
+def test_statistics_are_counted_per_task() -> None:
     node = node_with_jobs_in_every_state()
     answer = node.ask(AskStats())
     assert isinstance(answer, Stats)
@@ -402,7 +402,7 @@ def test_statistics_count_what_happened_by_task() -> None:
     assert answer.totals == zero | {"enqueued": 7, "started": 1, "dead": 1, "retried": 1}
 
 
-def test_statistics_of_each_member_are_told_to_who_asks_for_them() -> None:
+def test_member_statistics_are_returned_on_request() -> None:
     node = node_with_jobs_in_every_state()
     node.engine.counts_spans_in({"mail": [1.5, 2, 1]})
     assert node.ask(AskStats()).members == []
@@ -412,7 +412,7 @@ def test_statistics_of_each_member_are_told_to_who_asks_for_them() -> None:
     assert mine.spans == {"mail": [1500, 2, 1]}
 
 
-def test_what_has_ended_is_told_by_the_minute() -> None:
+def test_finished_jobs_are_counted_per_minute() -> None:
     def minutes(task: str) -> list[int]:
         answer = node.ask(AskStats(task=task))
         assert set(answer.tasks) <= {task}
@@ -432,7 +432,7 @@ def test_what_has_ended_is_told_by_the_minute() -> None:
     assert minutes("") == [0, 0] * MINUTES_COUNT
 
 
-def test_of_an_all_job_its_parts_are_counted() -> None:
+def test_statistics_count_the_child_jobs_of_a_broadcast() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     part = part_id(job, ME.life.node)
@@ -441,7 +441,7 @@ def test_of_an_all_job_its_parts_are_counted() -> None:
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
 
 
-def test_the_status_tells_how_long_the_first_in_line_could_have_run() -> None:
+def test_status_shows_the_wait_of_the_oldest_ready_job() -> None:
     node = Node(MAIL, capacity=0)
     assert node.status().waits_ms == 0
     node.enqueue("mail", 1)
@@ -451,7 +451,7 @@ def test_the_status_tells_how_long_the_first_in_line_could_have_run() -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 10])
-def test_a_list_may_be_of_one_queue(limit: int) -> None:
+def test_listing_can_filter_by_queue(limit: int) -> None:
     node = node_with_jobs_in_every_state()
     for queue, count in node.queues().items():
         listed = node.ask(ListJobs(queue=queue, limit=limit))
@@ -461,7 +461,7 @@ def test_a_list_may_be_of_one_queue(limit: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 10])
-def test_a_list_may_be_of_jobs_with_a_text_in_their_params_or_error_but_for_secrets(limit: int) -> None:
+def test_text_search_covers_arguments_and_errors_but_not_secrets(limit: int) -> None:
     def found(text: str, *, dead: bool = False) -> list[JobId]:
         listed = node.ask(ListJobs(dead=dead, text=text, limit=limit))
         assert listed.total == len(listed.jobs)
@@ -480,7 +480,7 @@ def test_a_list_may_be_of_jobs_with_a_text_in_their_params_or_error_but_for_secr
     assert found("ann", dead=True) == [failed]
 
 
-def test_the_status_tells_of_members_queues_schedules_and_time() -> None:
+def test_status_shows_members_queues_schedules_and_uptime() -> None:
     node = node_with_jobs_in_every_state()
     node.tick(50)
     status = node.ask(AskStatus())
@@ -494,7 +494,7 @@ def test_the_status_tells_of_members_queues_schedules_and_time() -> None:
     assert (plan.task, plan.frequency_ms, plan.due_in_ms, plan.stopped) == ("tick", 1000, 950, False)
 
 
-def test_a_schedule_has_a_due_time_only_while_it_waits_for_it() -> None:
+def test_schedule_has_a_due_time_only_while_it_waits() -> None:
     node = Node(TICK, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
@@ -506,7 +506,7 @@ def test_a_schedule_has_a_due_time_only_while_it_waits_for_it() -> None:
     assert (plan.due_in_ms, plan.stopped) == (None, True)
 
 
-def test_a_task_is_missing_while_ready_jobs_wait_for_it_and_nobody_has_it() -> None:
+def test_task_with_ready_jobs_and_no_member_is_reported_missing() -> None:
     node = Node(MAIL, SMS)
     ready, cancelled = node.enqueue("mail", 2)
     (delayed,) = node.enqueue("sms", delay_ms=100)

@@ -1,4 +1,4 @@
-"""Nodes with journals: killed, all at once or one by one, and back again."""
+"""Tests of nodes with journals that are killed, together or one by one, and then restart."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from zhero.core.schema.values import (
 )
 from zhero.sim.surroundings.disk import Disk
 
-DAILY = TaskSpec("daily", frequency_ms=240_000)  # an "hour" of 10 s
+DAILY = TaskSpec("daily", frequency_ms=240_000)  # An "hour" lasts 10 s here.
 SLOW_MS = 60_000
 
 
@@ -58,7 +58,7 @@ def alone(works_ms: int | None = 5, *specs: TaskSpec) -> Cluster:
 
 
 def crash(cluster: Cluster, *names: str) -> None:
-    """All of these at the same moment."""
+    """Kill these peers at the same moment."""
     for name in names:
         cluster.peers[name].running = False
 
@@ -71,14 +71,14 @@ def back(cluster: Cluster, name: str, *seeds: str, works_ms: int | None = 5, spe
 
 
 def quiet(cluster: Cluster) -> bool:
-    """No living member has a live job."""
+    """Return whether no running member has a live job."""
     return not any(peer.engine.shards.jobs_count for peer in cluster.peers.values() if peer.running)
 
 
 # --- one node -----------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_accepted_nor_begins_before_the_journal_has_it() -> None:
+def test_job_is_neither_accepted_nor_started_before_it_is_journaled() -> None:
     cluster = alone()
     node = cluster.peers["a"]
     node.writes = False
@@ -89,13 +89,13 @@ def test_nothing_is_accepted_nor_begins_before_the_journal_has_it() -> None:
     crash(cluster, "a")
     node = back(cluster, "a")
     cluster.run(500)
-    assert cluster.runs_of(jobs) == []  # it was never accepted
+    assert cluster.runs_of(jobs) == []  # The jobs were never accepted.
     jobs = node.put("t", 3)
     cluster.until(lambda: node.answer is not None)
     assert isinstance(node.answer, Accepted)
 
 
-def test_what_was_accepted_runs_after_a_crash_and_what_has_ended_does_not() -> None:
+def test_only_unfinished_jobs_run_after_a_crash() -> None:
     cluster = alone(works_ms=20)
     node = cluster.peers["a"]
     jobs = node.put("t", 40)
@@ -116,7 +116,7 @@ def test_what_was_accepted_runs_after_a_crash_and_what_has_ended_does_not() -> N
         assert begun.run.attempt == 2
 
 
-def test_what_many_callers_have_put_in_one_turn_runs_after_a_crash() -> None:
+def test_batched_enqueues_survive_a_crash() -> None:
     cluster = alone(works_ms=SLOW_MS)
     node = cluster.peers["a"]
     jobs = [cluster.new_id() for _ in range(20)]
@@ -128,7 +128,7 @@ def test_what_many_callers_have_put_in_one_turn_runs_after_a_crash() -> None:
     assert node.outcomes(jobs) == {"succeeded": 20}
 
 
-def test_a_run_that_must_not_be_repeated_is_lost_and_one_that_had_not_begun_runs() -> None:
+def test_crash_loses_only_started_at_most_once_jobs() -> None:
     cluster = alone(works_ms=SLOW_MS)
     node = cluster.peers["a"]
     jobs = node.put("once", 6)
@@ -140,7 +140,7 @@ def test_a_run_that_must_not_be_repeated_is_lost_and_one_that_had_not_begun_runs
     assert cluster.repeats(jobs) == set()
 
 
-def test_a_token_never_comes_twice() -> None:
+def test_fencing_token_increases_across_crashes() -> None:
     cluster = alone(works_ms=SLOW_MS)
     node = cluster.peers["a"]
     (job,) = node.put("t")
@@ -157,7 +157,7 @@ def test_a_token_never_comes_twice() -> None:
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
-def test_a_task_that_runs_once_a_day_does_so_on_nodes_that_are_all_restarted_each_day(names: str) -> None:
+def test_daily_task_runs_despite_daily_restarts(names: str) -> None:
     cluster = formed(*names, works_ms=5, disks=True, specs=(DAILY,))
     for _ in range(4):
         cluster.run(23 * 10_000)
@@ -170,7 +170,7 @@ def test_a_task_that_runs_once_a_day_does_so_on_nodes_that_are_all_restarted_eac
     assert numbers == list(range(numbers[0], numbers[0] + 4))
 
 
-def test_an_id_of_the_caller_s_own_is_one_job_over_a_crash() -> None:
+def test_custom_id_is_remembered_across_a_crash() -> None:
     cluster = alone()
     node = cluster.peers["a"]
     call = Enqueue("t", [(JobId(5), NO_PARAMS)], keyed=True)
@@ -183,7 +183,7 @@ def test_an_id_of_the_caller_s_own_is_one_job_over_a_crash() -> None:
     assert len(cluster.runs_of([JobId(5)])) == 1
 
 
-def test_many_jobs_come_back_over_folds_and_many_crashes() -> None:
+def test_large_backlog_survives_compactions_and_crashes() -> None:
     cluster = alone(works_ms=1)
     node = cluster.peers["a"]
     jobs: list[JobId] = []
@@ -197,12 +197,12 @@ def test_many_jobs_come_back_over_folds_and_many_crashes() -> None:
     node.engine.check()
 
 
-def test_a_node_that_is_alone_leaves_its_jobs_in_the_journal() -> None:
+def test_single_node_leaves_its_jobs_in_the_journal() -> None:
     cluster = alone(works_ms=200)
     node = cluster.peers["a"]
     jobs = node.put("t", 20)
     cluster.run(50)
-    assert node.hear(Leave(30_000), 1_000) == Left(0)  # what runs has ended, the rest is kept
+    assert node.hear(Leave(30_000), 1_000) == Left(0)  # Running jobs have finished, and the rest stay in the journal.
     cluster.run(20)
     begun = {it.run.job for it in cluster.runs_of(jobs)}
     assert len(begun) == 4
@@ -212,7 +212,7 @@ def test_a_node_that_is_alone_leaves_its_jobs_in_the_journal() -> None:
     assert cluster.repeats(jobs) == set()
 
 
-def test_a_full_disk_refuses_new_jobs_and_lets_others_end() -> None:
+def test_full_disk_refuses_new_jobs_and_lets_others_finish() -> None:
     cluster = alone(works_ms=50)
     node = cluster.peers["a"]
     jobs = node.put("t", 2)
@@ -229,7 +229,7 @@ def test_a_full_disk_refuses_new_jobs_and_lets_others_end() -> None:
     assert [it.is_over for it in node.told(DiskFull)] == [False, True]
 
 
-# --- several ------------------------------------------------------------------------------------------------------
+# --- several nodes ----------------------------------------------------------------------------------------------------
 
 
 def ran_all(cluster: Cluster, peer: Peer, jobs: list[JobId]) -> None:
@@ -237,7 +237,7 @@ def ran_all(cluster: Cluster, peer: Peer, jobs: list[JobId]) -> None:
 
 
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"])
-def test_all_are_killed_at_once_and_come_back(order: str) -> None:
+def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     cluster = formed("a", "b", "c", works_ms=30, disks=True, specs=(TICK,))
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 30)]
     later = cluster.peers["b"].put("t", 3, delay_ms=4_000)
@@ -266,9 +266,7 @@ def test_all_are_killed_at_once_and_come_back(order: str) -> None:
     "gaps_ms", [(0, 0), (0, 1), (1, 0), (1, 1), (1, 30), (30, 1), (2, 2), (30, 30), (100, 2), (2, 100)]
 )
 @pytest.mark.parametrize("order", ["abc", "bca", "cba"])
-def test_all_are_told_to_leave_at_about_the_same_time_and_nothing_is_in_two_journals(
-    order: str, gaps_ms: tuple[int, int]
-) -> None:
+def test_simultaneous_leaves_put_no_job_in_two_journals(order: str, gaps_ms: tuple[int, int]) -> None:
     cluster = formed("a", "b", "c", works_ms=300, disks=True)
     jobs = cluster.peers["a"].put("t", 60)
     later = cluster.peers["b"].put("t", 2, delay_ms=2_000)
@@ -291,7 +289,7 @@ def test_all_are_told_to_leave_at_about_the_same_time_and_nothing_is_in_two_jour
     assert not cluster.repeats(jobs + later)
 
 
-def test_one_that_does_not_come_back_is_taken_over_from_a_journal_of_others() -> None:
+def test_missing_node_is_taken_over_from_journaled_replicas() -> None:
     cluster = formed("a", "b", "c", works_ms=SLOW_MS, disks=True)
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 10)]
     later = cluster.peers["c"].put("t", 3, delay_ms=20_000)
@@ -304,7 +302,7 @@ def test_one_that_does_not_come_back_is_taken_over_from_a_journal_of_others() ->
     peer = cluster.peers[rest[0]]
     cluster.until(lambda: all(cluster.peers[name].engine.joined for name in rest))
     cluster.run(400)
-    assert not peer.told(TookOver)  # it might still come back, and what it has is shown
+    assert not peer.told(TookOver)  # The owner might still come back. Its jobs are listed meanwhile.
     counted, listed = peer.hear(CountJobs()), peer.hear(ListJobs())
     assert isinstance(counted, Counted)
     assert isinstance(listed, Listed)
@@ -314,7 +312,7 @@ def test_one_that_does_not_come_back_is_taken_over_from_a_journal_of_others() ->
     assert sum(cluster.peers[name].owns for name in rest) == 1
 
 
-def test_one_that_dies_again_at_once_still_waits_for_those_that_were_here() -> None:
+def test_repeatedly_crashing_node_still_waits_for_former_peers() -> None:
     cluster = formed("a", "b", works_ms=None, disks=True)
     jobs = cluster.peers["a"].put("t", 3)
     cluster.run(500)
@@ -322,11 +320,11 @@ def test_one_that_dies_again_at_once_still_waits_for_those_that_were_here() -> N
         crash(cluster, *"ab")
         node = back(cluster, "a")
         cluster.run(2_000)
-        assert cluster.runs_of(jobs) == []  # "b" may have taken them over
+        assert cluster.runs_of(jobs) == []  # "b" may have taken them over.
     assert node.outcomes(jobs) == {"succeeded": 3}
 
 
-def test_one_that_was_taken_over_comes_back_after_all_were_killed() -> None:
+def test_taken_over_shard_has_one_primary_after_a_full_restart() -> None:
     cluster = formed("a", "b", "c", works_ms=400, disks=True)
     jobs = cluster.peers["a"].put("t", 40)
     cluster.run(100)
@@ -338,11 +336,11 @@ def test_one_that_was_taken_over_comes_back_after_all_were_killed() -> None:
     for name in "abc":
         back(cluster, name, *"abc".replace(name, ""), works_ms=400)
     ran_all(cluster, cluster.peers["a"], jobs)
-    assert len(cluster.runs_of(jobs)) - before <= 40  # each was at one home only
+    assert len(cluster.runs_of(jobs)) - before <= 40  # Each job had only one primary.
 
 
 def copies_of_two_lives(early: str, late: str) -> tuple[Cluster, list[JobId]]:
-    """Of the shard of `a`, which does not come back, one member has a copy of its first life, one of its second."""
+    """Crash a cluster so that `early` and `late` have replicas of two different incarnations of node "a"."""
     cluster = formed("a", early, works_ms=SLOW_MS, disks=True)
     jobs = cluster.peers["a"].put("t", 30)
     cluster.run(200)
@@ -359,7 +357,7 @@ def copies_of_two_lives(early: str, late: str) -> tuple[Cluster, list[JobId]]:
     return cluster, jobs
 
 
-def test_who_leaves_before_it_has_met_anybody_is_home_of_nothing_that_its_journal_had() -> None:
+def test_node_leaving_before_it_joins_keeps_recovered_shards_frozen() -> None:
     cluster = formed("a", "b", works_ms=None, disks=True)
     assert cluster.peers["a"].owns
     crash(cluster, "a", "b")
@@ -371,7 +369,7 @@ def test_who_leaves_before_it_has_met_anybody_is_home_of_nothing_that_its_journa
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
 @pytest.mark.parametrize("apart_ms", [0, 3_000, 20_000])
-def test_of_copies_of_two_lives_of_a_slice_only_the_later_is_taken_over(early: str, late: str, apart_ms: int) -> None:
+def test_only_the_newest_incarnations_replica_is_taken_over(early: str, late: str, apart_ms: int) -> None:
     cluster, jobs = copies_of_two_lives(early, late)
     one = back(cluster, late, early, works_ms=100)
     cluster.run(apart_ms)
@@ -383,8 +381,8 @@ def test_of_copies_of_two_lives_of_a_slice_only_the_later_is_taken_over(early: s
 
 
 @pytest.mark.parametrize("together", [False, True])
-def test_a_home_that_has_lost_the_end_of_its_journal_goes_by_the_longer_copy(together: bool) -> None:
-    """What was written and not synced when power was cut: others still have it, in memory or in their journals."""
+def test_primary_with_truncated_journal_recovers_from_the_longer_replica(together: bool) -> None:
+    """A power cut loses unsynced writes. The backups still have them, in memory or in their journals."""
     cluster = formed("a", "b", "c", works_ms=SLOW_MS, disks=True)
     a = cluster.peers["a"]
     cluster.run(500)
@@ -410,10 +408,10 @@ def test_a_home_that_has_lost_the_end_of_its_journal_goes_by_the_longer_copy(tog
 
 
 @pytest.mark.parametrize("dies_after_ms", [None, 1, 2, 3, 5, 20])
-def test_a_home_that_another_has_taken_over_from_a_journal_while_they_were_apart_gives_it_all(
+def test_primary_yields_to_a_takeover_made_during_a_partition(
     dies_after_ms: int | None,
 ) -> None:
-    """Nobody who was there has ever given it up: so it keeps its life, and learns of it only by being told."""
+    """No connected peer declared the primary dead, so it keeps its incarnation and learns of the takeover later."""
     cluster = formed("a", "b", works_ms=400, disks=True)
     cluster.start("c", "a", has_disk=True)
     c = cluster.peers["c"]
@@ -439,12 +437,12 @@ def test_a_home_that_another_has_taken_over_from_a_journal_while_they_were_apart
     cluster.until(lambda: all(len(peer.view) == len(rest) for peer in rest), 20_000)
     cluster.run(5_000)
     jobs += a.put("t", 40)
-    jobs += a.put("all", 2)  # which has a part for each member: all take what `a` lends
+    jobs += a.put("all", 2)  # A broadcast shows that every member accepts assignments from "a".
     ran_all(cluster, a, jobs)
     assert quiet(cluster)
 
 
-def test_one_that_is_restarted_takes_its_jobs_up_or_finds_them_taken_over() -> None:
+def test_restarted_node_resumes_its_jobs_or_accepts_their_takeover() -> None:
     for away_ms in (5, 300, 3_000):
         cluster = formed("a", "b", "c", works_ms=300, disks=True)
         jobs = cluster.peers["a"].put("t", 30)
@@ -454,11 +452,11 @@ def test_one_that_is_restarted_takes_its_jobs_up_or_finds_them_taken_over() -> N
         node = back(cluster, "a", "b", "c", works_ms=300)
         cluster.until(lambda node=node: len(node.view) == 3, 20_000)  # type: ignore[misc]
         ran_all(cluster, node, jobs)
-        assert len(cluster.repeats(jobs)) <= 4  # what it ran itself
+        assert len(cluster.repeats(jobs)) <= 4  # Only the jobs that it was running itself.
 
 
 class Keeper:
-    """A node that keeps a copy, of a shard with one job, in its journal."""
+    """A backup that journals its replica of a shard with one job."""
 
     def __init__(self) -> None:
         self.header = Header("t", result_ttl_ms=60_000)
@@ -469,19 +467,19 @@ class Keeper:
         me = Member(Life(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
         shards = Shards(ShardLog(Shard("own", me.life, 1, Limits())))
         self.replicas = Replicas(shards, Limits(), self.outbox)
-        self.parts: list[ShardId] = []  # of the shard, as others have told
+        self.parts: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
             Roster(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_on=True
         )
         self.replicas.on_follow(self.shard.home, Follow(self.shard_id, self.shard.last, 1_000), 1_000)
 
     def write(self) -> None:
-        """Let the disk have what the journal was given."""
+        """Write the pending journal operations to the disk."""
         self.disk.write([effect for effect in self.outbox.drain() if isinstance(effect, Persist)])
 
 
 @pytest.mark.parametrize("more", [False, True])
-def test_entries_that_come_in_one_frame_with_a_snapshot_are_kept_once(more: bool) -> None:
+def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None:
     it = Keeper()
     for chunk in export_all(it.shard):
         it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True), 1_000)
@@ -506,7 +504,7 @@ def test_entries_that_come_in_one_frame_with_a_snapshot_are_kept_once(more: bool
     assert found.number + len(found.entries) == 3
 
 
-def test_what_is_remembered_of_a_job_that_a_copy_still_had_live_takes_its_place() -> None:
+def test_late_result_replaces_the_live_job_in_a_replica() -> None:
     it = Keeper()
     for chunk in export_jobs(it.shard, it.shard.live()):
         it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True, True), 1_000)
@@ -523,8 +521,8 @@ def test_what_is_remembered_of_a_job_that_a_copy_still_had_live_takes_its_place(
     assert found.number == 2
 
 
-def test_what_a_copy_had_taken_in_is_known_after_a_restart() -> None:
-    """Else an older copy of that, which another still has, would be taken over beside it."""
+def test_replica_remembers_imported_shards_after_a_restart() -> None:
+    """Otherwise an older replica of the imported shard, on another member, would be taken over as well."""
     it = Keeper()
     source = ShardId("own", Life(NodeId(b"g" * 16), 1, 0), 1)
     for chunk in export_all(it.shard):
@@ -536,7 +534,7 @@ def test_what_a_copy_had_taken_in_is_known_after_a_restart() -> None:
     assert peer.engine._loans.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
-def test_what_a_snapshot_is_made_of_is_known_after_a_restart() -> None:
+def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None:
     it = Keeper()
     it.parts.append(source := ShardId("own", Life(NodeId(b"g" * 16), 1, 0), 1))
     for chunk in export_all(it.shard):
@@ -547,8 +545,8 @@ def test_what_a_snapshot_is_made_of_is_known_after_a_restart() -> None:
     assert peer.engine._loans.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
-def test_dead_letters_make_room_in_the_same_order_after_a_restart() -> None:
-    """No entry says which one did: a later one of that which had to go would make no sense (seed 1520)."""
+def test_dead_letter_order_survives_a_restart() -> None:
+    """No entry records an eviction, so a different order would make later entries invalid (seed 1520)."""
     it = Keeper()
     failed = Outcome(Status.FAILED)
     it.shard.apply(Put(it.header, [(JobId(2), NO_PARAMS)], 1_001))
@@ -564,8 +562,8 @@ def test_dead_letters_make_room_in_the_same_order_after_a_restart() -> None:
 
 
 @pytest.mark.parametrize("seed", [56, 444, 700])
-def test_all_are_killed_again_and_again_with_disks_that_differ_and_nothing_runs_twice(seed: int) -> None:
-    """The copy of a shard reaches further than the journal of its home, now of one and then of the other."""
+def test_repeated_crashes_with_uneven_disks_repeat_no_job(seed: int) -> None:
+    """A replica is sometimes ahead of its primary's journal, on a different node each time."""
     rng = Random(seed)
     cluster = formed("a", "b", "c", works_ms=SLOW_MS, disks=True)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", rng.choice((1, 3, 20)))]
@@ -586,7 +584,7 @@ def test_all_are_killed_again_and_again_with_disks_that_differ_and_nothing_runs_
     cluster.until(partial(quiet, cluster), 60_000)
 
 
-def test_a_copy_says_no_more_than_what_its_journal_has() -> None:
+def test_backup_acknowledges_only_journaled_entries() -> None:
     cluster = formed("a", "b", disks=True)
     one, other = cluster.peers["a"], cluster.peers["b"]
     other.writes = False
@@ -596,7 +594,7 @@ def test_a_copy_says_no_more_than_what_its_journal_has() -> None:
     assert cluster.runs_of(jobs) == []
 
 
-def test_a_full_disk_at_the_only_backup_refuses_new_jobs_and_lets_others_end() -> None:
+def test_full_disk_on_the_only_backup_refuses_only_new_jobs() -> None:
     cluster = formed("a", "b", works_ms=3_000, disks=True)
     one, other = cluster.peers["a"], cluster.peers["b"]
     jobs = one.put("t", 4)
@@ -614,7 +612,7 @@ def test_a_full_disk_at_the_only_backup_refuses_new_jobs_and_lets_others_end() -
     assert one.outcomes(jobs) == {"succeeded": 4}
 
 
-def test_a_journal_that_fails_is_told_and_others_take_over() -> None:
+def test_failed_journal_is_reported_and_a_peer_takes_over() -> None:
     cluster = formed("a", "b", works_ms=50, disks=True)
     one, other = cluster.peers["a"], cluster.peers["b"]
     jobs = one.put("t", 30)
@@ -628,14 +626,14 @@ def test_a_journal_that_fails_is_told_and_others_take_over() -> None:
     assert other.outcomes(jobs, 60_000) == {"succeeded": 30}
 
 
-def test_without_a_journal_nothing_is_to_be_persisted() -> None:
+def test_node_without_a_journal_persists_nothing() -> None:
     cluster = formed("a", "b")
     peer = cluster.peers["a"]
     effects = peer.engine.call(99, Enqueue("t", [(JobId(3), NO_PARAMS)]), peer.clock_ms)
     assert not any(isinstance(it, Persist) for it in effects)
 
 
-def test_a_queue_that_a_node_got_while_it_still_waited_for_others_retires_when_it_leaves() -> None:
+def test_delayed_shard_received_during_recovery_is_retired_on_leave() -> None:
     cluster = formed("a", "b", "c", works_ms=5, disks=True)
     cluster.kill("b")
     cluster.kill("c")

@@ -1,4 +1,4 @@
-"""Calls that another member answers: from any node, about any job, whoever is its home or the owner by then."""
+"""Tests of forwarded calls: any node can ask about any job, even while its primary or the owner changes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import NO_PARAMS, Finished, JobId, Outcome, Status, Verdict, keyed_id, round_id
 
 EACH = pytest.mark.parametrize("name", ["a", "b", "c"])
-"""The owner, its backup, and one that is neither; each is no home of the job that is asked about, but one."""
+"""Make the call on each of three members: the owner, its backup, and a member that is neither."""
 
 
 def three(works_ms: int | None = 20, limits: Limits | None = None) -> tuple[Cluster, Peer, Peer, Peer]:
@@ -48,7 +48,7 @@ def three(works_ms: int | None = 20, limits: Limits | None = None) -> tuple[Clus
 
 
 @EACH
-def test_a_delayed_job_can_be_enqueued_anywhere_and_is_its_owners(name: str) -> None:
+def test_delayed_job_from_any_node_goes_to_the_owner(name: str) -> None:
     cluster, a, _, _ = three()
     peer = cluster.peers[name]
     (job,) = peer.put("t", delay_ms=1_000)
@@ -63,7 +63,7 @@ def test_a_delayed_job_can_be_enqueued_anywhere_and_is_its_owners(name: str) -> 
 
 
 @EACH
-def test_an_id_of_the_callers_own_is_one_job_wherever_it_is_enqueued(name: str) -> None:
+def test_custom_id_is_one_job_across_all_nodes(name: str) -> None:
     cluster, _, _, _ = three()
     job = keyed_id("t", "invoice")
     call = Enqueue("t", [(job, NO_PARAMS)], keyed=True)
@@ -76,7 +76,7 @@ def test_an_id_of_the_callers_own_is_one_job_wherever_it_is_enqueued(name: str) 
 
 
 @EACH
-def test_a_periodic_task_is_started_and_stopped_from_anywhere(name: str) -> None:
+def test_any_node_can_start_and_stop_a_periodic_task(name: str) -> None:
     cluster, _, _, _ = three()
     peer = cluster.peers[name]
     peer.define(T, TICK)
@@ -98,7 +98,7 @@ def test_a_periodic_task_is_started_and_stopped_from_anywhere(name: str) -> None
 
 
 @EACH
-def test_the_next_round_can_be_waited_for_and_cancelled_from_anywhere(name: str) -> None:
+def test_any_node_can_await_or_cancel_the_next_occurrence(name: str) -> None:
     cluster, _, b, _ = three()
     b.define(T, TICK)
     cluster.run(1_500)
@@ -113,7 +113,7 @@ def test_the_next_round_can_be_waited_for_and_cancelled_from_anywhere(name: str)
     assert number not in {it.run.number for it in cluster.begun}
 
 
-def test_whoever_asks_while_the_owner_dies_is_answered_by_the_next() -> None:
+def test_new_owner_answers_calls_made_while_the_old_one_died() -> None:
     cluster, _, b, c = three()
     cluster.kill("a")
     put_at_ms = cluster.now_ms
@@ -122,10 +122,10 @@ def test_whoever_asks_while_the_owner_dies_is_answered_by_the_next() -> None:
     cluster.run(6_000)
     began = cluster.runs_of(jobs)
     assert len(began) == 6
-    assert all(4_000 < it.at_ms - put_at_ms < 4_600 for it in began)  # what has been waited is taken off the span
+    assert all(4_000 < it.at_ms - put_at_ms < 4_600 for it in began)  # The time spent waiting counts towards the delay.
 
 
-def test_without_an_owner_that_answers_nothing_is_accepted_and_nothing_runs() -> None:
+def test_enqueue_times_out_if_the_owner_is_blocked() -> None:
     cluster, a, b, _ = three(limits=Limits(accept_timeout_ms=2_000))
     a.age_from_ms = cluster.now_ms
     (job,) = b.put("t", delay_ms=100)
@@ -135,17 +135,17 @@ def test_without_an_owner_that_answers_nothing_is_accepted_and_nothing_runs() ->
     assert not cluster.runs_of([job])
 
 
-def test_a_job_that_a_blocked_owner_may_have_taken_is_not_refused_by_the_next_one() -> None:
+def test_job_that_a_blocked_owner_may_have_is_not_refused() -> None:
     cluster, a, b, c = three(works_ms=60_000, limits=Limits(jobs_max=4, accept_timeout_ms=20_000))
     b.put("t", 4, delay_ms=0)
     (job,) = c.put("t", delay_ms=15_000)
-    a.age_from_ms = cluster.now_ms  # before it hears of it; when it wakes, it takes the job
+    a.age_from_ms = cluster.now_ms  # The owner blocks before the call arrives, and accepts the job when it wakes up.
     cluster.until(lambda: b.owns, 9_000)
     cluster.until(lambda: c.answer is not None)
     assert c.answer == Refused(Refusal.NOT_ACCEPTED, f"{job:032x}")
 
 
-def test_a_large_batch_for_later_is_refused_where_it_could_not_be_sent_on() -> None:
+def test_delayed_batch_too_large_to_forward_is_refused() -> None:
     cluster, a, b, _ = three()
     jobs = [(cluster.new_id(), bytes(100_000)) for _ in range(20)]
     answer = b.hear(Enqueue("t", jobs, delay_ms=50))
@@ -157,7 +157,7 @@ def test_a_large_batch_for_later_is_refused_where_it_could_not_be_sent_on() -> N
     assert len(cluster.runs_of([job for job, _ in jobs])) == 20
 
 
-def test_what_is_wrong_with_a_call_is_said_at_once_without_a_message() -> None:
+def test_invalid_call_is_refused_without_forwarding() -> None:
     cluster, _, b, _ = three()
     said = len(cluster.frames)
     for call, why in (
@@ -171,11 +171,11 @@ def test_what_is_wrong_with_a_call_is_said_at_once_without_a_message() -> None:
     assert len(cluster.frames) == said
 
 
-# --- the home of a job --------------------------------------------------------------------------------------------
+# --- the primary of a job ---------------------------------------------------------------------------------------------
 
 
 @EACH
-def test_a_result_can_be_asked_for_anywhere_before_and_after_the_end(name: str) -> None:
+def test_any_node_gets_a_result_before_and_after_the_finish(name: str) -> None:
     cluster, _, b, _ = three(works_ms=200)
     jobs = b.put("t", 6)
     cluster.run(20)
@@ -190,7 +190,7 @@ def test_a_result_can_be_asked_for_anywhere_before_and_after_the_end(name: str) 
 
 @EACH
 @pytest.mark.parametrize("state", ["ready", "delayed", "running"])
-def test_a_job_can_be_cancelled_anywhere(name: str, state: str) -> None:
+def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
     cluster, _, b, _ = three(works_ms=5_000)
     if state == "ready":
         for it in cluster.peers.values():
@@ -207,7 +207,7 @@ def test_a_job_can_be_cancelled_anywhere(name: str, state: str) -> None:
 
 
 @EACH
-def test_a_dead_letter_is_retried_and_discarded_from_anywhere(name: str) -> None:
+def test_any_node_can_retry_or_discard_a_dead_letter(name: str) -> None:
     cluster, a, b, c = three(works_ms=None)
     for it in (a, c):
         it.do(partial(it.engine.capacity, 0))
@@ -229,7 +229,7 @@ def test_a_dead_letter_is_retried_and_discarded_from_anywhere(name: str) -> None
 
 
 @EACH
-def test_an_all_job_is_cancelled_from_anywhere(name: str) -> None:
+def test_any_node_can_cancel_a_broadcast(name: str) -> None:
     cluster, _, b, _ = three(works_ms=5_000)
     (job,) = b.put("all")
     cluster.run(100)
@@ -243,7 +243,7 @@ def test_an_all_job_is_cancelled_from_anywhere(name: str) -> None:
 
 
 @EACH
-def test_an_unknown_job_is_unknown_at_once(name: str) -> None:
+def test_unknown_job_is_refused_promptly_in_a_stable_cluster(name: str) -> None:
     cluster, _, _, _ = three()
     peer = cluster.peers[name]
     job = JobId(12345)
@@ -252,7 +252,7 @@ def test_an_unknown_job_is_unknown_at_once(name: str) -> None:
     assert peer.hear(Cancel(job), 50) == Did(False)
 
 
-def test_that_a_job_is_unknown_is_doubted_while_its_home_may_be_changing() -> None:
+def test_job_is_not_reported_unknown_during_a_failover() -> None:
     cluster, _, b, c = three(works_ms=1_000)
     (job,) = b.put("t")
     cluster.run(20)
@@ -266,7 +266,7 @@ def test_that_a_job_is_unknown_is_doubted_while_its_home_may_be_changing() -> No
     assert answer.outcome.status is Status.SUCCEEDED
 
 
-def test_the_result_of_a_job_whose_home_has_died_is_known_to_who_took_over() -> None:
+def test_results_survive_the_death_of_their_primary() -> None:
     cluster, a, b, c = three()
     jobs = b.put("t", 40)
     cluster.run(2_000)
@@ -277,7 +277,7 @@ def test_the_result_of_a_job_whose_home_has_died_is_known_to_who_took_over() -> 
     assert len(cluster.runs_of(jobs)) == 40
 
 
-def test_a_member_that_does_not_answer_delays_only_what_is_unknown() -> None:
+def test_blocked_member_does_not_delay_known_results() -> None:
     cluster, a, b, c = three(works_ms=10)
     (job,) = b.put("t")
     cluster.run(100)
@@ -286,8 +286,8 @@ def test_a_member_that_does_not_answer_delays_only_what_is_unknown() -> None:
     assert isinstance(a.hear(AwaitResult(job), 100), Ended)
 
 
-@pytest.mark.parametrize("blocked_ms", [8_000, 20_000])  # until the run has ended, and for longer
-def test_a_member_that_is_late_does_not_make_a_job_unknown_whose_home_has_changed_meanwhile(blocked_ms: int) -> None:
+@pytest.mark.parametrize("blocked_ms", [8_000, 20_000])  # Until the run has finished, and longer.
+def test_moved_job_is_found_despite_a_blocked_member(blocked_ms: int) -> None:
     cluster = formed("a", "b", "c", "d", works_ms=14_000)
     a, b, c, _ = cluster.peers.values()
     a.define()
@@ -307,7 +307,7 @@ def test_a_member_that_is_late_does_not_make_a_job_unknown_whose_home_has_change
     assert isinstance(answer, Ended)
 
 
-def test_an_owner_that_was_not_sure_looks_itself_when_the_others_do_not_know_a_job() -> None:
+def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
     cluster = formed("a", "b", works_ms=10)
     a, b = cluster.peers.values()
     (job,) = a.put("t", delay_ms=30_000)
@@ -325,7 +325,7 @@ def test_an_owner_that_was_not_sure_looks_itself_when_the_others_do_not_know_a_j
     assert isinstance(a.replies[ref], Ended)
 
 
-def test_who_waits_for_a_home_that_is_well_does_not_ask_again_when_others_die() -> None:
+def test_unrelated_death_does_not_repeat_a_result_request() -> None:
     cluster = formed("a", "b", "c", "d", works_ms=3_000)
     _, b, c, _ = cluster.peers.values()
     jobs = b.put("t", 3)
@@ -340,21 +340,21 @@ def test_who_waits_for_a_home_that_is_well_does_not_ask_again_when_others_die() 
     assert c.outcomes(jobs) == {"succeeded": 3}
 
 
-def test_whoever_gave_up_is_not_answered_and_the_home_forgets_it() -> None:
+def test_abandoned_request_is_withdrawn_from_the_primary() -> None:
     cluster, a, b, _ = three(works_ms=1_000)
     (job,) = b.put("t")
     cluster.run(20)
     ref = a.ask(AwaitResult(job))
     cluster.run(20)
     a.engine.give_up(ref)
-    a.ask(AskStatus())  # with the next frame
+    a.ask(AskStatus())  # This call flushes the next frame.
     cluster.run(20)
     assert GiveUp(cluster.said(Ask)[0].ref) in cluster.said(GiveUp)
     cluster.run(3_000)
     assert ref not in a.replies
 
 
-def test_what_is_about_the_cluster_is_asked_of_each_member_once() -> None:
+def test_cluster_query_is_sent_to_each_member_once() -> None:
     cluster, a, _, _ = three()
     said = len(cluster.said(Ask))
     status = a.hear(AskStatus())
@@ -363,10 +363,10 @@ def test_what_is_about_the_cluster_is_asked_of_each_member_once() -> None:
     assert status.silent == []
 
 
-def test_a_question_that_is_repeated_is_not_answered_by_what_was_said_before() -> None:
+def test_repeated_query_ignores_earlier_answers() -> None:
     cluster, a, b, _ = three(works_ms=None)
     job = cluster.new_id()
-    b.stopped = True  # its answer is late
+    b.stopped = True  # Its answer is late.
     find = partial(a.engine.call, 1_000, FindJob(job))
     a.do(find)
     cluster.run(500)
@@ -378,13 +378,13 @@ def test_a_question_that_is_repeated_is_not_answered_by_what_was_said_before() -
     assert ([it.job for it in answer.jobs], answer.silent) == ([job], ["b"])
 
 
-def test_a_job_of_one_that_has_just_joined_is_not_called_unknown() -> None:
+def test_job_of_a_new_member_is_not_reported_unknown() -> None:
     cluster, _, _, _ = three()
     asker, late = cluster.start("d", "a"), cluster.start("e", "b")
     late.define(T)
     cluster.until(lambda: asker.engine.joined)
     for told_by in ("a", "b", "c", "e"):
-        cluster.cut(told_by, "d", both=False)  # word of the other newcomer is on its way
+        cluster.cut(told_by, "d", both=False)  # Delay the gossip about the other new member.
     cluster.until(lambda: late.engine.joined)
     (job,) = late.put("t")
     assert "e" not in asker.view

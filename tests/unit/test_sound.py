@@ -1,4 +1,4 @@
-"""What a member says of its tasks and can't be is left out, told once, and breaks nothing."""
+"""Tests that invalid data from a member is dropped, is reported once, and breaks nothing."""
 
 from __future__ import annotations
 
@@ -51,16 +51,16 @@ UNSOUND = [
 
 
 @pytest.mark.parametrize("spec", [SPEC, T, ONCE, ALL, TICK, replace(SPEC, backups=0, sensitive=("token",))])
-def test_what_a_task_may_be_is_sound(spec: TaskSpec) -> None:
+def test_valid_task_spec_is_accepted(spec: TaskSpec) -> None:
     assert is_valid_spec(spec)
 
 
 @pytest.mark.parametrize("spec", UNSOUND)
-def test_what_it_can_not_be_is_not(spec: TaskSpec) -> None:
+def test_invalid_task_spec_is_rejected(spec: TaskSpec) -> None:
     assert not is_valid_spec(spec)
 
 
-def test_tasks_that_can_not_be_are_left_out_told_once_and_break_nothing() -> None:
+def test_invalid_tasks_of_a_peer_are_dropped_and_reported_once() -> None:
     cluster = formed("a", "b", "c")
     a, b, c = cluster.peers.values()
     cluster.mad.add("b")
@@ -75,7 +75,7 @@ def test_tasks_that_can_not_be_are_left_out_told_once_and_break_nothing() -> Non
         assert peer.outcomes(jobs) == {"succeeded": 3}
 
 
-def test_of_too_many_tasks_the_rest_is_left_out() -> None:
+def test_oversized_task_table_is_reported() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
     cluster.mad.add("b")
@@ -84,7 +84,7 @@ def test_of_too_many_tasks_the_rest_is_left_out() -> None:
     assert len(a.told(PeerMisbehaved)) == 1
 
 
-def test_a_stream_of_any_other_name_is_not_understood() -> None:
+def test_unknown_shard_name_is_rejected() -> None:
     life, tag = Life(NodeId(bytes(16)), 1, 0), wire.cluster_tag("garden")
     for name in ("own", "delayed"):
         frame = Frame(life, life, [Owns(ShardId(name, life, 1))])
@@ -95,8 +95,8 @@ def test_a_stream_of_any_other_name_is_not_understood() -> None:
 
 
 @pytest.mark.parametrize(("priority", "count"), [(0, 1), (-(2**63), 0)])
-def test_a_job_of_which_only_its_executor_knows_is_taken_in_if_it_can_be(priority: int, count: int) -> None:
-    """Else the home would tell its own copies of it, and be the one that makes no sense."""
+def test_job_known_only_to_its_worker_is_adopted_if_valid(priority: int, count: int) -> None:
+    """Otherwise the primary would replicate the invalid job, and its backups would report it as misbehaving."""
     home, executor = (Life(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
     log = ShardLog(Shard("own", home, 1, Limits()))
     run = Run(JobId(7), replace(HEADER, priority=priority), NO_PARAMS, 1, 1, 1, 0)

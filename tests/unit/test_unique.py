@@ -1,4 +1,4 @@
-"""Jobs that count as one: which do, what becomes of the later ones, and who may die meanwhile."""
+"""Tests of deduplication: which jobs are duplicates, what happens to them, and that this survives failures."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def params(**given: object) -> bytes:
 
 
 def put(node: Node, task: str, delay_ms: int = 0, **given: object) -> tuple[JobId, bool]:
-    """Returns: the job that it became, and whether that existed."""
+    """Enqueue a job. Return the id of the resulting job, and whether that job already existed."""
     job = node.new_id()
     answer = node.ask(Enqueue(task, [(job, params(**given))], delay_ms=delay_ms))
     assert isinstance(answer, Accepted), answer
@@ -37,11 +37,11 @@ def put(node: Node, task: str, delay_ms: int = 0, **given: object) -> tuple[JobI
 
 
 def params_of(node: Node, job: JobId) -> bytes:
-    """With which it was started."""
+    """Return the arguments with which the job last started."""
     return node.runs[job].params
 
 
-# --- what is compared -------------------------------------------------------------------------------------------------
+# --- deduplication keys -----------------------------------------------------------------------------------------------
 
 ALL, CUSTOMER = UniqueRule(defaults=params(day="today", customer=1)), UniqueRule(("customer",))
 
@@ -55,7 +55,7 @@ ALL, CUSTOMER = UniqueRule(defaults=params(day="today", customer=1)), UniqueRule
         (CUSTOMER, params(customer=7, day="today"), params(day="tomorrow", customer=7)),
     ],
 )
-def test_these_are_the_same(rule: UniqueRule, one: bytes, other: bytes) -> None:
+def test_equivalent_arguments_have_the_same_key(rule: UniqueRule, one: bytes, other: bytes) -> None:
     assert unique_key("t", one, rule) == unique_key("t", other, rule)
 
 
@@ -69,11 +69,11 @@ def test_these_are_the_same(rule: UniqueRule, one: bytes, other: bytes) -> None:
         (ALL, b"no table", b"another"),
     ],
 )
-def test_these_are_not(rule: UniqueRule, one: bytes, other: bytes) -> None:
+def test_different_arguments_have_different_keys(rule: UniqueRule, one: bytes, other: bytes) -> None:
     assert unique_key("t", one, rule) != unique_key("t", other, rule)
 
 
-def test_what_is_too_deep_to_be_looked_at_is_the_same_as_equal_bytes() -> None:
+def test_very_deep_arguments_are_compared_by_their_bytes() -> None:
     deep: list[object] = []
     for _ in range(1_000):
         deep = [deep]
@@ -81,7 +81,7 @@ def test_what_is_too_deep_to_be_looked_at_is_the_same_as_equal_bytes() -> None:
     assert unique_key("t", params(deep=deep), ALL) != unique_key("t", params(deep=deep[0]), ALL)
 
 
-def test_tasks_are_told_apart_and_so_are_other_params() -> None:
+def test_key_depends_on_the_task_and_the_parameter_names() -> None:
     seven = params(customer=7, day=7)
     assert unique_key("t", seven, CUSTOMER) != unique_key("u", seven, CUSTOMER)
     assert unique_key("t", seven, CUSTOMER) != unique_key("t", seven, UniqueRule(("day",)))
@@ -90,7 +90,7 @@ def test_tasks_are_told_apart_and_so_are_other_params() -> None:
 # --- keep and raise ---------------------------------------------------------------------------------------------------
 
 
-def test_the_first_one_is_meant_until_it_has_ended_retries_included() -> None:
+def test_keep_returns_the_first_job_until_it_finishes() -> None:
     node = Node(KEEP, capacity=10)
     first, existed = put(node, "keep", customer=7, text="a")
     assert not existed
@@ -104,14 +104,14 @@ def test_the_first_one_is_meant_until_it_has_ended_retries_included() -> None:
     assert put(node, "keep", customer=7)[1] is False
 
 
-def test_people_are_told() -> None:
+def test_duplicate_emits_an_event() -> None:
     node = Node(KEEP)
     first, _ = put(node, "keep", customer=7)
     put(node, "keep", customer=7)
     assert node.facts == [JobMerged(first, "keep", announce=True, replaced=False)]
 
 
-def test_whoever_asks_again_as_the_answer_was_lost_is_told_the_same() -> None:
+def test_repeated_call_is_not_treated_as_a_duplicate() -> None:
     node = Node(KEEP, RAISE, capacity=10)
     for task in ("keep", "raise"):
         job = node.new_id()
@@ -121,14 +121,14 @@ def test_whoever_asks_again_as_the_answer_was_lost_is_told_the_same() -> None:
         assert node.ask(call) == Accepted([job])
 
 
-def test_one_that_is_being_cancelled_does_not_count() -> None:
+def test_job_being_cancelled_does_not_block_duplicates() -> None:
     node = Node(KEEP, capacity=10)
     first, _ = put(node, "keep", customer=7)
     node.ask(Cancel(first))
     assert put(node, "keep", customer=7)[1] is False
 
 
-def test_a_second_one_is_refused_with_the_id_of_the_first() -> None:
+def test_raise_refuses_a_duplicate_with_the_first_jobs_id() -> None:
     node = Node(RAISE, capacity=10)
     first, _ = put(node, "raise", customer=7)
     second = Enqueue("raise", [(node.new_id(), params(customer=7))])
@@ -137,7 +137,7 @@ def test_a_second_one_is_refused_with_the_id_of_the_first() -> None:
     assert node.ask(second) == Accepted([second.jobs[0][0]])
 
 
-def test_of_a_batch_those_that_are_new_are_put_and_with_raise_none() -> None:
+def test_batch_with_duplicates_is_merged_or_refused_as_a_whole() -> None:
     node = Node(KEEP, RAISE)
     for task in ("keep", "raise"):
         put(node, task, customer=7)
@@ -154,7 +154,7 @@ def test_of_a_batch_those_that_are_new_are_put_and_with_raise_none() -> None:
     assert len(delayed.shard) == 3
 
 
-def test_for_a_span_from_its_enqueueing_it_counts_though_it_has_ended() -> None:
+def test_finished_job_blocks_duplicates_within_its_window() -> None:
     node = Node(PER, capacity=10)
     first, _ = put(node, "per", customer=7)
     node.tick(10_000)
@@ -169,14 +169,15 @@ def test_for_a_span_from_its_enqueueing_it_counts_though_it_has_ended() -> None:
 
 
 @pytest.mark.parametrize("verdict", [Verdict.DEAD, Verdict.CANCELLED])
-def test_one_that_has_failed_or_was_cancelled_leaves_its_place(verdict: Verdict) -> None:
+def test_failed_or_cancelled_job_does_not_block_duplicates(verdict: Verdict) -> None:
     node = Node(PER, capacity=10)
     first, _ = put(node, "per", customer=7)
     node.finished(first, verdict, BAD)
     assert put(node, "per", customer=7)[1] is False
 
 
-def test_a_call_may_have_a_rule_of_its_own_and_an_id_tells_jobs_apart() -> None:
+def test_call_can_set_its_own_rule_or_a_custom_id() -> None:
+    """A rule given in the call applies only to that call, and a custom id bypasses deduplication."""
     node = Node(KEEP, TaskSpec("t"), capacity=10)
     given = params(customer=7)
     rule = UniqueRule()
@@ -195,7 +196,7 @@ REPLACE = TaskSpec("replace", unique=UniqueRule(("customer",), "replace", max_wa
 AGAIN = TaskSpec("again", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), "again"))
 
 
-def test_the_last_edit_counts_and_its_time_does() -> None:
+def test_replace_uses_the_newest_arguments_and_delay() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", 5_000, customer=7, text="a")
     node.tick(4_000)
@@ -207,7 +208,7 @@ def test_the_last_edit_counts_and_its_time_does() -> None:
     assert params_of(node, first) == params(customer=7, text="b")
 
 
-def test_it_does_not_wait_for_ever() -> None:
+def test_max_wait_limits_repeated_replacement() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", 5_000, customer=7, number=0)
     for number in range(1, 15):
@@ -219,7 +220,7 @@ def test_it_does_not_wait_for_ever() -> None:
     assert put(node, "replace", 5_000, customer=7, number=15)[1] is False
 
 
-def test_without_a_delay_it_runs_at_once_and_with_one_it_waits_again() -> None:
+def test_replace_moves_a_job_between_ready_and_delayed() -> None:
     node = Node(REPLACE, capacity=1)
     busy, _ = put(node, "replace", customer=1)
     first, _ = put(node, "replace", 5_000, customer=7, text="a")
@@ -231,7 +232,7 @@ def test_without_a_delay_it_runs_at_once_and_with_one_it_waits_again() -> None:
     assert params_of(node, first) == params(customer=7, text="c")
 
 
-def test_while_it_runs_there_is_a_new_one_beside_it() -> None:
+def test_replace_creates_a_new_job_while_the_first_runs() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", customer=7)
     second, existed = put(node, "replace", customer=7)
@@ -239,7 +240,7 @@ def test_while_it_runs_there_is_a_new_one_beside_it() -> None:
     assert node.runs.keys() == {first, second}
 
 
-def test_the_wait_for_a_retry_is_kept() -> None:
+def test_replace_keeps_the_retry_delay() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", customer=7, text="a")
     node.finished(first, Verdict.RETRY, BAD, delay_ms=10_000)
@@ -250,7 +251,7 @@ def test_the_wait_for_a_retry_is_kept() -> None:
     assert (params_of(node, first), node.runs[first].attempt) == (params(customer=7, text="b"), 2)
 
 
-def test_of_a_batch_the_last_one_counts() -> None:
+def test_last_duplicate_in_a_batch_wins() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", 5_000, customer=7, number=0)
     three = [(node.new_id(), params(customer=customer, number=2)) for customer in (7, 8, 8)]
@@ -264,7 +265,7 @@ def test_of_a_batch_the_last_one_counts() -> None:
 # --- again ------------------------------------------------------------------------------------------------------------
 
 
-def test_one_more_follows_with_the_newest_params_and_only_one() -> None:
+def test_again_queues_one_follow_up_with_the_newest_arguments() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = put(node, "again", customer=7, number=0)
     second, existed = put(node, "again", customer=7, number=1)
@@ -272,7 +273,7 @@ def test_one_more_follows_with_the_newest_params_and_only_one() -> None:
     for number in (2, 3):
         assert put(node, "again", customer=7, number=number) == (second, True)
     assert node.runs.keys() == {first}
-    put(node, "again", customer=8)  # others do not wait for it
+    put(node, "again", customer=8)  # Jobs with other keys are not blocked.
     assert len(node.runs) == 2
     node.finished(first)
     assert params_of(node, second) == params(customer=7, number=3)
@@ -280,7 +281,7 @@ def test_one_more_follows_with_the_newest_params_and_only_one() -> None:
     assert len(node.runs) == 3
 
 
-def test_it_follows_when_the_retries_are_over() -> None:
+def test_follow_up_waits_for_all_retries() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = put(node, "again", customer=7, number=0)
     second, _ = put(node, "again", customer=7, number=1)
@@ -292,7 +293,7 @@ def test_it_follows_when_the_retries_are_over() -> None:
     assert params_of(node, second) == params(customer=7, number=2)
 
 
-def test_on_all_nodes_the_next_one_waits_for_all_parts() -> None:
+def test_follow_up_broadcast_waits_for_all_child_jobs() -> None:
     node = Node(replace(AGAIN, scope="all"), capacity=10)
     put(node, "again", customer=7, number=0)
     second, existed = put(node, "again", customer=7, number=1)
@@ -304,7 +305,7 @@ def test_on_all_nodes_the_next_one_waits_for_all_parts() -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
-def test_a_delayed_one_that_follows_waits_for_both(is_cancelled: bool) -> None:
+def test_delayed_follow_up_waits_for_its_delay_and_predecessor(is_cancelled: bool) -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = put(node, "again", customer=7)
     second, _ = put(node, "again", 1_000, customer=7)
@@ -316,7 +317,7 @@ def test_a_delayed_one_that_follows_waits_for_both(is_cancelled: bool) -> None:
     assert node.runs.keys() == ({first} if is_cancelled else {first, second})
 
 
-def test_a_pause_holds_both_and_lets_them_go_in_turn() -> None:
+def test_paused_follow_up_starts_after_resume() -> None:
     node = Node(AGAIN, capacity=10, matches=matches)
     first, _ = put(node, "again", customer=7)
     second, _ = put(node, "again", customer=7)
@@ -332,7 +333,7 @@ def test_a_pause_holds_both_and_lets_them_go_in_turn() -> None:
 PER_DAY = (Limit("day", 1, "day"),)
 
 
-def test_a_job_that_waits_for_a_place_waits_for_the_one_that_its_new_params_name() -> None:
+def test_replaced_job_waits_for_the_limit_of_its_new_arguments() -> None:
     node = Node(replace(REPLACE, limits=PER_DAY), capacity=10)
     busy = [put(node, "replace", customer=day, day=day)[0] for day in (1, 2)]
     first, _ = put(node, "replace", customer=7, day=1)
@@ -345,7 +346,7 @@ def test_a_job_that_waits_for_a_place_waits_for_the_one_that_its_new_params_name
     assert third in node.runs
 
 
-def test_one_that_follows_takes_no_place_before_its_turn() -> None:
+def test_blocked_follow_up_holds_no_permit() -> None:
     node = Node(replace(AGAIN, limits=(Limit("all", 2),)), capacity=10)
     first, _ = put(node, "again", customer=7)
     second, _ = put(node, "again", customer=7)
@@ -366,7 +367,7 @@ def enqueue(peer: Peer, task: str, **given: object) -> int:
 
 
 def became(peer: Peer, ref: int) -> JobId:
-    """The job that an enqueue has become."""
+    """Wait for the answer to an enqueue, and return the id of the resulting job."""
     peer.cluster.until(lambda: ref in peer.replies)
     answer = peer.replies[ref]
     assert isinstance(answer, Accepted), answer
@@ -378,7 +379,7 @@ def owner_of(cluster: Cluster) -> Peer:
     return owner
 
 
-def test_of_two_that_are_enqueued_at_once_from_two_nodes_there_is_one() -> None:
+def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
     cluster = formed("a", "b", "c", works_ms=500, specs=(KEEP, RAISE))
     b, c = cluster.peers["b"], cluster.peers["c"]
     refs = [enqueue(peer, "keep", customer=7) for peer in (b, c)]
@@ -392,7 +393,7 @@ def test_of_two_that_are_enqueued_at_once_from_two_nodes_there_is_one() -> None:
 
 
 @pytest.mark.parametrize("task", ["keep", "per"])
-def test_whoever_owns_the_queue_next_knows_of_it(task: str) -> None:
+def test_deduplication_survives_the_death_of_the_owner(task: str) -> None:
     cluster = formed("a", "b", "c", works_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -404,7 +405,7 @@ def test_whoever_owns_the_queue_next_knows_of_it(task: str) -> None:
     assert became(other, enqueue(other, task, customer=7)) == first
 
 
-def test_a_leaving_owner_hands_it_over() -> None:
+def test_deduplication_survives_a_handoff() -> None:
     cluster = formed("a", "b", "c", specs=(PER,))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -418,7 +419,7 @@ def test_a_leaving_owner_hands_it_over() -> None:
 
 @pytest.mark.parametrize("task", ["keep", "per"])
 @pytest.mark.parametrize("later_ms", [100, 20_000])
-def test_a_journal_keeps_it(task: str, later_ms: int) -> None:
+def test_deduplication_survives_a_restart(task: str, later_ms: int) -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.works_ms = None if task == "keep" else 5
@@ -432,11 +433,11 @@ def test_a_journal_keeps_it(task: str, later_ms: int) -> None:
 
 
 def last_params(cluster: Cluster, job: JobId) -> bytes:
-    """With which it ran the last time."""
+    """Return the arguments of the job's last run."""
     return cluster.runs_of([job])[-1].run.params
 
 
-def test_a_copy_has_the_new_params_and_the_new_time() -> None:
+def test_replacement_is_replicated() -> None:
     cluster = formed("a", "b", "c", specs=(REPLACE,))
     owner = owner_of(cluster)
     one, _ = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -449,10 +450,10 @@ def test_a_copy_has_the_new_params_and_the_new_time() -> None:
     assert last_params(cluster, first) == params(customer=7, text="b")
 
 
-def test_whoever_owns_the_queue_next_lets_the_second_one_wait() -> None:
+def test_follow_up_still_waits_after_the_owner_dies() -> None:
     cluster = formed("a", "b", "c", works_ms=20_000, specs=(AGAIN,))
     owner = owner_of(cluster)
-    owner.do(lambda now_ms: owner.engine.capacity(0, now_ms))  # so that the job runs elsewhere
+    owner.do(lambda now_ms: owner.engine.capacity(0, now_ms))  # Make the job run on another member.
     cluster.run(1_000)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
     first = became(one, enqueue(one, "again", customer=7, number=0))
@@ -470,7 +471,7 @@ def test_whoever_owns_the_queue_next_lets_the_second_one_wait() -> None:
     assert last_params(cluster, second) == params(customer=7, number=2)
 
 
-def test_a_journal_has_the_new_params_and_the_turn() -> None:
+def test_follow_up_arguments_and_order_survive_a_restart() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.works_ms = 600_000
@@ -491,15 +492,15 @@ def test_a_journal_has_the_new_params_and_the_turn() -> None:
 
 
 def entries_said(cluster: Cluster) -> set[type[object]]:
-    """What kinds of entries copies were sent."""
+    """Return the types of the entries that were sent to backups."""
     return {type(entry) for it in cluster.said(Entries) if isinstance(it, Entries) for entry in it.entries}
 
 
 @pytest.mark.parametrize(("protocol", "count"), [(0, 2), (1, 1)])
-def test_a_copy_of_the_first_release_gets_no_entry_that_it_does_not_know(
+def test_backup_of_version_0_1_receives_no_replaced_entry(
     monkeypatch: pytest.MonkeyPatch, protocol: int, count: int
 ) -> None:
-    monkeypatch.setattr(membership, "PROTOCOL", protocol)  # as their beats say
+    monkeypatch.setattr(membership, "PROTOCOL", protocol)  # The level that the heartbeats advertise.
     cluster = formed("a", "b", specs=(REPLACE,))
     owner = owner_of(cluster)
     calls = [Enqueue("replace", [(cluster.new_id(), params(customer=7))], delay_ms=5_000) for _ in range(2)]

@@ -1,6 +1,6 @@
-"""Jobs that count as one while members are killed, leave and come: what somebody asked for last always runs.
+"""Randomized tests of deduplication while members die, leave and join: the newest arguments always run.
 
-Each seed is a story of its own, told to engines over a network that loses nothing.
+Each seed produces one scenario, which runs on engines with a reliable network.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ WORKS_MS = 200
 
 @dataclass
 class Asked:
-    """An enqueue. `number`: grows from one to the next."""
+    """One enqueue call. `number` increases from call to call."""
 
     task: str
     customer: int
@@ -40,7 +40,7 @@ def live(cluster: Cluster) -> list[Peer]:
 
 
 def tell_story(rng: Random) -> tuple[Cluster, list[Asked], dict[str, int]]:
-    """Returns: the cluster at rest, what was asked, and which members ended when."""
+    """Run a random scenario. Return the idle cluster, the enqueue calls, and the time at which each member stopped."""
     cluster = formed("a", "b", "c", works_ms=WORKS_MS, specs=TASKS)
     asked: list[Asked] = []
     over: dict[str, int] = {}
@@ -50,7 +50,7 @@ def tell_story(rng: Random) -> tuple[Cluster, list[Asked], dict[str, int]]:
         params = encode({"customer": customer, "number": number}, "params")
         call = Enqueue(task, [(cluster.new_id(), params)], delay_ms=rng.choice((0, 0, 100, 1_000)))
         asked.append(Asked(task, customer, number, peer, peer.ask(call)))
-        cluster.run(rng.choice((5, 20, 300)))  # so that the owner hears of them in this order
+        cluster.run(rng.choice((5, 20, 300)))  # Make sure that the owner receives the calls in this order.
         if number % 50 == 25:
             gone = rng.choice(live(cluster))
             if rng.random() < 0.5:
@@ -61,7 +61,7 @@ def tell_story(rng: Random) -> tuple[Cluster, list[Asked], dict[str, int]]:
                 gone.running = False
             over[gone.name] = cluster.now_ms
         if number % 50 == 45:
-            cluster.run(20_000)  # copies are whole again
+            cluster.run(20_000)  # Let the replicas get in sync again.
             new = cluster.start(f"new-{number}", *[other.name for other in live(cluster)])
             new.works_ms = WORKS_MS
             new.define(T, ONCE, ALL, *TASKS)
@@ -71,7 +71,7 @@ def tell_story(rng: Random) -> tuple[Cluster, list[Asked], dict[str, int]]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_what_was_asked_for_last_runs_and_one_after_the_other(seed: int) -> None:
+def test_newest_arguments_run_and_follow_ups_never_overlap(seed: int) -> None:
     cluster, asked, over = tell_story(Random(seed))
     runs = [(it, decode(it.run.params)) for it in cluster.begun if it.run.header.task in {spec.name for spec in TASKS}]
     accepted = [(it, answer) for it in asked if isinstance(answer := it.peer.replies.get(it.ref), Accepted)]

@@ -1,12 +1,12 @@
-"""Frames to bytes and back: the layout, the golden bytes of each kind, and what is refused.
+"""Tests of the wire format: the layout of frames, the golden bytes of each message type, and invalid input.
 
-`golden/` has one frame of each kind. They are what other versions of zhero say, so a change that breaks one breaks
-running clusters. For a new kind, add a sample below and run `ZHERO_REWRITE=1 python -m pytest tests/unit/test_wire.py`:
-it writes the files that are missing, and those that have changed; look at the diff before you commit it.
+`tests/unit/golden/` has one frame for each type. Other versions of zhero send these bytes, so a change that breaks one
+of them breaks running clusters. For a new type, add a sample below and run this file with `ZHERO_REWRITE=1`. That
+writes the missing and the changed files; review the diff before you commit it.
 
-`golden_earlier/` has what a kind was before a field was added to it, as earlier builds of this version still say it;
-the same command keeps it there. None is ever changed or taken out: each has to be understood for as long as the
-version is.
+`tests/unit/golden_earlier/` has the bytes of a type from before a field was added, which earlier builds still send. The
+same command adds to it. Never change or delete these files: they must stay readable as long as the protocol version is
+supported.
 """
 
 from __future__ import annotations
@@ -169,8 +169,8 @@ from zhero.core.schema.values import (
 )
 from zhero.errors import ZheroError
 
-GOLDEN = Path(__file__).with_name("golden")
-EARLIER = Path(__file__).parent / "golden_earlier"
+GOLDEN = Path(__file__).parents[1] / "golden"
+EARLIER = Path(__file__).parents[1] / "golden_earlier"
 REWRITE = os.environ.get("ZHERO_REWRITE") == "1"
 
 TAG = wire.cluster_tag("garden")
@@ -402,7 +402,7 @@ HELLO = Frame(ME, PEER, [Hello()])
 
 
 def row_of(frame: Frame) -> list[Any]:
-    """What msgpack has in a frame."""
+    """Return the raw msgpack array of an encoded frame."""
     row: list[Any] = unpackb(wire.encode(frame, TAG)[3:])
     return row
 
@@ -411,22 +411,22 @@ def bytes_of(row: Any) -> bytes:
     return b"zh\x01" + packb(row)
 
 
-# --- kinds and golden bytes ---------------------------------------------------------------------------------------
+# --- types and golden bytes -------------------------------------------------------------------------------------------
 
 
-def test_each_kind_has_a_number_of_its_own() -> None:
+def test_each_type_has_a_unique_number() -> None:
     kinds = {*get_args(Message), *get_args(Call), *get_args(Answer), *get_args(Entry)}
     assert kinds == KINDS.keys()
     assert len(set(KINDS.values())) == len(KINDS)
-    assert all(0 <= number < 128 for number in KINDS.values())  # one byte each
+    assert all(0 <= number < 128 for number in KINDS.values())  # Each number fits into one byte.
 
 
-def test_each_kind_has_a_sample() -> None:
+def test_each_type_has_a_sample() -> None:
     assert SAMPLES.keys() == KINDS.keys()
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_the_bytes_of_a_kind_stay_what_they_are(kind: type) -> None:
+def test_encoding_matches_the_golden_bytes(kind: type) -> None:
     frame = Frame(ME, PEER, [SAMPLES[kind]])
     path = GOLDEN / f"{KINDS[kind]:02}_{kind.__name__}.bin"
     if REWRITE:
@@ -441,14 +441,14 @@ def test_the_bytes_of_a_kind_stay_what_they_are(kind: type) -> None:
     assert type(wire.decode(golden, TAG).sender) is Life
 
 
-def test_there_are_no_other_golden_files() -> None:
+def test_every_golden_file_belongs_to_a_type() -> None:
     assert {path.name for path in GOLDEN.glob("*.bin")} == {
         f"{number:02}_{kind.__name__}.bin" for kind, number in KINDS.items()
     }
 
 
 @pytest.mark.parametrize("path", sorted(EARLIER.glob("*.bin")), ids=lambda path: path.stem)
-def test_what_earlier_builds_say_is_understood_and_nothing_of_it_is_lost(path: Path) -> None:
+def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
     golden = path.read_bytes()
     frame = wire.decode(golden, TAG)
     (message,) = frame.messages
@@ -464,7 +464,7 @@ def test_what_earlier_builds_say_is_understood_and_nothing_of_it_is_lost(path: P
 
 
 def grew_from(earlier: Any, row: Any) -> bool:
-    """Whether all that was said is said still, with nothing but new fields at the ends."""
+    """Return whether `row` has all values of `earlier`, and differs only by fields added at the ends of arrays."""
     if not isinstance(earlier, list) or not isinstance(row, list):
         return bool(earlier == row)
     return len(earlier) <= len(row) and all(map(grew_from, earlier, row))
@@ -473,29 +473,29 @@ def grew_from(earlier: Any, row: Any) -> bool:
 # --- layout -------------------------------------------------------------------------------------------------------
 
 
-def test_a_frame_is_a_header_and_an_array() -> None:
+def test_frame_is_a_header_and_an_array() -> None:
     data = wire.encode(Frame(ME, None, [Hello(), GiveUp(7)]), TAG)
     assert data[:3] == b"zh\x01"
     assert unpackb(data[3:]) == [TAG, [ME.node, ME.boot, ME.life], None, [[4], [3, 7]], [], 0, 0]
     assert wire.decode(data, TAG) == Frame(ME, None, [Hello(), GiveUp(7)])
 
 
-def test_a_frame_may_be_empty() -> None:
+def test_empty_frame_round_trips() -> None:
     frame = Frame(ME, PEER, [])
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
-def test_a_tag_is_eight_bytes_and_keeps_clusters_apart() -> None:
+def test_cluster_tag_is_eight_bytes_and_case_sensitive() -> None:
     assert len(TAG) == 8
     assert TAG == wire.cluster_tag("garden") != wire.cluster_tag("Garden")
 
 
-def test_a_frame_of_another_cluster_is_told_from_garbage() -> None:
+def test_frame_of_another_cluster_raises_wire_cluster() -> None:
     with pytest.raises(wire.WireCluster):
         wire.decode(wire.encode(HELLO, wire.cluster_tag("orchard")), TAG)
 
 
-def test_a_frame_of_another_version_is_told_from_garbage_whatever_follows() -> None:
+def test_frame_of_another_version_raises_wire_version() -> None:
     for rest in (b"", b"\xc1", wire.encode(HELLO, TAG)[3:]):
         with pytest.raises(wire.WireVersion) as caught:
             wire.decode(b"zh\x02" + rest, TAG)
@@ -503,7 +503,7 @@ def test_a_frame_of_another_version_is_told_from_garbage_whatever_follows() -> N
         assert "2" in str(caught.value)
 
 
-def test_fields_that_the_decoder_does_not_know_are_ignored() -> None:
+def test_unknown_fields_are_ignored() -> None:
     frame = Frame(ME, PEER, [Response(1, Ended(JOB, OUTCOME, [PartEnded(MEMBER, OUTCOME)]))])
     row = row_of(frame)
     row.append("new in the frame")
@@ -516,7 +516,7 @@ def test_fields_that_the_decoder_does_not_know_are_ignored() -> None:
     assert wire.decode(bytes_of(row), TAG) == frame
 
 
-def test_fields_that_were_not_sent_take_their_defaults() -> None:
+def test_missing_fields_take_their_defaults() -> None:
     row = row_of(Frame(ME, PEER, [Request(1, Enqueue("tick", [(JOB, b"\x80")]))]))
     call = row[3][0][2]
     del call[3:]
@@ -526,7 +526,7 @@ def test_fields_that_were_not_sent_take_their_defaults() -> None:
         wire.decode(bytes_of(row), TAG)
 
 
-def test_text_that_is_no_unicode_is_sent_with_escapes() -> None:
+def test_lone_surrogates_are_sent_escaped() -> None:
     outcome = Outcome(Status.FAILED, b"", Failure("OSError", "no file caf\udce9", "é"))
     frame = Frame(ME, PEER, [Response(1, Ended(JOB, outcome))])
     back = wire.decode(wire.encode(frame, TAG), TAG)
@@ -538,14 +538,14 @@ def test_text_that_is_no_unicode_is_sent_with_escapes() -> None:
 
 
 def runs_of(jobs: list[JobId]) -> bytes:
-    """What stands for ids that are sent."""
+    """Check that the ids round-trip, and return their encoded form."""
     message = Settled(STREAM, jobs)
     sent: bytes = row_of(Frame(ME, PEER, [message]))[3][0][2]
     assert wire.decode(wire.encode(Frame(ME, PEER, [message]), TAG), TAG).messages == [message]
     return sent
 
 
-def test_ids_that_follow_one_another_are_sent_as_runs() -> None:
+def test_consecutive_ids_are_run_length_encoded() -> None:
     first = 7 << 64
     row = [JobId(first + place) for place in range(RUN_MAX + 2)]
     assert runs_of(row) == row[0].to_bytes(16) + bytes([RUN_MAX - 1]) + row[RUN_MAX].to_bytes(16) + b"\x01"
@@ -553,17 +553,17 @@ def test_ids_that_follow_one_another_are_sent_as_runs() -> None:
     assert runs_of([]) == b""
 
 
-def test_ids_in_any_order_are_sent() -> None:
+def test_ids_in_any_order_round_trip() -> None:
     for jobs in ([5, 4, 3], [3, 5, 4], [3, 3], [1, 2, 4], [2**128 - 2, 2**128 - 1]):
         assert len(runs_of([JobId(job) for job in jobs])) == 17 * (1 if jobs[0] > 5 else len(jobs))
 
 
-def test_a_run_that_ends_beyond_128_bits_is_not_sent() -> None:
+def test_id_range_beyond_128_bits_is_rejected() -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
         wire.encode(Frame(ME, PEER, [Settled(STREAM, [JobId(2**128 - 1), JobId(2**128)])]), TAG)
 
 
-def test_what_jobs_have_in_common_is_sent_once() -> None:
+def test_column_of_equal_values_is_sent_once() -> None:
     reports = [Finished(JobId(place), 1, Verdict.DONE, OUTCOME) for place in range(1, 31)]
     table = row_of(Frame(ME, PEER, [Reported(STREAM, reports, None)]))[3][0][2]
     assert [len(column) for column in table[1:]] == [1, 1, 1, 1, 1]
@@ -573,13 +573,13 @@ def test_what_jobs_have_in_common_is_sent_once() -> None:
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
-def test_equal_params_are_sent_for_each_job() -> None:
+def test_equal_arguments_are_sent_for_each_job() -> None:
     jobs = [(JobId(place), b"\x80") for place in range(1, 4)]
     table = row_of(Frame(ME, PEER, [Entries(STREAM, 1, [Put(HEADER, jobs, 1)])]))[3][0][3][0][2]
     assert table[1] == [b"\x80"] * 3
 
 
-def test_the_same_outcome_is_sent_once_in_a_row() -> None:
+def test_consecutive_equal_outcomes_are_sent_once() -> None:
     jobs = [JobId(place) for place in range(1, 6)]
     outcomes = [OUTCOME, OUTCOME, Outcome(Status.CANCELLED), OUTCOME, OUTCOME]
     frame = Frame(ME, PEER, [Entries(STREAM, 1, [Done(jobs, outcomes, 1)])])
@@ -587,12 +587,12 @@ def test_the_same_outcome_is_sent_once_in_a_row() -> None:
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
-def test_columns_grow_as_records_do() -> None:
+def test_tables_allow_extra_and_missing_optional_columns() -> None:
     frame = Frame(ME, PEER, [Reported(STREAM, [REPORT, REPORT], 3)])
     row = row_of(frame)
     row[3][0][2].append(["a column", "of a later version"])
     assert wire.decode(bytes_of(row), TAG) == frame
-    del row[3][0][2][4:]  # the wait and what follows, which have defaults
+    del row[3][0][2][4:]  # Drop the delay and the later columns, which have defaults.
     assert wire.decode(bytes_of(row), TAG).messages == [
         Reported(STREAM, [replace(REPORT, delay_ms=0, rests=False)] * 2, 3)
     ]
@@ -604,7 +604,7 @@ def test_columns_grow_as_records_do() -> None:
 # --- limits -------------------------------------------------------------------------------------------------------
 
 
-def test_a_frame_has_a_largest_size() -> None:
+def test_frame_size_is_limited() -> None:
     def frame(size: int) -> Frame:
         return Frame(ME, PEER, [Request(1, Enqueue("tick", [(JOB, bytes(size))]))])
 
@@ -618,7 +618,7 @@ def test_a_frame_has_a_largest_size() -> None:
         wire.decode(largest + b"\x00", TAG)
 
 
-def test_a_frame_has_a_largest_number_of_messages() -> None:
+def test_message_count_per_frame_is_limited() -> None:
     most = Frame(ME, PEER, [Hello()] * MESSAGES_MAX_COUNT)
     assert wire.decode(wire.encode(most, TAG), TAG) == most
     with pytest.raises(wire.WireInvalid, match="messages"):
@@ -630,14 +630,14 @@ def test_a_frame_has_a_largest_number_of_messages() -> None:
 
 
 @pytest.mark.parametrize("one", [b"\x90", b"\x80", b"\x91\x90"])
-def test_a_frame_has_a_largest_number_of_arrays(one: bytes) -> None:
+def test_array_count_per_frame_is_limited(one: bytes) -> None:
     count = (FRAME_MAX_BYTES - 100) // len(one)
     data = wire.encode(HELLO, TAG)[:3] + b"\x92" + packb(TAG) + b"\xdd" + count.to_bytes(4) + one * count
     with pytest.raises(wire.WireInvalid, match="arrays"):
         wire.decode(data, TAG)
 
 
-def test_no_honest_frame_comes_near_it() -> None:
+def test_largest_valid_frames_stay_below_the_array_limit() -> None:
     calls: list[Message] = [
         Request(number, Enqueue("greet", [(JobId(number << 70), b"\x91\x90" * 40)]))
         for number in range(MESSAGES_MAX_COUNT)
@@ -648,24 +648,24 @@ def test_no_honest_frame_comes_near_it() -> None:
 
 
 @pytest.mark.parametrize("number", [2**64, -(2**63) - 1])
-def test_an_integer_beyond_64_bits_is_not_sent(number: int) -> None:
+def test_integer_beyond_64_bits_is_rejected(number: int) -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
         wire.encode(Frame(ME, PEER, [GiveUp(number)]), TAG)
 
 
 @pytest.mark.parametrize("number", [2**64 - 1, -(2**63)])
-def test_an_integer_of_64_bits_is_sent(number: int) -> None:
+def test_64_bit_integer_round_trips(number: int) -> None:
     frame = Frame(ME, PEER, [GiveUp(number)])
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
 @pytest.mark.parametrize("number", [2**128, -1])
-def test_a_job_id_beyond_128_bits_is_not_sent(number: int) -> None:
+def test_job_id_beyond_128_bits_is_rejected(number: int) -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
         wire.encode(Frame(ME, PEER, [Request(1, Cancel(JobId(number)))]), TAG)
 
 
-# --- what is refused ----------------------------------------------------------------------------------------------
+# --- invalid input ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -694,13 +694,13 @@ def test_a_job_id_beyond_128_bits_is_not_sent(number: int) -> None:
     ],
     ids=lambda data: data[:16].hex() or "empty",
 )
-def test_what_is_no_frame_is_refused(data: bytes) -> None:
+def test_malformed_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(wire.WireInvalid):
         wire.decode(data, TAG)
 
 
 def put(*places: int, value: Any) -> Callable[[list[Any]], None]:
-    """Puts a value into a place of the first message, counted from its kind."""
+    """Return a function that sets a value at this index path in the first message. Index 0 is the type number."""
 
     def change(row: list[Any]) -> None:
         inner = row[3][0]
@@ -720,11 +720,11 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
     ("message", "change", "where"),
     [
         (ENQUEUE, put(0, value=99), "unknown kind"),
-        (ENQUEUE, put(0, value=32), "unknown kind"),  # a call is no message
+        (ENQUEUE, put(0, value=32), "unknown kind"),  # A call is not a message.
         (ENQUEUE, put(0, value="1"), "unknown kind"),
         (ENQUEUE, put(0, value=True), "unknown kind"),
         (ENQUEUE, put(0, value=[]), "unknown kind"),
-        (ENQUEUE, put(2, 0, value=65), "Request.call: unknown kind"),  # an answer is no call
+        (ENQUEUE, put(2, 0, value=65), "Request.call: unknown kind"),  # An answer is not a call.
         (ENQUEUE, put(1, value="1"), "Request.ref"),
         (ENQUEUE, put(1, value=True), "Request.ref"),
         (ENQUEUE, put(1, value=1.0), "Request.ref"),
@@ -742,7 +742,8 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
         (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x00"), "columns of different lengths"),
         (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x02"), "columns of different lengths"),
         (ENQUEUE, put(2, 2, 0, value=b""), "columns of different lengths"),
-        (ENQUEUE, put(2, 2, 1, value=[b"once"]), "columns of different lengths"),  # of bytes each stands for itself
+        # A column of bytes is never collapsed to one value.
+        (ENQUEUE, put(2, 2, 1, value=[b"once"]), "columns of different lengths"),
         (ENQUEUE, put(2, 2, 1, value=None), "Enqueue.jobs"),
         (ENQUEUE, put(2, 2, 1, 1, value="text"), "Enqueue.jobs"),
         (ENQUEUE, put(2, 3, value="high"), "Enqueue.priority"),
@@ -767,7 +768,7 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
         (STATS, put(2, 2, value={"task": {"enqueued": "1"}}), "Stats.tasks"),
     ],
 )
-def test_a_wrong_field_is_refused_by_name(message: Message, change: Callable[[list[Any]], None], where: str) -> None:
+def test_invalid_field_is_named_in_the_error(message: Message, change: Callable[[list[Any]], None], where: str) -> None:
     row = row_of(Frame(ME, PEER, [message]))
     change(row)
     with pytest.raises(wire.WireInvalid, match=where):
@@ -778,14 +779,14 @@ def test_a_wrong_field_is_refused_by_name(message: Message, change: Callable[[li
     ("place", "value"),
     [(1, None), (1, []), (1, [b"short", 1, 0]), (2, 0), (2, [b"n" * 16, "1", 0]), (3, None), (3, {}), (3, [None])],
 )
-def test_a_wrong_frame_is_refused(place: int, value: Any) -> None:
+def test_invalid_frame_field_is_rejected(place: int, value: Any) -> None:
     row = row_of(HELLO)
     row[place] = value
     with pytest.raises(wire.WireInvalid):
         wire.decode(bytes_of(row), TAG)
 
 
-def test_all_that_is_wrong_with_bytes_is_a_wire_error() -> None:
+def test_all_wire_errors_share_a_base_class() -> None:
     assert issubclass(wire.WireError, ZheroError)
     for error in (wire.WireInvalid, wire.WireVersion, wire.WireCluster):
         assert issubclass(error, wire.WireError)
