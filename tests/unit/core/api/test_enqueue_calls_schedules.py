@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.conversations.harness import Node
+from tests.unit.cluster import formed
 from zhero.core.schema.requests import Accepted, Cancel, Did, Enqueue, FindJob, Listed, Refusal, Refused
 from zhero.core.schema.values import NO_JOB, NO_PARAMS, PLANS, JobId, State, TaskSpec
-
-from ..conversations.harness import Node
-from .cluster import formed
 
 SPEC = TaskSpec(PLANS)
 

@@ -7,10 +7,9 @@ from functools import partial
 
 import pytest
 
+from tests.unit.cluster import ALL, T, formed
 from zhero.core.schema.requests import Accepted, AwaitResult, Did, Ended, Enqueue, Leave, Left, Save
 from zhero.core.schema.values import NO_PARAMS, Limit, Status, TaskSpec
-
-from .cluster import ALL, T, formed
 
 ONE = TaskSpec("one", limits=(Limit("one", running=1),))
 ORDERED = TaskSpec("ordered", limits=(Limit("ordered", running=1, in_order=True),))

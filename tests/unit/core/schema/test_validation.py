@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.cluster import ALL, ONCE, TICK, T, formed
 from zhero.codec import frames as wire
 from zhero.core.failover.reconcile import adopt
 from zhero.core.jobs.shard import Shard
@@ -24,8 +25,6 @@ from zhero.core.schema.messages import Frame, LoanHeld, Owns
 from zhero.core.schema.requests import Accepted
 from zhero.core.schema.validation import is_valid_spec
 from zhero.core.schema.values import NO_PARAMS, Header, JobId, Life, NodeId, Run, ShardId, TaskSpec
-
-from .cluster import ALL, ONCE, TICK, T, formed
 
 SPEC = TaskSpec("new")
 HEADER = Header("t", "any", 0)

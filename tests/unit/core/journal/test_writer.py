@@ -6,6 +6,8 @@ import random
 
 import pytest
 
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
+from tests.unit.journals import HEADER, A, slice_of
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuilt
@@ -14,9 +16,6 @@ from zhero.core.schema.facts import DiskFailed, DiskFull, JournalLate, JournalLo
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.requests import Accepted, Leave, Left
 from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, JobId
-
-from .cluster import ALL, ONCE, Cluster, Peer, T, formed
-from .journals import HEADER, A, slice_of
 
 WAIT_MS = 1_000
 AT_ONCE_MS = 20

@@ -6,10 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.unit.cluster import Cluster, Peer, formed
 from zhero.core.schema.requests import Counted, CountJobs, Leave, Listed, ListJobs
 from zhero.core.schema.values import JobId
-
-from .cluster import Cluster, Peer, formed
 
 
 def go(cluster: Cluster, peer: Peer) -> None:

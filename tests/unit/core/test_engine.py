@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
 from zhero.core.draining import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, PRIORITY_MAX, SPAN_MAX_MS, Limits
 from zhero.core.schema.effects import Reply, Send, Start, Stop, Tell
@@ -58,8 +59,6 @@ from zhero.core.schema.values import (
     keyed_id,
     part_id,
 )
-
-from ..conversations.harness import BAD, GOOD, ME, START_MS, Node
 
 MAIL, CLEAN = TaskSpec("mail"), TaskSpec("clean", "all")
 TICK = TaskSpec("tick", frequency_ms=1000)

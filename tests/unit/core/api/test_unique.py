@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from tests.conversations.harness import BAD, Node
+from tests.unit.cluster import Cluster, Peer, formed
 from zhero.codec.matching import matches, unique_key
 from zhero.codec.values import encode
 from zhero.core.membership import membership
@@ -14,9 +16,6 @@ from zhero.core.schema.facts import JobMerged
 from zhero.core.schema.messages import Entries
 from zhero.core.schema.requests import Accepted, Cancel, Enqueue, Leave, Left, PauseJobs, Refusal, Refused
 from zhero.core.schema.values import JobId, Limit, TaskSpec, UniqueRule, Verdict, job_text
-
-from ..conversations.harness import BAD, Node
-from .cluster import Cluster, Peer, formed
 
 KEEP = TaskSpec("keep", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",)))
 RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))

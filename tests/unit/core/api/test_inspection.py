@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
 from zhero.core.api.listing import STEP_COUNT
 from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits
@@ -48,8 +49,6 @@ from zhero.core.schema.values import (
     keyed_id,
     part_id,
 )
-
-from ..conversations.harness import BAD, GOOD, ME, START_MS, Node
 
 MAIL, SMS, CLEAN = TaskSpec("mail"), TaskSpec("sms"), TaskSpec("clean", "all")
 TICK = TaskSpec("tick", frequency_ms=1000)

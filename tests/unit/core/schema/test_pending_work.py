@@ -6,14 +6,13 @@ from collections import Counter
 
 import pytest
 
+from tests.unit.cluster import formed
 from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
 from zhero.core.schema.agenda import Agenda
 from zhero.core.schema.messages import Entries, Grant, Received, Reported
 from zhero.core.schema.requests import AwaitResult, CountJobs, Ended
 from zhero.errors import Bug
-
-from .cluster import formed
 
 
 def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str]]:

@@ -13,10 +13,9 @@ from functools import partial
 
 import pytest
 
+from tests.unit.cluster import Cluster, formed
 from zhero.codec import frames as wire
 from zhero.core.schema.requests import AwaitResult, Ended
-
-from .cluster import Cluster, formed
 
 WAS = {
     "memory": {"call": 81, "settle": 320, "encode": 110, "decode": 242, "receive": 269, "started": 8, "finished": 15},

@@ -11,11 +11,10 @@ from random import Random
 
 import pytest
 
+from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
 from zhero.codec.values import decode, encode
 from zhero.core.schema.requests import Accepted, Enqueue, Leave
 from zhero.core.schema.values import TaskSpec, UniqueRule
-
-from .cluster import ALL, ONCE, Cluster, Peer, T, formed
 
 TASKS = tuple(
     TaskSpec(then, result_ttl_ms=3_600_000, unique=UniqueRule(("customer",), then))

@@ -6,13 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, formed
 from zhero.core.membership import roster
 from zhero.core.schema.facts import TaskMixed
 from zhero.core.schema.gossip import AskTasks
 from zhero.core.schema.requests import AskStatus, ClusterStatus, Leave
 from zhero.core.schema.values import JobId, TaskSpec
-
-from .cluster import ALL, ONCE, TICK, Cluster, Peer, T, formed
 
 SLOW = replace(TICK, frequency_ms=5_000)
 
