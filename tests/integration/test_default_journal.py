@@ -1,4 +1,4 @@
-"""The journal that nobody has asked for: a program that is started again finds its jobs, wherever it may write."""
+"""The default journal: without any configuration, a restarted program finds its jobs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if __name__ == "__main__":
 
 
 class Program:
-    """An application in a folder of its own, and the environment of its user."""
+    """An application in its own directory, with its user's environment."""
 
     def __init__(self, place: Path) -> None:
         self.place = place
@@ -48,7 +48,7 @@ class Program:
         self.running: list[subprocess.Popen[str]] = []
 
     def start(self, workers: int, *people: str, **environment: str) -> subprocess.Popen[str]:
-        """It enqueues a job for each of these, has said that it is ready, and works until it is killed."""
+        """Start the program, and wait until it has enqueued a job for each person. It runs until it is killed."""
         process = subprocess.Popen(
             [sys.executable, "app.py", str(workers), *people],
             cwd=self.folder,
@@ -64,7 +64,7 @@ class Program:
         return process
 
     def killed(self, *people: str, **environment: str) -> str:
-        """One without workers that is killed at once. Returns what it has said."""
+        """Start the program without workers, kill it once it has enqueued its jobs, and return its stderr."""
         process = self.start(0, *people, **environment)
         process.kill()
         return process.communicate(timeout=PATIENCE_S)[1]
@@ -74,7 +74,7 @@ class Program:
         return file.read_text().split() if file.exists() else []
 
     def journals(self) -> list[str]:
-        """Their folders, but for cluster and number."""
+        """Return the directories that contain journals, without the cluster and slot parts."""
         return sorted(str(it.parents[2].relative_to(self.place)) for it in self.place.rglob("journal.sqlite"))
 
 
@@ -89,7 +89,7 @@ def program(tmp_path: Path) -> Iterator[Program]:
 
 
 def remind_all(program: Program, *people: str) -> None:
-    """Start it again, and wait until all have been reminded."""
+    """Restart the program, and wait until the jobs for all people have run."""
     program.start(2)
     deadline = time.monotonic() + PATIENCE_S
     while len(program.reminded()) < len(people):
@@ -98,13 +98,13 @@ def remind_all(program: Program, *people: str) -> None:
     assert sorted(program.reminded()) == sorted(people)
 
 
-def test_a_program_that_was_killed_finds_its_jobs_when_it_is_started_again(program: Program) -> None:
+def test_killed_program_finds_its_jobs_after_restart(program: Program) -> None:
     assert program.killed("ann", "ben") == ""
     assert program.journals() == ["app/.zhero"]
     remind_all(program, "ann", "ben")
 
 
-def test_jobs_are_found_after_a_deploy_into_a_new_folder(program: Program) -> None:
+def test_jobs_survive_a_deploy_to_a_new_directory(program: Program) -> None:
     releases = program.place / "releases"
     releases.mkdir()
     code = program.folder / "app.py"
@@ -119,18 +119,19 @@ def test_jobs_are_found_after_a_deploy_into_a_new_folder(program: Program) -> No
     remind_all(program, "ann")
 
 
-def test_where_the_project_cannot_be_written_the_journal_is_among_the_users_own_files(program: Program) -> None:
+def test_journal_falls_back_to_the_user_state_directory(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
     assert program.killed("ann") == ""
     assert program.journals() == ["home/.local/state/zhero"]
     remind_all(program, "ann")
 
 
-def test_where_nothing_can_be_written_one_line_says_so_and_jobs_run(program: Program) -> None:
+def test_node_warns_and_runs_if_no_directory_is_writable(program: Program) -> None:
     (program.folder / ".zhero").write_text("no folder")
     program.home.rmdir()
     (said,) = program.killed("ann").splitlines()
-    assert "works without a journal: can't use" in said
+    assert "running without a journal" in said
+    assert ": can't use" in said
     assert 'data_dir = "none"' in said
     program.start(1, "ben")
     remind_all(program, "ben")
@@ -140,7 +141,7 @@ def test_where_nothing_can_be_written_one_line_says_so_and_jobs_run(program: Pro
 @pytest.mark.parametrize(
     "environment", [{"ZHERO_DATA_DIR": "none"}, {"ZHERO_DURABILITY": "memory"}, {"PYTEST_VERSION": "8"}], ids=str
 )
-def test_there_is_none_where_somebody_says_so_nor_in_tests(program: Program, environment: dict[str, str]) -> None:
+def test_no_journal_when_disabled_or_under_pytest(program: Program, environment: dict[str, str]) -> None:
     assert program.killed("ann", **environment) == ""
     assert program.journals() == []
     assert not list(program.place.rglob(".zhero"))

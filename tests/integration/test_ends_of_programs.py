@@ -1,8 +1,9 @@
-"""How programs end that have a node, whoever stops it: what was accepted runs, is kept, or is said to be lost."""
+"""When a program with a node exits, each accepted job runs, stays in the journal, or is reported as lost."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -50,7 +51,7 @@ def notes(folder: Path) -> list[str]:
 
 
 def ended(folder: Path, program: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """A program that has come to its end by itself."""
+    """Run a program until it exits by itself."""
     return subprocess.run(
         [sys.executable, "-c", START + program],
         cwd=folder,
@@ -62,13 +63,13 @@ def ended(folder: Path, program: str, **variables: str) -> subprocess.CompletedP
     )
 
 
-def test_a_program_that_reaches_its_last_line_ends_when_its_jobs_have(tmp_path: Path) -> None:
+def test_program_exits_after_its_jobs_finish(tmp_path: Path) -> None:
     it = ended(tmp_path, "node.start(); enqueue(invoice, 1, 2, 3); enqueue(remind, 4, 5, 6)")
     assert (it.returncode, it.stderr) == (0, "")
     assert notes(tmp_path) == list("123456")
 
 
-def test_a_program_that_reaches_its_last_line_starts_child_processes_for_its_jobs(tmp_path: Path) -> None:
+def test_process_jobs_can_start_during_program_exit(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(
         "import pathlib, zhero\n\n"
         "@zhero.task(executor='process')\n"
@@ -81,13 +82,13 @@ def test_a_program_that_reaches_its_last_line_starts_child_processes_for_its_job
 
 
 @pytest.mark.parametrize(("line", "code"), [("sys.exit(7)", 7), ("raise KeyError", 1), ("signal.raise_signal(2)", 1)])
-def test_however_it_ends_its_jobs_run_and_its_exit_code_stays(line: str, code: int, tmp_path: Path) -> None:
+def test_abnormal_exit_drains_jobs_and_keeps_exit_code(line: str, code: int, tmp_path: Path) -> None:
     it = ended(tmp_path, f"node.start(); enqueue(invoice, 1, 2, 3); {line}")
     assert it.returncode == code
     assert notes(tmp_path) == list("123")
 
 
-def test_threads_of_a_program_enqueue_after_its_main_thread_has_ended(tmp_path: Path) -> None:
+def test_threads_can_enqueue_after_the_main_thread_ends(tmp_path: Path) -> None:
     program = """
 def later():
     time.sleep(1)
@@ -100,13 +101,13 @@ threading.Thread(target=later).start()
     assert notes(tmp_path) == list("123")
 
 
-def test_what_will_not_run_is_said_and_so_is_why_the_program_does_not_end(tmp_path: Path) -> None:
+def test_slow_exit_logs_the_wait_and_the_lost_jobs(tmp_path: Path) -> None:
     it = ended(tmp_path, "node.start(); enqueue(remind, 1, 2, 3, seconds=600)", DRAIN="3")
-    assert "jobs of node" in it.stderr
-    assert "stopped with 3 jobs that will not run" in it.stderr
+    assert "waiting up to 3 s for jobs" in it.stderr
+    assert re.search(r"jobs that will not run node=.* jobs=3$", it.stderr, re.MULTILINE)
 
 
-def test_with_a_journal_the_next_start_has_what_is_left(tmp_path: Path) -> None:
+def test_unfinished_jobs_stay_in_the_journal_at_exit(tmp_path: Path) -> None:
     journal = {"ZHERO_DATA_DIR": str(tmp_path / "journal")}
     it = ended(tmp_path, "node.start(); enqueue(remind.options(run_in=3600), 1)", **journal)
     assert (it.returncode, it.stderr) == (0, "")
@@ -115,13 +116,13 @@ def test_with_a_journal_the_next_start_has_what_is_left(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("data_dir", ["journal", "none"])
-def test_a_node_is_stopped_by_a_function_of_atexit(data_dir: str, tmp_path: Path) -> None:
+def test_node_can_be_stopped_from_atexit(data_dir: str, tmp_path: Path) -> None:
     it = ended(tmp_path, "node.start(); atexit.register(node.stop); enqueue(invoice, 1, 2)", ZHERO_DATA_DIR=data_dir)
     assert (it.returncode, it.stderr) == (0, "")
     assert notes(tmp_path) == list("12")
 
 
-def test_an_asyncio_program_that_leaves_its_node_open_says_what_is_lost(tmp_path: Path) -> None:
+def test_asyncio_program_with_unclosed_node_logs_lost_jobs(tmp_path: Path) -> None:
     program = """
 async def main():
     await node.__aenter__()
@@ -129,10 +130,10 @@ async def main():
         await remind.enqueue(number)
 asyncio.run(main())
 """
-    assert "stopped with 3 jobs that will not run" in ended(tmp_path, program).stderr
+    assert re.search(r"jobs that will not run node=.* jobs=3$", ended(tmp_path, program).stderr, re.MULTILINE)
 
 
-def test_a_loop_that_stands_still_is_run_to_the_end_of_its_jobs(tmp_path: Path) -> None:
+def test_idle_loop_is_run_at_exit_to_finish_jobs(tmp_path: Path) -> None:
     program = """
 loop = asyncio.new_event_loop()
 loop.run_until_complete(node.__aenter__())
@@ -144,7 +145,7 @@ for number in range(3):
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_a_worker_process_that_returns_ends_its_node(method: str, tmp_path: Path) -> None:
+def test_multiprocessing_child_drains_its_node_at_exit(method: str, tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(START + "def work():\n    node.start(); enqueue(invoice, 1, 2, 3)\n")
     program = f"""
 import worker
@@ -156,7 +157,7 @@ it.start(); it.join(); sys.exit(it.exitcode)
     assert notes(tmp_path) == list("123")
 
 
-def test_a_child_that_was_forked_does_not_stop_the_node_of_its_parent(tmp_path: Path) -> None:
+def test_forked_child_does_not_stop_the_parent_node(tmp_path: Path) -> None:
     program = """
 node.start()
 if not os.fork():
@@ -174,7 +175,7 @@ enqueue(invoice, 1, 2, 3)
     assert notes(tmp_path) == list("123")
 
 
-# --- one call for a program of one's own --------------------------------------------------------------------------
+# --- zhero.run and zhero.serve ----------------------------------------------------------------------------------------
 
 SERVES = {
     "worker": "zhero.run(node)",
@@ -195,7 +196,7 @@ sys.exit(asyncio.run(main()))
 
 @contextmanager
 def serving(folder: Path, program: str, *before: str) -> Iterator[subprocess.Popen[str]]:
-    """A program that runs until it is told to end, with two jobs under way."""
+    """Start a program that runs until it gets a signal, and wait until it has enqueued two jobs."""
     (folder / "program.py").write_text(
         f"{START}\n"
         "def feed():\n"
@@ -232,7 +233,7 @@ def until(condition: Callable[[], Any]) -> None:
 
 @pytest.mark.parametrize("kind", SERVES)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_program_runs_until_a_signal_and_lets_its_jobs_end(number: int, kind: str, tmp_path: Path) -> None:
+def test_signal_stops_the_program_after_its_jobs_finish(number: int, kind: str, tmp_path: Path) -> None:
     with serving(tmp_path, SERVES[kind]) as process:
         process.send_signal(number)
         _, errors = process.communicate(timeout=PATIENCE_S)
@@ -240,7 +241,7 @@ def test_a_program_runs_until_a_signal_and_lets_its_jobs_end(number: int, kind: 
         assert {"1", "2"} < set(notes(tmp_path))
 
 
-def test_a_second_signal_ends_jobs_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_signal_interrupts_running_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECONDS", "600")
     with serving(tmp_path, "sys.exit(zhero.run(node))") as process:
         process.send_signal(signal.SIGTERM)
@@ -248,10 +249,10 @@ def test_a_second_signal_ends_jobs_at_once(tmp_path: Path, monkeypatch: pytest.M
         process.send_signal(signal.SIGTERM)
         _, errors = process.communicate(timeout=PATIENCE_S)
         assert process.returncode == 2
-        assert "2 jobs that will not run" in errors
+        assert re.search(r"jobs that will not run node=.* jobs=2$", errors, re.MULTILINE)
 
 
-def test_process_1_of_a_container_ends_as_any_other(tmp_path: Path) -> None:
+def test_program_stops_gracefully_as_pid_1(tmp_path: Path) -> None:
     inside = ["unshare", "--pid", "--fork", "--kill-child"]
     if (
         shutil.which("unshare") is None
@@ -266,12 +267,12 @@ def test_process_1_of_a_container_ends_as_any_other(tmp_path: Path) -> None:
         assert {"1", "2"} < set(notes(tmp_path))
 
 
-def test_a_node_that_is_stopped_by_its_program_is_no_failure(tmp_path: Path) -> None:
+def test_run_returns_zero_when_the_program_stops_the_node(tmp_path: Path) -> None:
     it = ended(tmp_path, "threading.Timer(1, node.stop).start(); print(zhero.run(node))")
     assert (it.returncode, it.stderr, it.stdout) == (0, "", "0\n")
 
 
-def test_who_can_not_wait_for_signals_is_told_what_to_call(tmp_path: Path) -> None:
+def test_run_in_a_loop_or_thread_suggests_the_alternative(tmp_path: Path) -> None:
     program = """
 async def main():
     try:
@@ -291,7 +292,7 @@ threading.Thread(target=thread).start()
     assert ["await zhero.serve(node)" in it.stdout, "node.start() and node.stop()" in it.stdout] == [True, True]
 
 
-def test_the_parent_of_a_reloader_leaves_the_work_to_its_child(tmp_path: Path) -> None:
+def test_node_stops_in_the_parent_process_of_a_reloader(tmp_path: Path) -> None:
     """`python app.py` with `app.run(debug=True)`: both processes run the whole program."""
     (tmp_path / "app.py").write_text(
         START
@@ -319,6 +320,6 @@ if __name__ == "__main__":
         parent.wait(PATIENCE_S)
     finally:
         with suppress(ProcessLookupError):
-            os.killpg(parent.pid, signal.SIGKILL)  # its child, if it was not ended
+            os.killpg(parent.pid, signal.SIGKILL)  # in case its child is still running
         parent.wait()
     assert notes(tmp_path) == ["left"]

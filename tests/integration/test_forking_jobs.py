@@ -36,7 +36,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("executor", ["thread", "process"])
-def test_sigterm_ends_the_child_of_a_job(tmp_path, executor):
+def test_sigterm_terminates_a_process_forked_by_a_job(tmp_path, executor):
     (tmp_path / "app.py").write_text(PROGRAM.replace("sys.argv[1]", repr(executor)))
     done = subprocess.run([sys.executable, "app.py"], cwd=tmp_path, capture_output=True, text=True, timeout=90)
     assert done.stdout.split() == [str(-signal.SIGTERM)], done.stderr

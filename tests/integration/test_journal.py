@@ -1,4 +1,4 @@
-"""Journals with real processes: killed under load, all at once, and started again; locked, damaged and left behind."""
+"""Journals with real processes: crashes under load, full restarts, and locked, damaged and orphaned journals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ import zhero
 PATIENCE_S = 60.0
 CLUSTER = "journal-test"
 ROUNDS = int(os.environ.get("ZHERO_CRASHES", "2"))
-"""How often all nodes are killed; a long run takes 50."""
+"""Number of times that all nodes are killed. A long run uses 50."""
 TASKS = """
 import asyncio, os
 import zhero
@@ -41,7 +41,7 @@ async def note(n: int, wait: float = 0) -> int:
 
 
 class Place:
-    """A folder with tasks, journals, logs, and what has run."""
+    """A directory with tasks, journals, logs and a record of the jobs that have run."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -73,13 +73,13 @@ class Place:
         return (self.folder / f"log-{number}").read_text()
 
     def address(self, number: int) -> str:
-        """Of a node that has joined."""
+        """Return the endpoint of a node that has started."""
         found = re.search(r" at=(\S+)", self.log(number))
         assert found is not None
         return found[1]
 
     def counts(self) -> tuple[Counter[int], Counter[int]]:
-        """Number of the job -> how often it has begun, and ended."""
+        """Return how often each job has started and how often it has finished, by job number."""
         begun: Counter[int] = Counter()
         ended: Counter[int] = Counter()
         for file in self.ran.iterdir():
@@ -113,7 +113,7 @@ async def until(condition: Callable[[], Any], what: str) -> None:
 
 @contextlib.asynccontextmanager
 async def client(join: str | None = None) -> AsyncIterator[zhero.Client]:
-    """A client, as soon as anybody answers, or the node at that address."""
+    """Connect a client as soon as a node answers: any node, or the one at `join`."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -143,7 +143,7 @@ async def formed(count: int) -> None:
 
 
 async def feed(accepted: dict[str, int], rng: random.Random) -> None:
-    """Enqueue without an end; what was accepted goes there."""
+    """Enqueue jobs until cancelled, and record the accepted ones in `accepted`."""
     numbers = iter(range(1 << 30))
     with contextlib.suppress(zhero.ZheroError):
         async with client() as one:
@@ -158,7 +158,7 @@ async def feed(accepted: dict[str, int], rng: random.Random) -> None:
 
 
 async def quiet() -> None:
-    """Until nothing is left to do."""
+    """Wait until all queues are empty."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         with contextlib.suppress(zhero.ZheroError):
@@ -171,7 +171,7 @@ async def quiet() -> None:
 
 
 @pytest.mark.parametrize("seed", range(ROUNDS))
-def test_all_nodes_are_killed_under_load_and_lose_nothing(place: Place, seed: int) -> None:
+def test_killing_all_nodes_under_load_loses_no_job(place: Place, seed: int) -> None:
     rng = random.Random(seed)
 
     async def scenario() -> None:
@@ -180,9 +180,9 @@ def test_all_nodes_are_killed_under_load_and_lose_nothing(place: Place, seed: in
         await formed(3)
         accepted: dict[str, int] = {}
         feeding = asyncio.ensure_future(feed(accepted, rng))
-        await until(lambda: len(accepted) > 60, "nothing is accepted")
+        await until(lambda: len(accepted) > 60, "too few jobs were accepted")
         recorded: set[int] = set()
-        async with client() as one:  # what a client has heard to be done is recorded
+        async with client() as one:  # a result that a client has received must be in the journal
             for id_, number in list(accepted.items())[:20]:
                 with contextlib.suppress(zhero.ZheroError):
                     await one.result(id_, timeout=0.5)
@@ -204,12 +204,12 @@ def test_all_nodes_are_killed_under_load_and_lose_nothing(place: Place, seed: in
     asyncio.run(scenario())
 
 
-def test_one_that_does_not_come_back_is_made_up_for(place: Place) -> None:
+def test_backups_take_over_from_node_that_never_restarts(place: Place) -> None:
     async def scenario() -> None:
         for number in range(3):
             place.start(number)
         await formed(3)
-        async with client(place.address(0)) as one:  # so they are all at home there
+        async with client(place.address(0)) as one:  # so that node 0 is the primary of these jobs
             assert one.welcome.member.name == "node-0"
             jobs = await one.enqueue_many("note", [{"n": n, "wait": 0.2} for n in range(100)])
             later = await one.enqueue("note", {"n": 1000}, run_in=3)
@@ -227,10 +227,10 @@ def test_one_that_does_not_come_back_is_made_up_for(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_all_stop_at_once_and_the_rest_waits_in_the_journals(place: Place) -> None:
+def test_queued_jobs_survive_a_full_graceful_restart(place: Place) -> None:
     async def scenario() -> None:
         for number in range(3):
-            place.start(number, data="")  # slots of the project
+            place.start(number, data="")  # use the project's default slots
         await formed(3)
         async with client() as one:
             await one.enqueue_many("note", [{"n": n, "wait": 0.3} for n in range(60)])
@@ -241,7 +241,7 @@ def test_all_stop_at_once_and_the_rest_waits_in_the_journals(place: Place) -> No
             place.log(number) for number in range(3)
         ]
         before, ended_before = place.counts()
-        assert before == ended_before  # what ran has ended
+        assert before == ended_before  # every started job has finished
         assert len(before) < 60
         assert len(list((place.folder / ".zhero" / CLUSTER).iterdir())) == 3
         for number in range(3):
@@ -254,11 +254,11 @@ def test_all_stop_at_once_and_the_rest_waits_in_the_journals(place: Place) -> No
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["one", "one killed meanwhile, and another"])
-def test_what_several_nodes_have_left_is_taken_up(
+@pytest.mark.parametrize("is_killed", [False, True], ids=["normal", "killed during recovery"])
+def test_one_node_recovers_several_orphaned_journals(
     place: Place, monkeypatch: pytest.MonkeyPatch, is_killed: bool
 ) -> None:
-    """Three are killed, each with jobs that nobody else has; one is started in their place."""
+    """Three nodes with unreplicated jobs are killed, and a single node replaces them."""
     monkeypatch.setenv("ZHERO_BACKUPS", "0")
 
     def journals() -> int:
@@ -270,7 +270,7 @@ def test_what_several_nodes_have_left_is_taken_up(
         await formed(3)
         async with client() as one:
             await one.enqueue_many("note", [{"n": n, "wait": 1000} for n in range(3)])
-        await until(lambda: len(place.counts()[0]) == 3, "each runs one, and others wait behind it")
+        await until(lambda: len(place.counts()[0]) == 3, "not every node has started a blocking job")
         for number in range(3):
             async with client(place.address(number)) as one:
                 await one.enqueue_many("note", [{"n": 100 * number + n} for n in range(10, 30)])
@@ -280,19 +280,19 @@ def test_what_several_nodes_have_left_is_taken_up(
         assert journals() == 3
         place.start(3, data="")
         if is_killed:
-            await until(lambda: "its jobs are taken up" in place.log(3), place.log(3))
+            await until(lambda: "recovering orphaned journal" in place.log(3), place.log(3))
             place.processes[3].kill()
             place.processes[3].wait()
             place.start(4, data="")
         jobs = {100 * number + n for number in range(3) for n in range(10, 30)}
-        await until(lambda: place.counts()[1].keys() >= jobs, "all run")
-        await until(lambda: journals() == 1, "the others are removed")
+        await until(lambda: place.counts()[1].keys() >= jobs, "not all jobs have run")
+        await until(lambda: journals() == 1, "the orphaned journals were not removed")
         assert place.counts()[1] == Counter(dict.fromkeys(jobs, 1))
 
     asyncio.run(scenario())
 
 
-def test_without_a_journal_the_last_one_says_how_many_jobs_are_lost(place: Place) -> None:
+def test_last_node_without_journal_reports_lost_jobs(place: Place) -> None:
     async def scenario() -> None:
         process = place.start(0, "--no-data", "--drain-timeout", "0.5", data="")
         await formed(1)
@@ -306,7 +306,7 @@ def test_without_a_journal_the_last_one_says_how_many_jobs_are_lost(place: Place
     asyncio.run(scenario())
 
 
-def test_where_all_stop_at_once_without_a_journal_the_last_one_runs_what_it_can_and_counts_the_rest(
+def test_full_shutdown_without_journal_runs_or_counts_every_job(
     place: Place,
 ) -> None:
     async def scenario() -> None:
@@ -325,12 +325,13 @@ def test_where_all_stop_at_once_without_a_journal_the_last_one_runs_what_it_can_
         assert max(begun.values()) == 1
         assert [len(ended) + int(lost) for lost in told] == [300], (len(begun), told)
         last = codes.index(1)
-        assert len((place.ran / str(place.processes[last].pid)).read_text().splitlines()) > 2 * 8 * 2  # it worked on
+        # the last node kept working
+        assert len((place.ran / str(place.processes[last].pid)).read_text().splitlines()) > 2 * 8 * 2
 
     asyncio.run(scenario())
 
 
-def test_a_directory_in_use_is_refused(place: Place) -> None:
+def test_data_directory_in_use_is_refused(place: Place) -> None:
     async def scenario() -> None:
         place.start(0)
         await formed(1)
@@ -342,7 +343,7 @@ def test_a_directory_in_use_is_refused(place: Place) -> None:
 
 
 @pytest.mark.parametrize("how", ["cut", "flipped"])
-def test_a_damaged_journal_is_told_and_the_copy_of_another_wins(place: Place, how: str) -> None:
+def test_damaged_journal_is_logged_and_the_backup_takes_over(place: Place, how: str) -> None:
     async def scenario() -> None:
         for number in range(2):
             place.start(number)
@@ -363,7 +364,7 @@ def test_a_damaged_journal_is_told_and_the_copy_of_another_wins(place: Place, ho
         for number in range(2):
             place.start(number)
         await formed(2)
-        # Who has the copy waits for `solo_after` before it takes over; till then nobody counts these jobs as queued.
+        # The backup waits for `solo_after` before it takes over. Until then, no node counts these jobs as queued.
         await until(lambda: set(range(40)) <= place.counts()[1].keys(), "not all of them have run")
         assert "is damaged" in place.log(2)
         assert list((place.folder / "data-0").glob("damaged-*"))

@@ -1,4 +1,4 @@
-"""The ways in which programs start, change and stop a node, and what has to come of them."""
+"""Starting, changing and stopping a node from any thread and event loop."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import gc
 import os
 import random
+import re
 import signal
 import threading
 import time
@@ -39,7 +40,7 @@ def until(condition: Callable[[], Any]) -> None:
 
 
 class Counted:
-    """A task that counts how often it has run to its end."""
+    """A task that counts its completed runs."""
 
     def __init__(self, seconds: float = 0.05) -> None:
         self.ended = 0
@@ -70,7 +71,7 @@ def descriptors() -> int:
 
 
 @pytest.mark.parametrize("limit", [float("inf"), timedelta(seconds=30), 30, 1e300])
-def test_any_span_of_time_is_a_limit(limit: Any) -> None:
+def test_stop_accepts_any_duration_as_timeout(limit: Any) -> None:
     counted = Counted()
     with started(counted.task, workers=1) as node:
         for _ in range(5):
@@ -80,7 +81,7 @@ def test_any_span_of_time_is_a_limit(limit: Any) -> None:
 
 
 @pytest.mark.parametrize("limit", ["30", float("nan"), [], True])
-def test_what_is_no_span_is_refused_and_the_node_runs_on(limit: Any) -> None:
+def test_invalid_stop_timeout_leaves_the_node_running(limit: Any) -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
             with pytest.raises(zhero.ConfigError, match="number of seconds"):
@@ -92,7 +93,7 @@ def test_what_is_no_span_is_refused_and_the_node_runs_on(limit: Any) -> None:
     asyncio.run(main())
 
 
-def test_a_node_in_a_thread_is_closed_from_another_loop() -> None:
+def test_threaded_node_can_be_closed_from_another_loop() -> None:
     counted = Counted()
     with started(counted.task, workers=2) as node:
         for _ in range(20):
@@ -101,7 +102,7 @@ def test_a_node_in_a_thread_is_closed_from_another_loop() -> None:
     assert counted.ended == 20
 
 
-def test_who_gives_up_waiting_for_a_stop_loses_no_job() -> None:
+def test_cancelling_the_wait_for_a_stop_loses_no_job() -> None:
     counted = Counted(0.1)
 
     async def main() -> None:
@@ -116,7 +117,7 @@ def test_who_gives_up_waiting_for_a_stop_loses_no_job() -> None:
     assert counted.ended == 5
 
 
-def test_a_stop_that_is_cancelled_with_its_loop_says_what_is_lost(caplog: pytest.LogCaptureFixture) -> None:
+def test_stop_cancelled_with_its_loop_logs_lost_jobs(caplog: pytest.LogCaptureFixture) -> None:
     counted = Counted(600)
 
     async def main() -> None:
@@ -127,10 +128,10 @@ def test_a_stop_that_is_cancelled_with_its_loop_says_what_is_lost(caplog: pytest
             await asyncio.wait_for(node.aclose(), 0.05)
 
     asyncio.run(main())
-    assert "stopped with 5 jobs that will not run" in caplog.text
+    assert re.search(r"jobs that will not run node=.* jobs=5$", caplog.text, re.MULTILINE)
 
 
-def test_a_node_that_is_left_open_on_its_loop_ends_with_it_and_says_what_is_lost(
+def test_unclosed_node_stops_with_its_loop_and_logs_lost_jobs(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     counted = Counted(600)
@@ -143,14 +144,14 @@ def test_a_node_that_is_left_open_on_its_loop_ends_with_it_and_says_what_is_lost
         return node
 
     node = asyncio.run(main())
-    assert "stopped with 3 jobs that will not run" in caplog.text
+    assert re.search(r"jobs that will not run node=.* jobs=3$", caplog.text, re.MULTILINE)
     assert node.stop() == 3
     with pytest.raises(zhero.NotRunning):
         node.members()
     assert descriptors() <= before + 2
 
 
-def test_all_who_stop_a_node_at_once_get_one_answer() -> None:
+def test_concurrent_stops_all_get_the_same_result() -> None:
     counted = Counted(600)
     for _ in range(5):
         with started(counted.task, workers=1) as node, ThreadPoolExecutor(8) as pool:
@@ -162,7 +163,7 @@ def test_all_who_stop_a_node_at_once_get_one_answer() -> None:
         assert node.stop() == 3
 
 
-def test_a_second_stop_sets_a_new_limit() -> None:
+def test_second_stop_shortens_the_drain() -> None:
     counted = Counted(600)
     with started(counted.task, workers=1) as node, ThreadPoolExecutor(1) as pool:
         counted.task.enqueue_soon().wait_accepted(PATIENCE_S)
@@ -180,7 +181,7 @@ def _refuses(node: zhero.Node) -> bool:
     return False
 
 
-def test_a_node_that_was_entered_is_stopped_from_a_thread() -> None:
+def test_async_node_can_be_stopped_from_a_thread() -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
             assert await asyncio.to_thread(node.stop) == 0
@@ -191,7 +192,7 @@ def test_a_node_that_was_entered_is_stopped_from_a_thread() -> None:
 
 
 @pytest.mark.parametrize("kind", ["async", "thread"])
-def test_a_job_stops_its_own_node(kind: str) -> None:
+def test_job_can_stop_its_own_node(kind: str) -> None:
     ended: list[Any] = []
 
     @zhero.task(name="last")
@@ -209,7 +210,7 @@ def test_a_job_stops_its_own_node(kind: str) -> None:
     assert ended == [(0, 0)]
 
 
-def test_a_stop_on_the_nodes_own_loop_blocks_nothing() -> None:
+def test_stop_on_the_node_loop_does_not_block() -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
             assert node.stop() == 0
@@ -221,7 +222,7 @@ def test_a_stop_on_the_nodes_own_loop_blocks_nothing() -> None:
 # --- start --------------------------------------------------------------------------------------------------------
 
 
-def test_threads_that_start_a_node_at_once_have_one() -> None:
+def test_concurrent_starts_start_the_node_once() -> None:
     for _ in range(5):
         node = zhero.Node([add])
         with ThreadPoolExecutor(8) as pool:
@@ -234,18 +235,18 @@ def test_threads_that_start_a_node_at_once_have_one() -> None:
             assert len(node.members()) == 1
         finally:
             assert node.stop() == 0
-        with pytest.raises(zhero.NotRunning, match="make a new one"):
+        with pytest.raises(zhero.NotRunning, match="create a new node"):
             node.start()
 
 
-def test_a_node_is_entered_once() -> None:
+def test_node_can_be_entered_only_once() -> None:
     async def main() -> None:
         async with zhero.Node([add]) as node:
-            with pytest.raises(zhero.NotRunning, match="it runs"):
+            with pytest.raises(zhero.NotRunning, match="is already running"):
                 await node.__aenter__()
             node.start()
             assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
-        with pytest.raises(zhero.NotRunning, match="make a new one"):
+        with pytest.raises(zhero.NotRunning, match="create a new node"):
             await node.__aenter__()
 
     asyncio.run(main())
@@ -253,7 +254,7 @@ def test_a_node_is_entered_once() -> None:
 
 @pytest.fixture
 def slow_journal(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """Journals are opened once this is set; how many try is their number of threads."""
+    """An event that must be set before any journal can be opened."""
     go_on, make = threading.Event(), Journal.__init__
 
     def slowly(self: Journal, *given: Any) -> None:
@@ -269,7 +270,7 @@ def opens_a_journal() -> bool:
     return any(it.name == "zhero-journal" for it in threading.enumerate())
 
 
-def test_a_stop_during_the_start_is_obeyed(slow_journal: threading.Event, tmp_path: Path) -> None:
+def test_stop_during_startup_takes_effect_afterwards(slow_journal: threading.Event, tmp_path: Path) -> None:
     node = zhero.Node([add], data_dir=tmp_path / "data")
     with ThreadPoolExecutor(2) as pool:
         starting = pool.submit(node.start)
@@ -284,7 +285,7 @@ def test_a_stop_during_the_start_is_obeyed(slow_journal: threading.Event, tmp_pa
         add.on(node).enqueue_soon(1).wait_accepted(PATIENCE_S)
 
 
-def test_a_start_that_is_given_up_leaves_its_journal_to_the_next(slow_journal: threading.Event, tmp_path: Path) -> None:
+def test_cancelled_start_releases_the_journal(slow_journal: threading.Event, tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([add], data_dir=tmp_path / "data")
         starting = asyncio.ensure_future(node.__aenter__())
@@ -295,7 +296,7 @@ def test_a_start_that_is_given_up_leaves_its_journal_to_the_next(slow_journal: t
         slow_journal.set()
         with pytest.raises(asyncio.CancelledError):
             await starting
-        async with node:  # it can be tried again
+        async with node:  # the start can be retried
             assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
         async with zhero.Node([add], data_dir=tmp_path / "data"):
             assert await (await add.enqueue(1)).result(PATIENCE_S) == 2
@@ -304,7 +305,7 @@ def test_a_start_that_is_given_up_leaves_its_journal_to_the_next(slow_journal: t
 
 
 @pytest.mark.parametrize("broken", [(Heart, "start"), (Directory, "announce")])
-def test_a_start_that_fails_closes_what_it_has_opened_and_may_be_tried_again(
+def test_failed_start_cleans_up_and_can_be_retried(
     broken: tuple[type, str], monkeypatch: pytest.MonkeyPatch, own_runtime_dir: Path, tmp_path: Path
 ) -> None:
     def fail(*_: object) -> None:
@@ -312,7 +313,7 @@ def test_a_start_that_fails_closes_what_it_has_opened_and_may_be_tried_again(
 
     node = zhero.Node([add], data_dir=tmp_path / "data")
     node.start()
-    node.stop()  # what is opened once for all is open
+    node.stop()  # process-wide resources are now open
     before = descriptors()
     for door in ("start", "enter"):
         node = zhero.Node([add], data_dir=tmp_path / "data")
@@ -328,7 +329,7 @@ def test_a_start_that_fails_closes_what_it_has_opened_and_may_be_tried_again(
         node.stop()
 
 
-def test_without_threads_a_start_fails_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_fails_cleanly_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -345,16 +346,16 @@ def test_without_threads_a_start_fails_and_leaves_nothing(monkeypatch: pytest.Mo
     node.stop()
 
 
-def test_a_data_dir_with_the_name_of_a_cluster_is_taken_as_it_is(tmp_path: Path) -> None:
+def test_data_dir_that_looks_like_a_slot_root_is_used_directly(tmp_path: Path) -> None:
     folder = tmp_path / ".zhero" / "shop"
     with started(add, cluster="shop", data_dir=folder):
         assert (folder / "journal.sqlite").exists()
 
 
-# --- while it runs ------------------------------------------------------------------------------------------------
+# --- while the node runs ----------------------------------------------------------------------------------------------
 
 
-def test_tasks_are_set_from_a_thread_while_jobs_run() -> None:
+def test_tasks_can_be_replaced_while_jobs_run() -> None:
     @zhero.task
     async def other() -> str:
         return "other"
@@ -371,24 +372,25 @@ def test_tasks_are_set_from_a_thread_while_jobs_run() -> None:
         assert "add" not in node.tasks
 
 
-def test_a_node_whose_loop_was_closed_ends_and_its_neighbour_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixture) -> None:
     with started(add, name="stays", profile="fast") as stays:
         before = descriptors()
         loop = asyncio.new_event_loop()
         leaves = zhero.Node([add], name="leaves", profile="fast")
         loop.run_until_complete(leaves.__aenter__())
         until(lambda: len(stays.members()) == 2)
-        waiting = leaves.ask_soon  # a thread that waits hears of it, too
+        waiting = leaves.ask_soon  # calls from other threads must fail too
         loop.close()
         assert leaves.stop() == 0
-        assert "was closed with the node open on it" in caplog.text
+        assert "stopped because its event loop was closed" in caplog.text
         assert add.on(stays).enqueue_soon(1).result_sync(PATIENCE_S) == 2
         with pytest.raises(zhero.NotRunning):
             waiting(None).result(PATIENCE_S)  # type: ignore[arg-type]
-        until(lambda: gc.collect() >= 0 and descriptors() <= before + 10)  # a node has 40; a neighbour's come and go
+        # a node has 40 descriptors; the peer's number varies
+        until(lambda: gc.collect() >= 0 and descriptors() <= before + 10)
 
 
-def test_a_loop_that_nobody_runs_is_run_to_stop_its_node() -> None:
+def test_stop_runs_an_idle_loop_to_drain_the_node() -> None:
     counted = Counted()
     loop = asyncio.new_event_loop()
     try:
@@ -402,7 +404,9 @@ def test_a_loop_that_nobody_runs_is_run_to_stop_its_node() -> None:
         loop.close()
 
 
-def test_a_node_whose_heart_has_failed_ends(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_node_stops_when_its_heartbeat_thread_fails(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     def fail(*_: object) -> float:
         raise MemoryError
 
@@ -412,9 +416,7 @@ def test_a_node_whose_heart_has_failed_ends(monkeypatch: pytest.MonkeyPatch, cap
     assert "heart of this node has failed" in caplog.text
 
 
-def test_a_start_or_a_stop_that_a_signal_ends_lets_the_program_go_on(
-    slow_journal: threading.Event, tmp_path: Path
-) -> None:
+def test_signal_can_interrupt_start_and_stop(slow_journal: threading.Event, tmp_path: Path) -> None:
     def leave(*_: object) -> None:
         raise SystemExit(3)
 
@@ -441,11 +443,11 @@ def test_a_start_or_a_stop_that_a_signal_ends_lets_the_program_go_on(
         signal.signal(signal.SIGUSR1, before)
 
 
-# --- all of it, in any order --------------------------------------------------------------------------------------
+# --- random sequences of operations -----------------------------------------------------------------------------------
 
 
 class Ways:
-    """One node, and what threads do with it at random."""
+    """One node, and the operations that threads apply to it at random."""
 
     def __init__(self, seed: int, folder: Path) -> None:
         self.rng = random.Random(seed)
@@ -496,7 +498,7 @@ class Ways:
                 rng.choice(seldom if rng.random() < turn / 40 else often)()
 
 
-def test_whatever_is_done_in_whatever_order_nothing_hangs_stays_or_is_lost(tmp_path: Path) -> None:
+def test_random_lifecycle_operations_never_hang_leak_or_lose_jobs(tmp_path: Path) -> None:
     before, states = descriptors(), set[str]()
     for seed in range(int(os.environ.get("ZHERO_LIVES", "40"))):
         ways = Ways(seed, tmp_path)
@@ -514,7 +516,7 @@ def test_whatever_is_done_in_whatever_order_nothing_hangs_stays_or_is_lost(tmp_p
     until(lambda: descriptors() <= before + 5)
 
 
-def test_job_that_is_cancelled_with_the_loop_runs_again_after_a_restart(tmp_path) -> None:
+def test_job_cancelled_with_the_loop_runs_again_after_restart(tmp_path) -> None:
     attempts = []
 
     @zhero.task

@@ -1,4 +1,4 @@
-"""Jobs in child processes: they can be killed, they may die, and none outlives the node."""
+"""Jobs in child processes: children can be killed, may crash, and never outlive their node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ import asyncio, os, re, signal, subprocess, sys, time
 from pathlib import Path
 
 import zhero.errors
-from zhero.runtime.execution.handlers import current
+from zhero import current
 
 
 def pid():
@@ -162,7 +162,7 @@ def module(tmp_path: Path) -> Path:
 
 
 class Stage:
-    """An executor whose tasks are the functions of a file, open within `async with`, and what it has reported."""
+    """An executor whose tasks are the functions of a file, and a record of its reports. Use it with `async with`."""
 
     def __init__(self, file: Path, *, workers: int = 2, timeout_ms: int | None = None, retries: int = 0) -> None:
         self.ended: dict[int, Finished] = {}
@@ -229,7 +229,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 def is_gone(pid: int) -> bool:
-    """Whether a process has ended; one that nobody has waited for yet has, too."""
+    """Return whether the process has exited, counting a zombie as exited."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -241,11 +241,11 @@ def is_gone(pid: int) -> bool:
 
 
 def children() -> list[str]:
-    """Processes that this one has started and not waited for; none where the system can't tell."""
+    """Return the ids of this process's unreaped children, or nothing if the system does not list them."""
     return sorted(pid for it in Path("/proc/self/task").glob("*/children") for pid in it.read_text().split())
 
 
-def test_a_function_runs_in_another_process_that_is_used_again(module: Path) -> None:
+def test_function_runs_in_a_reused_child_process(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module) as stage:
             first, second = await stage.result("pid"), await stage.result("pid")
@@ -275,7 +275,7 @@ def test_job_is_snoozed_when_its_release_is_deleted(
     assert caplog.text.count(f"{file} has been deleted") == 1
 
 
-def test_a_job_in_a_child_knows_what_it_is(module: Path) -> None:
+def test_current_works_in_a_child_process(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module) as stage:
             job = stage.submit("about")
@@ -285,7 +285,7 @@ def test_a_job_in_a_child_knows_what_it_is(module: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_child_has_the_nodes_directory_and_path_and_an_untouched_environment(
+def test_child_inherits_directory_sys_path_and_environment(
     module: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", "as it was")
@@ -304,7 +304,7 @@ def test_a_child_has_the_nodes_directory_and_path_and_an_untouched_environment(
     asyncio.run(scenario())
 
 
-def test_task_objects_and_classes_are_called_by_their_own_convention(module: Path) -> None:
+def test_child_calls_task_objects_and_classes(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1) as stage:
             for attribute in ("bound_elsewhere", "Task", "Outer.Inner", "name_that_was_rebound"):
@@ -314,7 +314,7 @@ def test_task_objects_and_classes_are_called_by_their_own_convention(module: Pat
     asyncio.run(scenario())
 
 
-def test_what_a_child_does_not_find_fails_the_job_with_the_reason(module: Path, tmp_path: Path) -> None:
+def test_task_that_child_cannot_import_fails_with_reason(module: Path, tmp_path: Path) -> None:
     broken = tmp_path / "broken.py"
     broken.write_text("import nothing_of_that_name\n")
 
@@ -329,13 +329,13 @@ def test_what_a_child_does_not_find_fails_the_job_with_the_reason(module: Path, 
             assert unimportable.outcome.failure is not None
             assert "nothing_of_that_name" in unimportable.outcome.failure.traceback
             assert nowhere.outcome.failure is not None
-            assert "put it into a module" in nowhere.outcome.failure.message
+            assert "move it to a module" in nowhere.outcome.failure.message
             assert await stage.result("echo") == {}
 
     asyncio.run(scenario())
 
 
-def test_a_main_module_is_imported_without_running_it(tmp_path: Path) -> None:
+def test_main_module_is_imported_without_running_it(tmp_path: Path) -> None:
     main = tmp_path / "program.py"
     main.write_text(
         "from dataclasses import dataclass\n@dataclass\nclass Point:\n    x: int\n"
@@ -350,7 +350,7 @@ def test_a_main_module_is_imported_without_running_it(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_child_that_has_old_code_is_replaced_after_a_reload(module: Path) -> None:
+def test_child_is_replaced_after_a_code_reload(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module) as stage:
             assert await stage.result("echo") == {}
@@ -361,7 +361,7 @@ def test_a_child_that_has_old_code_is_replaced_after_a_reload(module: Path) -> N
     asyncio.run(scenario())
 
 
-def test_what_a_function_raises_comes_back_from_the_child(module: Path) -> None:
+def test_exceptions_in_a_child_are_reported(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1, retries=1) as stage:
             names = ("fails", "retries", "snoozes", "discards", "exits_kindly", "unsendable", "large")
@@ -392,7 +392,7 @@ def test_what_a_function_raises_comes_back_from_the_child(module: Path) -> None:
 @pytest.mark.parametrize(
     ("function", "told"), [("exits", "exit code 3"), ("segfaults", "SIGSEGV"), ("hangs_up", "exit code 1")]
 )
-def test_a_child_that_dies_fails_its_job_and_nothing_else(module: Path, function: str, told: str) -> None:
+def test_crashed_child_fails_only_its_own_job(module: Path, function: str, told: str) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=2, retries=1) as stage:
             before = await stage.result("pid")
@@ -406,7 +406,7 @@ def test_a_child_that_dies_fails_its_job_and_nothing_else(module: Path, function
     asyncio.run(scenario())
 
 
-def test_a_child_that_dies_is_missed_though_what_it_forked_goes_on(module: Path, tmp_path: Path) -> None:
+def test_crash_is_detected_although_forked_process_lives_on(module: Path, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1) as stage:
             finished = await stage.run("dies_before_what_it_forked", file=str(tmp_path / "end"))
@@ -418,13 +418,13 @@ def test_a_child_that_dies_is_missed_though_what_it_forked_goes_on(module: Path,
         (tmp_path / "end").touch()
 
 
-def test_an_idle_child_that_dies_is_replaced(module: Path) -> None:
+def test_dead_idle_child_is_replaced(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1) as stage:
             before = await stage.result("pid")
             os.kill(before, signal.SIGKILL)
             await until(lambda: is_gone(before))
-            # Where its end has not been noticed by now, the job that is given to it has crashed with it.
+            # If the pool has not yet noticed that the child died, the next job goes to it and crashes.
             finished = await stage.run("pid")
             assert finished.outcome.status in (Status.SUCCEEDED, Status.CRASHED)
             assert await stage.result("pid") != before
@@ -438,11 +438,12 @@ async def pid_in(file: Path) -> int:
 
 
 @pytest.mark.parametrize("how", ["timeout", "cancel", "close"])
-def test_a_job_that_is_to_stop_is_killed_with_all_that_it_started(module: Path, tmp_path: Path, how: str) -> None:
+def test_stopped_job_is_killed_with_its_subprocesses(module: Path, tmp_path: Path, how: str) -> None:
     async def scenario() -> None:
         pids: list[int] = []
         async with Stage(module, workers=2, timeout_ms=6000 if how == "timeout" else None) as stage:
-            await asyncio.gather(stage.run("pid"), stage.run("pid"))  # so that no start of a child takes of their time
+            # so that child startup does not count towards the timeout
+            await asyncio.gather(stage.run("pid"), stage.run("pid"))
             files = tmp_path / "one", tmp_path / "two"
             jobs = [stage.submit("sleeps", file=str(files[0])), stage.submit("starts_another", file=str(files[1]))]
             pids += [await pid_in(file) for file in files]
@@ -458,7 +459,7 @@ def test_a_job_that_is_to_stop_is_killed_with_all_that_it_started(module: Path, 
 
 
 @pytest.mark.parametrize("then", ["cancel", "close"])
-def test_a_job_that_ends_while_its_child_starts_leaves_none(
+def test_job_stopped_during_child_startup_leaves_no_process(
     module: Path, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     begun, may_go_on = threading.Event(), threading.Event()
@@ -498,7 +499,7 @@ def test_no_more_children_than_slots_are_started(module: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_signals_meant_for_the_node_do_not_end_a_child_nor_are_they_off_in_what_it_starts(module: Path) -> None:
+def test_child_ignores_node_signals_but_its_subprocesses_do_not(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module) as stage:
             assert await stage.result("interrupts_itself") == "still here"
@@ -507,7 +508,7 @@ def test_signals_meant_for_the_node_do_not_end_a_child_nor_are_they_off_in_what_
     asyncio.run(scenario())
 
 
-def test_lives_with_children_leave_no_thread_and_no_descriptor(module: Path) -> None:
+def test_repeated_pools_leak_no_threads_or_descriptors(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1) as stage:
             assert (await stage.run("pid")).verdict is Verdict.DONE
@@ -545,7 +546,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.fixture
 def parent(module: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[subprocess.Popen[bytes]]:
-    """A process whose two children run the function that the test asks for, each leaving its id in a file."""
+    """A process whose two children run the requested function, each writing its process id to a file."""
     files = [str(tmp_path / "one"), str(tmp_path / "two")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-c", PARENT, str(module), request.param, *files]
@@ -558,7 +559,7 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's h
 
 
 @pytest.mark.parametrize("parent", ["sleeps", pytest.param("holds_the_interpreters_lock", marks=linux)], indirect=True)
-def test_children_end_when_the_node_is_killed(parent: subprocess.Popen[bytes], tmp_path: Path) -> None:
+def test_children_exit_when_the_node_is_killed(parent: subprocess.Popen[bytes], tmp_path: Path) -> None:
     pids = [asyncio.run(pid_in(tmp_path / name)) for name in ("one", "two")]
     try:
         assert not any(is_gone(pid) for pid in pids)

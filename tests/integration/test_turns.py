@@ -1,4 +1,4 @@
-"""A job alone waits for few turns of the loop, and no turn gets lost for that."""
+"""A single job needs few event loop iterations, and that shortcut never loses a driver step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PATIENCE_S = 20
 
 
 def on_a_node(play, workers=2):
-    """Plays with a node whose worker has run a job, and is idle; returns what has happened, in order."""
+    """Run a scenario on a node whose worker is idle after one job. Return the recorded events in order."""
     seen = []
 
     @zhero.task
@@ -33,7 +33,7 @@ def on_a_node(play, workers=2):
     return seen
 
 
-def test_a_job_alone_has_run_after_one_turn_of_the_loop():
+def test_single_job_runs_within_one_loop_iteration():
     async def play(note, seen):
         await note.enqueue("job")
         seen.append("accepted")
@@ -43,7 +43,7 @@ def test_a_job_alone_has_run_after_one_turn_of_the_loop():
     assert on_a_node(play) == ["accepted", "job", "turned"]
 
 
-def test_what_a_caller_asks_without_a_pause_is_acted_on_together():
+def test_calls_without_a_pause_are_processed_together():
     async def play(note, seen):
         low, gone = await note.enqueue("low"), await note.enqueue("gone")
         await note.options(priority=5).enqueue("high")
@@ -53,18 +53,18 @@ def test_what_a_caller_asks_without_a_pause_is_acted_on_together():
     assert on_a_node(play, workers=1) == ["high", "low"]
 
 
-def test_who_waits_for_a_job_goes_on_before_the_next_one_begins():
+def test_waiting_caller_resumes_before_the_next_job_starts():
     async def play(note, seen):
         one, two = await note.enqueue("one"), await note.enqueue("two")
         await one.result()
-        seen.append("told")
+        seen.append("resumed")
         await two.result()
 
-    assert on_a_node(play, workers=1) == ["one", "told", "two"]
+    assert on_a_node(play, workers=1) == ["one", "resumed", "two"]
 
 
 @pytest.mark.parametrize("how", ["cancelled before", "cancelled after", "ends with its job"])
-def test_a_worker_that_ends_leaves_its_turn_to_the_loop(how):
+def test_driver_step_is_not_lost_when_a_worker_exits(how):
     def cancel_workers():
         workers = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-worker"]
         assert workers
@@ -72,7 +72,7 @@ def test_a_worker_that_ends_leaves_its_turn_to_the_loop(how):
             task.cancel()
 
     async def play(note, seen):
-        await asyncio.sleep(0.05)  # no alarm is left that would bring a turn anyway
+        await asyncio.sleep(0.05)  # so that no pending alarm triggers a step anyway
         if how == "cancelled before":
             cancel_workers()
         job = await note.enqueue("job", touches=how == "ends with its job")
@@ -86,13 +86,13 @@ def test_a_worker_that_ends_leaves_its_turn_to_the_loop(how):
     assert on_a_node(play) == ["job"]
 
 
-def test_time_passes_also_where_each_turn_begins_another_job():
+def test_delayed_job_becomes_due_while_jobs_run_back_to_back():
     seen = []
 
     @zhero.task
     async def work(number: int) -> None:
         seen.append(number)
-        until = time.monotonic() + 0.002  # not short, so they are lent one by one
+        until = time.monotonic() + 0.002  # too long for prefetching, so jobs are assigned one by one
         while time.monotonic() < until:
             pass
         if number == 20 and zhero.current().attempt == 1:

@@ -1,4 +1,4 @@
-"""Who may take up the journals of nodes that are gone; how it is done stands in `integration/test_journal.py`."""
+"""When a node may run recovery nodes. `integration/test_journal.py` tests the recovery itself."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from zhero.runtime.network.network import Site
         ("tcp://127.0.0.1:0", None, "tcp://127.0.0.1:40001", True),
         ("tcp://127.0.0.1:7040", None, "tcp://127.0.0.1:7040", True),
         ("tcp://0.0.0.0:0", None, "tcp://10.0.0.7:40001", True),
-        ("tcp://0.0.0.0:7040", None, "tcp://10.0.0.7:7040", False),  # a firewall may let that port through alone
-        ("tcp://0.0.0.0:7040", None, "tcp://10.0.0.7:40001", True),  # a neighbour has it
+        ("tcp://0.0.0.0:7040", None, "tcp://10.0.0.7:7040", False),  # a firewall may allow only this port
+        ("tcp://0.0.0.0:7040", None, "tcp://10.0.0.7:40001", True),  # another local node has the configured port
         ("tcp://0.0.0.0:0", "tcp://web-1:0", "tcp://web-1:40001", True),
         ("tcp://0.0.0.0:7040", "tcp://proxy:9000", "tcp://proxy:9000", False),
     ],
 )
-def test_a_guest_has_to_be_reached_at_a_free_port(bind: str, advertise: str | None, endpoint: str, may: bool) -> None:
+def test_recovery_nodes_need_a_reachable_random_port(
+    bind: str, advertise: str | None, endpoint: str, may: bool
+) -> None:
     site = Site("web-1", Cluster("shop"), bind, advertise, "1")
     assert may_have_guests(site, endpoint, majority=False) is may
     assert not may_have_guests(site, endpoint, majority=True)

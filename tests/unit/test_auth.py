@@ -1,4 +1,4 @@
-"""Secrets, the keys made of them, and the key file of a user."""
+"""Shared secrets, the keys derived from them, and the user's key file."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ PHRASE = "correct horse battery"
 CHILDREN = 8
 
 
-def test_a_generated_secret_makes_the_same_keys_everywhere_and_others_make_others() -> None:
+def test_generated_secret_gives_same_keys_in_every_cluster() -> None:
     one, two = generate(), generate()
     keys = keys_of(one, "shop")
     assert one.startswith(PREFIX)
@@ -46,7 +46,7 @@ def test_a_generated_secret_makes_the_same_keys_everywhere_and_others_make_other
     assert keys.server_public == zmq.curve_public(keys.server_secret)
 
 
-def test_a_passphrase_makes_other_keys_in_each_cluster() -> None:
+def test_passphrase_gives_different_keys_per_cluster() -> None:
     assert keys_of(PHRASE, "shop") == keys_of(PHRASE, "shop")
     assert keys_of(PHRASE, "shop").mark != keys_of(PHRASE, "bank").mark
 
@@ -58,20 +58,20 @@ def test_a_passphrase_makes_other_keys_in_each_cluster() -> None:
         (PHRASE, None),
         ("short", "keygen"),
         ("", "keygen"),
-        (generate()[:-1], "whole"),
-        (PREFIX, "whole"),
+        (generate()[:-1], "complete"),
+        (PREFIX, "complete"),
         ("a, comma is not allowed", "commas"),
         (" a space at its end ", "spaces"),
         ("a line\nand another one", "printable"),
         ("x" * 1_001, "1000"),
     ],
 )
-def test_what_can_be_a_secret(text: str, wrong: str | None) -> None:
+def test_invalid_secrets_are_rejected_with_a_reason(text: str, wrong: str | None) -> None:
     told = wrong_with(text)
     assert (told is None) if wrong is None else (told is not None and wrong in told)
 
 
-def test_nothing_secret_is_in_a_repr() -> None:
+def test_repr_hides_secrets() -> None:
     key = generate()
     ring = keyring_of(Secret((key,)), "shop")
     shown = f"{ring!r} {ring.keys!r} {Secret((key,))!r} {Secret((key, PHRASE))}"
@@ -79,7 +79,7 @@ def test_nothing_secret_is_in_a_repr() -> None:
     assert not [it for it in hidden if it in shown]
 
 
-def test_the_first_secret_is_listened_with_and_all_are_let_in() -> None:
+def test_keyring_listens_with_first_secret_and_accepts_all() -> None:
     old, new = generate(), generate()
     both = keyring_of(Secret((new, old)), "shop")
     assert both.mark == keys_of(new, "shop").mark
@@ -88,7 +88,7 @@ def test_the_first_secret_is_listened_with_and_all_are_let_in() -> None:
     assert (PLAIN.mark, PLAIN.marks, PLAIN.allowed) == ("", ("",), {})
 
 
-def test_a_library_that_can_not_encrypt_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_libzmq_without_curve_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth.zmq, "has", lambda capability: False)
     with pytest.raises(ConfigError, match="without CURVE"):
         keyring_of(Secret((generate(),)), "shop")
@@ -99,7 +99,7 @@ def test_a_library_that_can_not_encrypt_is_a_clear_error(monkeypatch: pytest.Mon
 # --- the key file -------------------------------------------------------------------------------------------------
 
 
-def test_the_key_file_is_made_once_and_is_its_users_alone(tmp_path: Path) -> None:
+def test_key_file_is_created_once_and_private(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         made = own_secret(tmp_path)
@@ -110,7 +110,7 @@ def test_the_key_file_is_made_once_and_is_its_users_alone(tmp_path: Path) -> Non
     assert os.listdir(tmp_path) == [KEY_FILE]
 
 
-def test_of_many_that_start_at_once_all_have_one_key(tmp_path: Path) -> None:
+def test_concurrent_processes_agree_on_one_key(tmp_path: Path) -> None:
     code = "import sys; from pathlib import Path; from zhero.cluster.secrets import own_secret\n"
     code += "sys.stdin.read(); print(own_secret(Path(sys.argv[1])).texts[0])"
     command = [sys.executable, "-c", code, str(tmp_path)]
@@ -131,7 +131,7 @@ def test_of_many_that_start_at_once_all_have_one_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("spoil", ["open", "empty", "link", "folder"])
-def test_a_key_file_that_others_had_a_hand_in_is_refused(spoil: str, tmp_path: Path) -> None:
+def test_tampered_key_file_is_refused(spoil: str, tmp_path: Path) -> None:
     own_secret(tmp_path)
     file = tmp_path / KEY_FILE
     if spoil == "open":
@@ -148,7 +148,7 @@ def test_a_key_file_that_others_had_a_hand_in_is_refused(spoil: str, tmp_path: P
         own_secret(tmp_path)
 
 
-def test_keygen_writes_a_secret_for_its_user_alone(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keygen_writes_a_private_secret_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "secret"
     umask = os.umask(0)
     try:
@@ -159,14 +159,12 @@ def test_keygen_writes_a_secret_for_its_user_alone(tmp_path: Path, capsys: pytes
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert wrong_with(*read_secret_file(file).texts) is None
     assert who_reads(file) == ""
-    assert main(["keygen", str(file)]) == 1  # it stays
+    assert main(["keygen", str(file)]) == 1  # an existing file is not overwritten
     assert main(["keygen"]) == 0
     assert wrong_with(capsys.readouterr().out.strip()) is None
 
 
-def test_a_node_takes_a_secret_that_others_can_read_and_says_so(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "secret"
     make_secret_file(file)
     for mode, told in ((0o600, 0), (0o444, 1)):
@@ -177,7 +175,7 @@ def test_a_node_takes_a_secret_that_others_can_read_and_says_so(
         assert len([text for text in caplog.messages if "can be read by others" in text]) == told
 
 
-def test_a_running_node_keeps_the_key_file(tmp_path: Path) -> None:
+def test_running_node_restores_and_refreshes_the_key_file(tmp_path: Path) -> None:
     mine, file = own_secret(tmp_path), tmp_path / KEY_FILE
     file.unlink()
     keep_key(tmp_path, mine)
@@ -187,5 +185,5 @@ def test_a_running_node_keeps_the_key_file(tmp_path: Path) -> None:
     assert time.time() - file.stat().st_mtime < 60
     file.unlink()
     own_secret(tmp_path)
-    with pytest.raises(RuntimeDirInvalid, match="another"):
+    with pytest.raises(RuntimeDirInvalid, match="differs from"):
         keep_key(tmp_path, mine)

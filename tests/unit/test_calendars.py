@@ -1,7 +1,7 @@
-"""The calendar against others where clocks change: 342 rows of expression, zone and day.
+"""Compare cron occurrences around clock changes with other implementations, for 342 cases.
 
-`slow_cron` is the rule itself, minute by minute, and has to say the same. croniter and APScheduler are what others use:
-they agree on most rows, and `why` has to name each difference.
+`reference_cron` applies the rules minute by minute and must agree exactly. croniter and APScheduler agree in most
+cases, and `explain_difference` must account for every exception.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from zhero.runtime.cron import following
 
 CHANGES = {
     "Europe/Berlin": ("2026-03-29", "2026-10-25"),
-    "Europe/Dublin": ("2026-03-29", "2026-10-25"),  # its summer time is the standard one
+    "Europe/Dublin": ("2026-03-29", "2026-10-25"),  # summer time is the standard time here
     "America/New_York": ("2026-03-08", "2026-11-01"),
     "America/Santiago": ("2026-04-05", "2026-09-06"),  # at midnight
     "America/Havana": ("2026-03-08", "2026-11-01"),  # at midnight, too
     "Asia/Beirut": ("2026-03-29", "2026-10-25"),
     "Africa/Casablanca": ("2026-02-15", "2026-03-22"),  # for Ramadan
     "Australia/Lord_Howe": ("2026-04-05", "2026-10-04"),  # by half an hour
-    "Asia/Kathmandu": ("2026-06-01",),  # never; 05:45 ahead
+    "Asia/Kathmandu": ("2026-06-01",),  # no changes; UTC+05:45
     "UTC": ("2028-02-28",),
 }
 EXPRESSIONS = (
@@ -40,16 +40,16 @@ DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 
 
 def window(zone: str, day: str) -> tuple[datetime, datetime]:
-    """From the noon before that day to the next one."""
+    """Return the 48 hours that are centered on the local noon of the day."""
     noon = datetime.fromisoformat(f"{day}T12:00").replace(tzinfo=ZoneInfo(zone)).astimezone(UTC)
     return noon - timedelta(days=1), noon + timedelta(days=1)
 
 
-# --- the rule, slowly -------------------------------------------------------------------------------------------------
+# --- reference implementation -----------------------------------------------------------------------------------------
 
 
 Clock = tuple[set[int], ...]
-"""The minutes, hours, days, months and days of the week of an expression."""
+"""The minutes, hours, days, months and weekdays that an expression matches."""
 
 
 def clock_of(expression: str) -> Clock:
@@ -70,7 +70,7 @@ def number(text: str) -> int:
 
 
 def shows(clock: Clock, at: datetime) -> bool:
-    """Whether a clock that shows this time is meant."""
+    """Return whether the local time matches the fields."""
     minutes, hours, days, months, weekdays = clock
     if at.minute not in minutes or at.hour not in hours:
         return False
@@ -78,7 +78,7 @@ def shows(clock: Clock, at: datetime) -> bool:
 
 
 def slow_cron(expression: str, zone: str, since: datetime, until: datetime) -> list[datetime]:
-    """What Debian's cron does: with a star each minute as it comes; else each time of the day once."""
+    """List the occurrences by Debian's rules: a `*` minute or hour follows real time, and a fixed time runs once."""
     place, clock = ZoneInfo(zone), clock_of(expression)
     if any(field.startswith("*") for field in expression.split()[:2]):
         count = (until - since) // MINUTE
@@ -91,12 +91,12 @@ def slow_cron(expression: str, zone: str, since: datetime, until: datetime) -> l
         if shows(clock, shown):
             real = shown
             while real.replace(tzinfo=place).astimezone(UTC).astimezone(place).replace(tzinfo=None) != real:
-                real += MINUTE  # that time is left out: when it is over
+                real += MINUTE  # a skipped time runs at the end of the gap
             found.add(real.replace(tzinfo=place).astimezone(UTC))
     return sorted(at for at in found if since < at <= until)
 
 
-# --- the others -------------------------------------------------------------------------------------------------------
+# --- other libraries --------------------------------------------------------------------------------------------------
 
 
 def all_until(until: datetime, step: Callable[[datetime], datetime | None], since: datetime) -> Iterator[datetime]:
@@ -133,25 +133,25 @@ def by_apscheduler(expression: str, zone: str, since: datetime, until: datetime)
 
 
 def why(library: str, expression: str, zone: str, at: datetime, *, is_ours: bool) -> str:
-    """Why only one side runs then; empty: nobody knows."""
+    """Return the known reason why only one of zhero and the library runs at this time, or ""."""
 
     def offset(hours: int) -> timedelta:
         return (at - timedelta(hours=hours)).astimezone(ZoneInfo(zone)).utcoffset() or timedelta()
 
     is_fixed = not any(field.startswith("*") for field in expression.split()[:2])
     if is_fixed and not is_ours and at.astimezone(ZoneInfo(zone)).fold:
-        return "they run twice in an hour that comes twice"
+        return "the library runs twice in a repeated hour"
     if not is_ours and offset(0) > offset(1):
-        return "they run later in the hour after one that was left out"
+        return "the library runs later in the hour after a skipped one"
     if is_fixed and is_ours and offset(0) > offset(1):
-        return "we run as soon as an hour that was left out is over"
+        return "zhero runs at the end of a skipped hour"
     if library == "APScheduler" and is_ours and offset(0) > offset(25):
-        return "it leaves out the first hour of the day after such a day"
+        return "APScheduler skips the first hour of the day after a short day"
     return ""
 
 
 @pytest.mark.parametrize(("zone", "day"), [(zone, day) for zone, days in CHANGES.items() for day in days])
-def test_on_each_day_all_runs_are_those_of_the_rule_and_others_differ_for_known_reasons(zone: str, day: str) -> None:
+def test_occurrences_match_the_reference_across_clock_changes(zone: str, day: str) -> None:
     since, until = window(zone, day)
     same: Counter[str] = Counter()
     for expression in EXPRESSIONS:

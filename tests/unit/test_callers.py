@@ -1,4 +1,4 @@
-"""Calls from other threads and of many callers, on their way to an engine that the test plays."""
+"""Local calls on their way to a fake engine: batching, ordering and calls from other threads."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zhero.runtime.callers import CALLS_PER_TURN, Callers
 
 
 class Desk:
-    """Remembers what the engine would be told; made on a running loop."""
+    """A fake engine that records the calls it receives. Create it on a running loop."""
 
     def __init__(self) -> None:
         self.calls: dict[int, Call] = {}
@@ -38,7 +38,7 @@ async def turns(count: int = 3) -> None:
         await asyncio.sleep(0)
 
 
-def test_enqueues_that_follow_one_another_are_one_call() -> None:
+def test_consecutive_enqueues_from_threads_are_batched() -> None:
     async def main() -> None:
         desk = Desk()
         others: list[Call] = [enqueue(3, task="u"), enqueue(4), AwaitResult(JobId(4)), enqueue(5)]
@@ -52,7 +52,7 @@ def test_enqueues_that_follow_one_another_are_one_call() -> None:
     asyncio.run(main())
 
 
-def test_a_call_comes_after_what_was_asked_of_the_loop_before_it() -> None:
+def test_thread_call_runs_after_earlier_loop_callbacks() -> None:
     async def main() -> None:
         desk, seen = Desk(), list[Call]()
         desk.soon(enqueue(1))
@@ -65,13 +65,13 @@ def test_a_call_comes_after_what_was_asked_of_the_loop_before_it() -> None:
 
 
 @pytest.mark.parametrize("after", range(3))
-def test_the_engine_hears_of_who_gives_up(after: int) -> None:
+def test_cancelled_call_is_abandoned_in_the_engine(after: int) -> None:
     async def main() -> None:
         desk = Desk()
         future = desk.soon(AwaitResult(JobId(1)))
         await turns(after)
         future.cancel()
-        future.set_result(Did(True))  # an answer may cross it
+        future.set_result(Did(True))  # the answer may race with the cancellation
         await turns()
         assert desk.given_up == [1]
 
@@ -79,7 +79,7 @@ def test_the_engine_hears_of_who_gives_up(after: int) -> None:
 
 
 @pytest.mark.parametrize("after", range(3))
-def test_wherever_a_call_is_it_is_refused_at_the_end_even_of_the_loop(after: int) -> None:
+def test_pending_calls_fail_after_the_loop_is_closed(after: int) -> None:
     async def opened() -> Desk:
         return Desk()
 
@@ -88,14 +88,14 @@ def test_wherever_a_call_is_it_is_refused_at_the_end_even_of_the_loop(after: int
     futures = [desk.soon(call) for call in (enqueue(1), enqueue(2), AwaitResult(JobId(1)))]
     for _ in range(after):
         loop.stop()
-        loop.run_forever()  # one turn
+        loop.run_forever()  # one iteration
     loop.close()
     desk.callers.close()
     desk.callers.refuse_all()
     assert [type(it.exception(0)) for it in (*futures, desk.soon(enqueue(3)))] == [NotRunning] * 4
 
 
-def test_what_the_engine_raises_reaches_its_caller_alone() -> None:
+def test_engine_exception_reaches_only_its_caller() -> None:
     async def main() -> None:
         desk = Desk()
         wrong = desk.soon(enqueue(1, task="bug"))
@@ -107,7 +107,7 @@ def test_what_the_engine_raises_reaches_its_caller_alone() -> None:
     asyncio.run(main())
 
 
-def test_a_crowd_that_is_answered_at_once_becomes_batches_in_its_order_and_a_lone_caller_does_not() -> None:
+def test_many_concurrent_callers_are_batched_in_order() -> None:
     async def main() -> None:
         loop, calls = asyncio.get_running_loop(), list[Enqueue]()
 
@@ -124,7 +124,7 @@ def test_a_crowd_that_is_answered_at_once_becomes_batches_in_its_order_and_a_lon
         alone = [enqueue(9)] * (CALLS_PER_TURN + 1)
         await asyncio.gather(*map(callers.ask, [*alone, enqueue(1), enqueue(2), enqueue(3, task="u"), enqueue(4)]))
         assert calls == [*alone, enqueue(1, 2), enqueue(3, task="u"), enqueue(4)]
-        with pytest.raises(StopIteration):  # it has its answer without a turn
+        with pytest.raises(StopIteration):  # a single caller is answered without suspending
             callers.ask(enqueue(5)).send(None)
 
     asyncio.run(main())

@@ -1,4 +1,4 @@
-"""The clock of a node: steady, rounded down, never early."""
+"""The node's clock is monotonic, rounds down, and never makes a timer early."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ START_NS = 1_800_000_000_123_456_789
 
 
 class Hands:
-    """Two clocks that a test moves by hand."""
+    """A wall clock and a steady clock that the test sets."""
 
     def __init__(self) -> None:
         self.wall = START_NS
@@ -29,11 +29,11 @@ def hands() -> Hands:
     return Hands()
 
 
-def test_it_starts_at_the_wall_rounded_down(hands: Hands) -> None:
+def test_clock_starts_at_wall_time_rounded_down(hands: Hands) -> None:
     assert hands.clock().now_ms() == 1_800_000_000_123
 
 
-def test_it_advances_with_the_steady_clock_and_only_by_whole_milliseconds(hands: Hands) -> None:
+def test_clock_advances_in_whole_milliseconds(hands: Hands) -> None:
     clock = hands.clock()
     hands.steady += 543_210
     assert clock.now_ms() == 1_800_000_000_123
@@ -42,7 +42,7 @@ def test_it_advances_with_the_steady_clock_and_only_by_whole_milliseconds(hands:
 
 
 @pytest.mark.parametrize("jump_ns", [-24 * HOUR_NS, 24 * HOUR_NS])
-def test_a_jump_of_the_wall_moves_nothing_that_is_due(hands: Hands, jump_ns: int) -> None:
+def test_wall_clock_jump_moves_no_deadline(hands: Hands, jump_ns: int) -> None:
     clock = hands.clock()
     due_at_ms = clock.now_ms() + 60_000
     waits = clock.seconds_until(due_at_ms)
@@ -51,13 +51,13 @@ def test_a_jump_of_the_wall_moves_nothing_that_is_due(hands: Hands, jump_ns: int
     assert clock.seconds_until(due_at_ms) == waits
 
 
-def test_wall_time_is_read_afresh(hands: Hands) -> None:
+def test_wall_ms_follows_the_wall_clock(hands: Hands) -> None:
     clock = hands.clock()
     hands.wall += HOUR_NS
     assert clock.wall_ms() == pytest.approx((START_NS + HOUR_NS) / 1e6, abs=0.001)
 
 
-def test_it_never_falls_even_if_its_source_does(hands: Hands) -> None:
+def test_clock_never_decreases_even_if_its_source_does(hands: Hands) -> None:
     clock = hands.clock()
     hands.steady += 10 * HOUR_NS
     seen = clock.now_ms()
@@ -69,7 +69,7 @@ def test_it_never_falls_even_if_its_source_does(hands: Hands) -> None:
 
 @pytest.mark.parametrize("span_ms", [1, 7, 1_000, 86_400_000, 10 * 365 * 86_400_000])
 @pytest.mark.parametrize("fraction_ns", [0, 1, 456_789, 999_999])
-def test_a_timer_armed_with_what_is_left_is_not_early(hands: Hands, span_ms: int, fraction_ns: int) -> None:
+def test_sleeping_for_seconds_until_is_never_early(hands: Hands, span_ms: int, fraction_ns: int) -> None:
     hands.wall = START_NS // 1_000_000 * 1_000_000 + fraction_ns
     clock = hands.clock()
     at_ms = clock.now_ms() + span_ms
@@ -80,19 +80,19 @@ def test_a_timer_armed_with_what_is_left_is_not_early(hands: Hands, span_ms: int
     assert clock.now_ms() >= at_ms
 
 
-def test_nothing_is_left_of_an_instant_that_is_reached_or_past(hands: Hands) -> None:
+def test_seconds_until_a_past_time_is_zero(hands: Hands) -> None:
     clock = hands.clock()
     assert clock.seconds_until(clock.now_ms()) == 0.0
     assert clock.seconds_until(0) == 0.0
 
 
-def test_the_real_clock_agrees_with_the_wall_at_its_start() -> None:
+def test_real_clock_starts_at_wall_time() -> None:
     before_ms = time.time_ns() // 1_000_000
     now_ms = Clock().now_ms()
     assert before_ms - 1 <= now_ms <= time.time_ns() // 1_000_000 + 1
 
 
-def test_the_time_of_day_is_that_of_the_clock_until_it_is_set(hands: Hands) -> None:
+def test_wall_offset_is_zero_until_wall_clock_is_set(hands: Hands) -> None:
     clock = hands.clock()
     hands.steady += HOUR_NS
     hands.wall += HOUR_NS
@@ -103,11 +103,11 @@ def test_the_time_of_day_is_that_of_the_clock_until_it_is_set(hands: Hands) -> N
     assert clock.ahead_ms() == -HOUR_NS // 1_000_000
 
 
-def test_clocks_that_were_read_apart_say_nothing_of_one_another(hands: Hands) -> None:
+def test_wall_offset_is_unknown_after_a_slow_reading(hands: Hands) -> None:
     clock = Clock(lambda: hands.wall, itertools.count(0, 2_000_000).__next__)
     assert clock.ahead_ms() is None
 
 
-def test_a_test_begins_when_it_says(hands: Hands) -> None:
+def test_clock_can_start_at_a_given_time(hands: Hands) -> None:
     clock = Clock(lambda: hands.wall, lambda: hands.steady, begins_ms=1_000)
     assert (clock.now_ms(), clock.ahead_ms()) == (1_000, 0)

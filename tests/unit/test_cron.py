@@ -1,4 +1,4 @@
-"""The calendar of cron: which instant comes next, and what is missing where it can't be told."""
+"""The next occurrence of a cron expression, and the errors when a dependency is missing."""
 
 from __future__ import annotations
 
@@ -29,30 +29,30 @@ def next_of(text: str, after: str) -> str | None:
         ("@daily UTC", "2026-12-31T23:59:59.999+00:00", "2027-01-01T00:00+00:00"),
         ("0 0 l * * UTC", "2028-02-01T00:00+00:00", "2028-02-29T00:00+00:00"),
         ("0 0 29 2 * UTC", "2026-01-01T00:00+00:00", "2028-02-29T00:00+00:00"),
-        # 02:00 to 03:00 is left out on 8 March
+        # 02:00 to 03:00 is skipped on 8 March
         (f"30 2 * * * {ANGELES}", "2026-03-07T12:00-08:00", "2026-03-08T03:00-07:00"),
         (f"0 * * * * {ANGELES}", "2026-03-08T01:00-08:00", "2026-03-08T03:00-07:00"),
         (f"*/5 2 * * * {ANGELES}", "2026-03-07T12:00-08:00", "2026-03-09T02:00-07:00"),
-        # 01:00 to 02:00 comes twice on 1 November
+        # 01:00 to 02:00 repeats on 1 November
         (f"30 1 * * * {ANGELES}", "2026-11-01T00:00-07:00", "2026-11-01T01:30-07:00"),
         (f"30 1 * * * {ANGELES}", "2026-11-01T01:30-07:00", "2026-11-02T01:30-08:00"),
         (f"30 1 * * * {ANGELES}", "2026-11-01T01:15-08:00", "2026-11-02T01:30-08:00"),
         (f"30 * * * * {ANGELES}", "2026-11-01T01:30-07:00", "2026-11-01T01:30-08:00"),
-        ("0 12 * * * Pacific/Apia", "2011-12-29T12:00-10:00", "2011-12-31T00:00+14:00"),  # it had no 30 December
+        ("0 12 * * * Pacific/Apia", "2011-12-29T12:00-10:00", "2011-12-31T00:00+14:00"),  # Samoa skipped 30 December
     ],
 )
-def test_the_next_instant_is_later_and_that_of_debian_s_cron(text: str, after: str, expected: str) -> None:
+def test_next_occurrence_matches_debian_cron(text: str, after: str, expected: str) -> None:
     assert next_of(text, after) == expected
 
 
-def test_zones_are_found_by_name_or_object() -> None:
+def test_time_zone_is_accepted_as_name_or_object() -> None:
     assert [zone_name(it) for it in ("Asia/Tokyo", ZoneInfo("Asia/Tokyo"), UTC, "UTC")] == ["Asia/Tokyo"] * 2 + [
         "UTC"
     ] * 2
     assert in_zone(0, "Asia/Tokyo") == datetime(1970, 1, 1, 9, tzinfo=ZoneInfo("Asia/Tokyo"))
 
 
-def test_without_cronsim_a_task_is_refused_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_cronsim_error_names_the_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(TaskInvalid, match=r"^task tick: cron='@daily': .*pip install cronsim tzdata"):
 
@@ -60,9 +60,7 @@ def test_without_cronsim_a_task_is_refused_with_what_to_install(monkeypatch: pyt
         def tick() -> None: ...
 
 
-def test_without_data_of_zones_a_task_is_refused_with_what_to_install(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_missing_time_zone_data_error_names_the_package(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     import zoneinfo
 
     zone_of.cache_clear()

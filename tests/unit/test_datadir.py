@@ -1,4 +1,4 @@
-"""Directories of journals: one process each, found again, never taken up twice."""
+"""Data directories: locking, permissions, slots and the detection of copies."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from zhero.runtime.journal.data_dir import DATABASE, DataDir, slot, unheld
 from zhero.runtime.journal.journal import Journal
 
 
-def test_a_directory_is_one_process_s_until_it_is_closed(tmp_path: Path) -> None:
+def test_directory_is_locked_until_closed(tmp_path: Path) -> None:
     held = DataDir(tmp_path / "data")
-    with pytest.raises(DataDirLocked, match=r"in use by process \d+.*Stop that one"):
+    with pytest.raises(DataDirLocked, match=r"in use by process \d+.*Stop that process"):
         DataDir(tmp_path / "data")
     held.close()
     DataDir(tmp_path / "data").close()
@@ -27,7 +27,7 @@ def modes(folder: Path) -> dict[str, int]:
     return {path.name: path.stat().st_mode & 0o777 for path in (folder, *folder.rglob("*"))}
 
 
-def test_whatever_the_umask_what_a_journal_holds_is_its_users_alone(tmp_path: Path) -> None:
+def test_journal_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         held = DataDir(tmp_path / "data")
@@ -42,7 +42,7 @@ def test_whatever_the_umask_what_a_journal_holds_is_its_users_alone(tmp_path: Pa
     assert set(found.values()) == {0o600}
 
 
-def test_a_journal_that_others_could_read_is_made_its_users_alone(tmp_path: Path) -> None:
+def test_readable_journal_is_made_private(tmp_path: Path) -> None:
     Journal(tmp_path, "shop", "process", 1).close()
     (tmp_path / DATABASE).chmod(0o644)
     journal = Journal(tmp_path, "shop", "process", 2)
@@ -51,7 +51,7 @@ def test_a_journal_that_others_could_read_is_made_its_users_alone(tmp_path: Path
     assert {found[DATABASE], found[f"{DATABASE}-wal"]} == {0o600}
 
 
-def test_a_directory_in_which_everybody_writes_is_refused(tmp_path: Path) -> None:
+def test_world_writable_directory_is_refused(tmp_path: Path) -> None:
     tmp_path.chmod(0o777)
     with pytest.raises(DataDirInvalid, match=r"mode 777.*chmod 700"):
         DataDir(tmp_path)
@@ -59,7 +59,7 @@ def test_a_directory_in_which_everybody_writes_is_refused(tmp_path: Path) -> Non
     DataDir(tmp_path).close()
 
 
-def test_a_node_takes_the_lowest_slot_that_nobody_holds(tmp_path: Path) -> None:
+def test_node_locks_the_lowest_free_slot(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     warnings: list[str] = []
     held = [slot(root, warnings) for _ in range(3)]
@@ -73,7 +73,7 @@ def test_a_node_takes_the_lowest_slot_that_nobody_holds(tmp_path: Path) -> None:
         it.close()
 
 
-def test_a_slot_of_another_user_is_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slot_of_another_user_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     anothers = tmp_path / "shop" / "0"
     anothers.mkdir(parents=True)
     access, open_ = os.access, os.open
@@ -91,7 +91,7 @@ def test_a_slot_of_another_user_is_left_alone(tmp_path: Path, monkeypatch: pytes
     assert (held.folder.name, warnings) == ("1", [])
 
 
-def test_slots_that_nobody_holds_are_named_if_they_have_a_journal(tmp_path: Path) -> None:
+def test_only_unlocked_slots_with_a_journal_are_listed(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     held = [slot(root, []) for _ in range(3)]
     for it in held[:2]:
@@ -103,7 +103,7 @@ def test_slots_that_nobody_holds_are_named_if_they_have_a_journal(tmp_path: Path
     held[0].close()
 
 
-def test_a_copied_directory_is_not_taken_up_by_itself(tmp_path: Path) -> None:
+def test_copied_directory_is_refused(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     slot(root, []).close()
     shutil.move(root / "0", tmp_path / "backup")
@@ -124,7 +124,7 @@ def test_a_copied_directory_is_not_taken_up_by_itself(tmp_path: Path) -> None:
     [
         ("{host} {inode} {device}", True),
         ("{host} {inode}", True),  # written by earlier versions
-        ("{host} {inode} 1", True),  # disks are numbered anew when a system starts
+        ("{host} {inode} 1", True),  # device numbers can change at a reboot
         ("another {inode} {device}", True),
         ("another {inode}", False),
         ("another {inode} 1", False),
@@ -132,7 +132,7 @@ def test_a_copied_directory_is_not_taken_up_by_itself(tmp_path: Path) -> None:
         ("{host} 1 {device}", False),
     ],
 )
-def test_the_same_directory_may_be_found_by_a_host_of_another_name(
+def test_same_directory_is_accepted_after_host_name_change(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, place: str, is_taken_up: bool
 ) -> None:
     it = tmp_path.stat()
@@ -144,13 +144,11 @@ def test_the_same_directory_may_be_found_by_a_host_of_another_name(
         return
     DataDir(tmp_path).close()
     assert len(caplog.records) == place.startswith("another")
-    DataDir(tmp_path).close()  # and it knows its new host
+    DataDir(tmp_path).close()  # the new host name has been recorded
     assert len(caplog.records) == place.startswith("another")
 
 
-def test_a_directory_for_which_there_was_no_room_is_none_that_was_copied(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_directory_created_on_full_disk_is_usable_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(path: Path, to: Path) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -164,7 +162,7 @@ def test_a_directory_for_which_there_was_no_room_is_none_that_was_copied(
     DataDir(tmp_path).close()
 
 
-def test_what_is_no_directory_is_refused(tmp_path: Path) -> None:
+def test_path_under_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(DataDirInvalid, match="can't use"):
         DataDir(tmp_path / "file" / "data")

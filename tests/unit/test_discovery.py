@@ -1,4 +1,4 @@
-"""The runtime directory: private, atomic, and never trusted more than it deserves."""
+"""The runtime directory: its location and permissions, and the reading and writing of node entries."""
 
 from __future__ import annotations
 
@@ -39,27 +39,25 @@ def mode_of(path: Path) -> int:
 # --- the directory ------------------------------------------------------------------------------------------------
 
 
-def test_it_is_made_private_with_its_parents(tmp_path: Path) -> None:
+def test_directory_is_created_private_with_its_parents(tmp_path: Path) -> None:
     wanted = tmp_path / "a" / "b"
     assert runtime_dir(wanted) == wanted
     assert mode_of(wanted) == 0o700
     assert runtime_dir(str(wanted)) == wanted
 
 
-def test_without_an_override_it_is_the_one_of_the_environment(own_runtime_dir: Path) -> None:
+def test_environment_variable_selects_the_directory(own_runtime_dir: Path) -> None:
     assert runtime_dir(None) == own_runtime_dir
 
 
-def test_without_a_word_it_lies_in_the_users_own_runtime_directory(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_default_directory_is_under_xdg_runtime_dir(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.delenv("ZHERO_RUNTIME_DIR")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     assert runtime_dir() == tmp_path / "zhero"
 
 
 @pytest.mark.parametrize("given", [None, "/no/such/directory"])
-def test_without_a_usable_one_it_lies_among_temporary_files(
+def test_directory_falls_back_to_the_temp_dir(
     given: str | None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("ZHERO_RUNTIME_DIR")
@@ -70,8 +68,8 @@ def test_without_a_usable_one_it_lies_among_temporary_files(
     assert runtime_dir() == tmp_path / f"zhero-{os.geteuid()}"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-def test_a_users_directory_that_is_not_ours_is_not_littered(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a directory's owner")
+def test_xdg_runtime_dir_of_another_user_is_not_used(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     foreign, temporary = tmp_path / "foreign", tmp_path / "temporary"
     foreign.mkdir()
     temporary.mkdir()
@@ -84,20 +82,20 @@ def test_a_users_directory_that_is_not_ours_is_not_littered(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("mode", [0o750, 0o701, 0o777])
-def test_one_that_others_can_enter_is_refused_with_the_cure(mode: int, tmp_path: Path) -> None:
+def test_directory_accessible_to_others_is_refused(mode: int, tmp_path: Path) -> None:
     tmp_path.chmod(mode)
     with pytest.raises(RuntimeDirInvalid, match=f"chmod 700 {tmp_path}"):
         runtime_dir(tmp_path)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
-def test_one_of_another_user_is_refused_with_the_cure(tmp_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a directory's owner")
+def test_directory_of_another_user_is_refused(tmp_path: Path) -> None:
     os.chown(tmp_path, 12_345, -1)
     with pytest.raises(RuntimeDirInvalid, match="belongs to user id 12345; set ZHERO_RUNTIME_DIR"):
         runtime_dir(tmp_path)
 
 
-def test_a_link_is_refused_even_to_a_good_directory(tmp_path: Path) -> None:
+def test_symlink_as_runtime_directory_is_refused(tmp_path: Path) -> None:
     good, link = tmp_path / "good", tmp_path / "link"
     good.mkdir(mode=0o700)
     link.symlink_to(good)
@@ -105,21 +103,21 @@ def test_a_link_is_refused_even_to_a_good_directory(tmp_path: Path) -> None:
         runtime_dir(link)
 
 
-def test_a_file_is_refused(tmp_path: Path) -> None:
+def test_file_as_runtime_directory_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     with pytest.raises(RuntimeDirInvalid, match="is a file"):
         runtime_dir(file)
 
 
-def test_one_that_cannot_be_made_is_refused_with_the_cure(tmp_path: Path) -> None:
+def test_uncreatable_directory_error_suggests_a_fix(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(RuntimeDirInvalid, match="set ZHERO_RUNTIME_DIR"):
         runtime_dir(tmp_path / "file" / "below")
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root can write anywhere")
-def test_one_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
+def test_read_only_directory_is_refused(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     with pytest.raises(RuntimeDirInvalid, match="can't be written"):
         runtime_dir(tmp_path)
@@ -128,12 +126,12 @@ def test_one_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
 # --- entries ------------------------------------------------------------------------------------------------------
 
 
-def test_what_one_announces_the_other_reads(tmp_path: Path) -> None:
+def test_announced_entry_can_be_read_back(tmp_path: Path) -> None:
     Directory(tmp_path, "shop-1").announce(ENTRY)
     assert Directory(tmp_path, "shop-1").entries() == [ENTRY]
 
 
-def test_the_file_is_named_after_the_node_and_private_with_its_folder(tmp_path: Path) -> None:
+def test_entry_file_has_expected_name_mode_and_contents(tmp_path: Path) -> None:
     Directory(tmp_path, "shop-1").announce(ENTRY)
     file = tmp_path / "shop-1" / "000102030405060708090a0b0c0d0e0f.json"
     assert mode_of(file) == 0o600
@@ -151,7 +149,7 @@ def test_the_file_is_named_after_the_node_and_private_with_its_folder(tmp_path: 
     }
 
 
-def test_announcing_again_replaces_and_leaves_nothing_beside(tmp_path: Path) -> None:
+def test_announcing_again_replaces_the_entry(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     directory.announce(replace(ENTRY, name="web-2"))
@@ -159,7 +157,7 @@ def test_announcing_again_replaces_and_leaves_nothing_beside(tmp_path: Path) -> 
     assert len(list(directory.path.iterdir())) == 1
 
 
-def test_what_an_announcer_that_was_killed_half_way_left_is_no_obstacle(tmp_path: Path) -> None:
+def test_temporary_file_of_killed_writer_is_harmless(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{ENTRY.node.hex()}.json.new").write_text("half an ent")
@@ -168,16 +166,14 @@ def test_what_an_announcer_that_was_killed_half_way_left_is_no_obstacle(tmp_path
     assert len(list(directory.path.iterdir())) == 1
 
 
-def test_entries_are_listed_by_start_and_then_by_node(tmp_path: Path) -> None:
+def test_entries_are_sorted_by_start_time_then_node(tmp_path: Path) -> None:
     ages = {node(3): 20, node(1): 30, node(2): 10, node(0): 30}
     for made, age in ages.items():
         Directory(tmp_path, "shop").announce(replace(ENTRY, node=made, started_at_ms=age))
     assert [entry.node for entry in Directory(tmp_path, "shop").entries()] == [node(2), node(3), node(0), node(1)]
 
 
-def test_entries_that_have_not_changed_are_not_read_again_and_those_that_have_are(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_changed_entries_are_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = replace(ENTRY, node=NodeId(b"1" * 16)), replace(ENTRY, node=NodeId(b"2" * 16))
     announcer, reader = Directory(tmp_path, "shop"), Directory(tmp_path, "shop")
     announcer.announce(one)
@@ -201,12 +197,12 @@ def test_entries_that_have_not_changed_are_not_read_again_and_those_that_have_ar
     assert reader.entries() == [one, again]
 
 
-def test_clusters_do_not_see_one_another(tmp_path: Path) -> None:
+def test_clusters_have_separate_entries(tmp_path: Path) -> None:
     Directory(tmp_path, "shop").announce(ENTRY)
     assert Directory(tmp_path, "bank").entries() == []
 
 
-def test_removing_a_stale_entry_spares_a_later_start_and_does_not_mind_absence(tmp_path: Path) -> None:
+def test_remove_stale_keeps_the_entry_of_a_later_start(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     later = replace(ENTRY, boot=ENTRY.boot + 1)
     directory.announce(later)
@@ -217,14 +213,14 @@ def test_removing_a_stale_entry_spares_a_later_start_and_does_not_mind_absence(t
     assert directory.entries() == []
 
 
-def test_a_folder_that_others_can_enter_is_not_announced_in(tmp_path: Path) -> None:
+def test_cluster_directory_accessible_to_others_is_refused(tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop").chmod(0o755)
     with pytest.raises(RuntimeDirInvalid, match="chmod 700"):
         Directory(tmp_path, "shop").announce(ENTRY)
 
 
-def test_a_folder_that_cannot_be_made_is_an_error_with_the_cure(tmp_path: Path) -> None:
+def test_uncreatable_cluster_directory_error_suggests_a_fix(tmp_path: Path) -> None:
     with pytest.raises(RuntimeDirInvalid, match="set ZHERO_RUNTIME_DIR"):
         Directory(tmp_path / "missing", "shop").announce(ENTRY)
 
@@ -263,21 +259,21 @@ BAD_DATA = {
 
 
 @pytest.mark.parametrize("data", BAD_DATA.values(), ids=BAD_DATA.keys())
-def test_garbage_is_skipped(data: bytes, tmp_path: Path) -> None:
+def test_invalid_entry_is_skipped(data: bytes, tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{node(9).hex()}.json").write_bytes(data)
     assert directory.entries() == [ENTRY]
 
 
-def test_the_good_data_that_garbage_is_made_of_is_read(tmp_path: Path) -> None:
+def test_base_data_of_the_invalid_entries_is_valid(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{node(9).hex()}.json").write_bytes(encoded())
     assert len(directory.entries()) == 2
 
 
-def test_what_is_no_entry_file_is_skipped(tmp_path: Path) -> None:
+def test_special_and_unrelated_files_are_skipped(tmp_path: Path) -> None:
     directory = Directory(tmp_path, "shop")
     directory.announce(ENTRY)
     (directory.path / f"{node(1).hex()}.json").mkdir()
@@ -288,7 +284,7 @@ def test_what_is_no_entry_file_is_skipped(tmp_path: Path) -> None:
     assert directory.entries() == [ENTRY]
 
 
-def test_the_number_of_files_read_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_entry_files_read_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.cluster.directory.ENTRIES_MAX_COUNT", 3)
     for number in range(5):
         Directory(tmp_path, "shop").announce(replace(ENTRY, node=node(number)))
@@ -296,7 +292,7 @@ def test_the_number_of_files_read_is_bounded(tmp_path: Path, monkeypatch: pytest
     assert ENTRIES_MAX_COUNT >= 1_000
 
 
-def test_clusters_are_those_with_entries(tmp_path: Path) -> None:
+def test_only_clusters_with_entries_are_listed(tmp_path: Path) -> None:
     for name in ("shop-2", "bank"):
         Directory(tmp_path, name).announce(ENTRY)
     left = Directory(tmp_path, "left")
@@ -309,8 +305,8 @@ def test_clusters_are_those_with_entries(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "../a", "-a", "a b", "a\n", "x" * 201])
-def test_a_name_that_could_lead_elsewhere_is_no_cluster(name: str, tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="no name of a cluster"):
+def test_unsafe_cluster_name_is_refused(name: str, tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="invalid cluster name"):
         Directory(tmp_path, name)
 
 
@@ -331,5 +327,5 @@ def test_a_name_that_could_lead_elsewhere_is_no_cluster(name: str, tmp_path: Pat
         ("127.0.0.1:1", None),
     ],
 )
-def test_an_endpoint_is_taken_apart_or_refused(endpoint: str, address: tuple[str, int] | None) -> None:
+def test_endpoint_is_parsed_or_rejected(endpoint: str, address: tuple[str, int] | None) -> None:
     assert address_of(endpoint) == address

@@ -1,4 +1,4 @@
-"""The executor and jobs on the loop. Threads and child processes have files of their own."""
+"""The executor with coroutine jobs. Threads and child processes are tested in separate files."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def task(
 
 
 class Stage:
-    """An executor, open within `async with`, and what it has reported."""
+    """An executor that is open inside `async with`, and a record of its reports."""
 
     def __init__(self, *handlers: Handler, workers: int = 2, result_max_bytes: int = 1000) -> None:
         self.started: list[int] = []
@@ -57,7 +57,7 @@ class Stage:
         for finished in self.executor.take_finished():
             assert finished.job not in self.ended, "reported twice"
             if finished.verdict is Verdict.DONE and finished.job not in self.started:
-                self.started.append(finished.job)  # done as soon as it had begun: its end shows both
+                self.started.append(finished.job)  # a job that succeeds without suspending has no start report
             self.ended[finished.job] = finished
             self.order.append(finished.job)
         self._news.set()
@@ -100,13 +100,13 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def turns() -> None:
-    """Let the loop do all that can be done at once."""
+    """Yield to the loop until all ready callbacks have run."""
     for _ in range(20):
         await asyncio.sleep(0)
 
 
 def outcome_of(call: Function, *, tries: int = 1, retries: int = 0, backoff: Backoff | None = None) -> Finished:
-    """Run one job to its end."""
+    """Run one job and return its report."""
 
     async def scenario() -> Finished:
         async with Stage(task("it", call, retries=retries, backoff=backoff)) as stage:
@@ -130,10 +130,10 @@ async def echo(params: dict[str, Any]) -> dict[str, Any]:
     return params
 
 
-# --- how runs end -------------------------------------------------------------------------------------------------
+# --- outcomes ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_job_receives_its_params_and_its_result_is_reported_encoded() -> None:
+def test_job_receives_arguments_and_reports_encoded_result() -> None:
     async def scenario() -> None:
         async with Stage(task("echo", echo)) as stage:
             finished = await stage.run("echo", a=(1, 2), b=timedelta(days=1))
@@ -144,7 +144,7 @@ def test_a_job_receives_its_params_and_its_result_is_reported_encoded() -> None:
     asyncio.run(scenario())
 
 
-def test_a_job_that_returns_nothing_has_the_shared_outcome() -> None:
+def test_job_returning_none_reuses_the_shared_outcome() -> None:
     assert outcome_of(nothing).outcome is SUCCEEDED
 
 
@@ -155,7 +155,7 @@ def test_any_awaitable_is_awaited() -> None:
     assert decode(outcome_of(call).outcome.result) == "late"
 
 
-def test_a_failed_job_is_retried_with_backoff_until_its_tries_are_used_up() -> None:
+def test_failed_job_is_retried_with_backoff_until_retries_run_out() -> None:
     backoff = Backoff(first_ms=100, factor=3, jitter=0)
     fail = raising(ValueError("no"))
     verdicts = [outcome_of(fail, tries=tries, retries=2, backoff=backoff) for tries in (1, 2, 3)]
@@ -169,7 +169,7 @@ def test_a_failed_job_is_retried_with_backoff_until_its_tries_are_used_up() -> N
     assert (verdicts[2].outcome.status, failure.kind, failure.message) == (Status.FAILED, "ValueError", "no")
 
 
-def test_backoff_is_bounded_and_shortened_by_chance() -> None:
+def test_backoff_is_capped_and_jittered() -> None:
     backoff = Backoff(first_ms=1000, factor=2, max_ms=60_000, jitter=0.5)
     waits = [backoff.wait_ms(tries, random.Random(seed)) for tries in (1, 10, 5000) for seed in range(50)]
     assert all(500 <= wait <= 1000 for wait in waits[:50])
@@ -189,7 +189,7 @@ def test_backoff_is_bounded_and_shortened_by_chance() -> None:
         (Discard("never"), 1, Verdict.DEAD, Status.DISCARDED, 0),
     ],
 )
-def test_a_signal_says_what_becomes_of_the_job(
+def test_retry_snooze_and_discard_decide_the_disposition(
     signal: Exception, tries: int, verdict: Verdict, status: Status, delay_ms: int
 ) -> None:
     backoff = Backoff(first_ms=250, jitter=0)
@@ -200,7 +200,7 @@ def test_a_signal_says_what_becomes_of_the_job(
 
 
 @pytest.mark.parametrize("span", [-1, float("nan"), float("inf"), 1e300, True, "5", None, timedelta(days=9999)])
-def test_a_span_that_is_none_fails_the_job_for_good_and_says_so(span: Any) -> None:
+def test_invalid_run_in_dead_letters_the_job(span: Any) -> None:
     finished = outcome_of(raising(Snooze(run_in=span)), retries=5)
     assert (finished.verdict, finished.outcome.status) == (Verdict.DEAD, Status.FAILED)
     assert finished.outcome.failure is not None
@@ -208,7 +208,7 @@ def test_a_span_that_is_none_fails_the_job_for_good_and_says_so(span: Any) -> No
 
 
 @pytest.mark.parametrize(("span", "ms"), [(0.0001, 1), (0.1, 100), (1.1, 1100), (2, 2000), (0, 0), (2.0005, 2001)])
-def test_spans_are_rounded_up_to_milliseconds(span: float, ms: int) -> None:
+def test_run_in_is_rounded_up_to_milliseconds(span: float, ms: int) -> None:
     assert span_ms(span) == ms
 
 
@@ -231,7 +231,7 @@ class Unprintable(Exception):
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_no_exception_hurts_the_executor(error: BaseException) -> None:
+def test_executor_survives_unusual_exceptions(error: BaseException) -> None:
     async def scenario() -> None:
         async with Stage(task("bad", raising(error)), task("good", nothing), workers=1) as stage:
             finished = await stage.run("bad")
@@ -243,7 +243,7 @@ def test_no_exception_hurts_the_executor(error: BaseException) -> None:
     asyncio.run(scenario())
 
 
-def test_a_traceback_shows_the_code_of_the_task_and_keeps_its_end() -> None:
+def test_traceback_shows_only_task_frames_and_keeps_its_end() -> None:
     def deep(levels: int) -> None:
         if levels == 0:
             raise ValueError("down here " + "x" * 2 * TRACEBACK_MAX_BYTES + " the end")
@@ -262,7 +262,7 @@ def test_a_traceback_shows_the_code_of_the_task_and_keeps_its_end() -> None:
     assert __file__ in failure.traceback
 
 
-def test_a_result_that_cannot_be_sent_does_not_undo_the_work() -> None:
+def test_job_with_unencodable_result_still_succeeds() -> None:
     async def call(params: dict[str, Any]) -> Any:
         return {"x": [1, object()]}
 
@@ -273,7 +273,7 @@ def test_a_result_that_cannot_be_sent_does_not_undo_the_work() -> None:
     assert "result['x'][1]" in finished.outcome.failure.message
 
 
-def test_a_result_that_is_too_large_does_not_undo_the_work() -> None:
+def test_job_with_oversized_result_still_succeeds() -> None:
     async def call(params: dict[str, Any]) -> str:
         return "x" * 1001
 
@@ -284,7 +284,7 @@ def test_a_result_that_is_too_large_does_not_undo_the_work() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x01", b"\x90"])
-def test_params_that_cannot_be_read_fail_the_job_for_good(data: bytes) -> None:
+def test_undecodable_arguments_dead_letter_the_job(data: bytes) -> None:
     async def scenario() -> None:
         async with Stage(task("echo", echo, retries=5)) as stage:
             finished = await stage.run("echo", data=data)
@@ -293,7 +293,7 @@ def test_params_that_cannot_be_read_fail_the_job_for_good(data: bytes) -> None:
     asyncio.run(scenario())
 
 
-def test_a_job_whose_task_is_gone_is_dead() -> None:
+def test_job_of_a_removed_task_is_dead_lettered() -> None:
     async def scenario() -> None:
         async with Stage(workers=1) as stage:
             finished = await stage.run("gone")
@@ -306,7 +306,7 @@ def test_a_job_whose_task_is_gone_is_dead() -> None:
     asyncio.run(scenario())
 
 
-def test_a_keyboard_interrupt_reaches_the_loop_and_the_job_is_reported() -> None:
+def test_keyboard_interrupt_propagates_and_the_job_is_reported() -> None:
     finished: list[Finished] = []
 
     async def scenario() -> None:
@@ -328,7 +328,7 @@ def test_a_keyboard_interrupt_reaches_the_loop_and_the_job_is_reported() -> None
 
 
 class Crowd:
-    """Jobs that stay until they are let go, and how many were there at once."""
+    """A task whose jobs block until the gate opens, and which records their peak concurrency."""
 
     def __init__(self) -> None:
         self.inside = 0
@@ -342,7 +342,7 @@ class Crowd:
         self.inside -= 1
 
 
-def test_of_k_plus_one_sleeping_jobs_exactly_k_run_at_once() -> None:
+def test_concurrency_is_limited_to_the_worker_count() -> None:
     async def scenario() -> None:
         crowd = Crowd()
         async with Stage(task("stay", crowd.stay), workers=3) as stage:
@@ -358,7 +358,7 @@ def test_of_k_plus_one_sleeping_jobs_exactly_k_run_at_once() -> None:
     asyncio.run(scenario())
 
 
-def test_jobs_start_in_the_order_in_which_they_were_submitted() -> None:
+def test_jobs_start_in_submission_order() -> None:
     async def scenario() -> None:
         async with Stage(task("it", nothing), workers=1) as stage:
             runs = [stage.make("it") for _ in range(100)]
@@ -369,7 +369,7 @@ def test_jobs_start_in_the_order_in_which_they_were_submitted() -> None:
     asyncio.run(scenario())
 
 
-def test_an_executor_without_slots_wants_and_runs_nothing() -> None:
+def test_executor_without_workers_has_no_capacity() -> None:
     async def scenario() -> None:
         async with Stage(task("it", nothing), workers=0) as stage:
             assert stage.executor.capacity() == 0
@@ -377,7 +377,7 @@ def test_an_executor_without_slots_wants_and_runs_nothing() -> None:
     asyncio.run(scenario())
 
 
-def test_wake_is_called_once_until_what_piled_up_is_taken() -> None:
+def test_wake_is_called_once_until_reports_are_taken() -> None:
     async def scenario() -> None:
         woken: list[None] = []
         executor = Executor(
@@ -400,7 +400,7 @@ def test_wake_is_called_once_until_what_piled_up_is_taken() -> None:
     asyncio.run(scenario())
 
 
-def test_that_a_job_has_begun_is_told_unless_its_end_says_so() -> None:
+def test_start_is_reported_unless_job_succeeds_immediately() -> None:
     async def scenario() -> None:
         async def turn(params: dict[str, Any]) -> None:
             await asyncio.sleep(0)
@@ -423,7 +423,7 @@ def test_that_a_job_has_begun_is_told_unless_its_end_says_so() -> None:
     asyncio.run(scenario())
 
 
-def test_more_jobs_than_slots_are_wanted_only_while_jobs_are_short() -> None:
+def test_jobs_are_prefetched_only_while_they_are_short() -> None:
     async def scenario() -> None:
         crowd = Crowd()
         async with Stage(task("it", nothing), task("stay", crowd.stay), workers=2) as stage:
@@ -440,7 +440,7 @@ def test_more_jobs_than_slots_are_wanted_only_while_jobs_are_short() -> None:
     asyncio.run(scenario())
 
 
-def test_a_burst_of_jobs_that_never_suspend_lets_the_loop_turn() -> None:
+def test_burst_of_non_suspending_jobs_yields_to_the_loop() -> None:
     async def scenario() -> None:
         turns = 0
         burst_over = False
@@ -470,7 +470,7 @@ def test_a_burst_of_jobs_that_never_suspend_lets_the_loop_turn() -> None:
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
 
-def test_context_variables_that_a_job_sets_end_with_it() -> None:
+def test_context_variables_do_not_outlive_their_job() -> None:
     async def scenario() -> None:
         async def paint(params: dict[str, Any]) -> list[str]:
             seen = [COLOUR.get()]
@@ -488,7 +488,7 @@ def test_context_variables_that_a_job_sets_end_with_it() -> None:
     asyncio.run(scenario())
 
 
-def test_jobs_that_run_at_once_do_not_see_each_others_context_variables() -> None:
+def test_concurrent_jobs_have_separate_context_variables() -> None:
     async def scenario() -> None:
         async def paint(params: dict[str, Any]) -> bool:
             COLOUR.set(params["colour"])
@@ -505,7 +505,7 @@ def test_jobs_that_run_at_once_do_not_see_each_others_context_variables() -> Non
     asyncio.run(scenario())
 
 
-def test_current_is_the_job_in_all_that_it_starts_and_nothing_outside() -> None:
+def test_current_works_in_subtasks_but_not_outside_jobs() -> None:
     async def scenario() -> None:
         async def name_of_current() -> str:
             return current().job_id
@@ -525,7 +525,7 @@ def test_current_is_the_job_in_all_that_it_starts_and_nothing_outside() -> None:
         current()
 
 
-def test_the_job_on_the_loop_is_known_while_it_runs_and_not_while_it_waits() -> None:
+def test_job_is_named_only_while_it_occupies_the_loop() -> None:
     async def scenario() -> None:
         seen: list[str | None] = []
         gate = asyncio.Event()
@@ -546,14 +546,14 @@ def test_the_job_on_the_loop_is_known_while_it_runs_and_not_while_it_waits() -> 
     asyncio.run(scenario())
 
 
-# --- ending runs --------------------------------------------------------------------------------------------------
+# --- timeouts and cancellation ----------------------------------------------------------------------------------------
 
 
 async def sleep_long(params: dict[str, Any]) -> None:
     await asyncio.sleep(1000)
 
 
-def test_a_job_that_runs_too_long_is_cancelled_and_has_timed_out() -> None:
+def test_job_is_cancelled_at_its_timeout() -> None:
     async def scenario() -> None:
         handler = task("long", sleep_long, timeout_ms=30, retries=1, backoff=Backoff(first_ms=100, jitter=0))
         async with Stage(handler, workers=1) as stage:
@@ -570,7 +570,7 @@ def test_a_job_that_runs_too_long_is_cancelled_and_has_timed_out() -> None:
     asyncio.run(scenario())
 
 
-def test_an_earlier_deadline_is_met_while_a_later_one_is_awaited() -> None:
+def test_short_timeout_fires_while_a_longer_one_is_pending() -> None:
     async def scenario() -> None:
         handlers = [task("slow", sleep_long, timeout_ms=60_000), task("quick", sleep_long, timeout_ms=20)]
         async with Stage(*handlers) as stage:
@@ -581,7 +581,7 @@ def test_an_earlier_deadline_is_met_while_a_later_one_is_awaited() -> None:
     asyncio.run(scenario())
 
 
-def test_a_handler_that_swallows_its_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_that_swallows_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor_module, "CANCEL_AGAIN_S", 0.01)
 
     async def scenario() -> None:
@@ -595,19 +595,19 @@ def test_a_handler_that_swallows_its_cancellation_is_cancelled_again(monkeypatch
 
         handlers = [task("stubborn", stubborn), task("limited", stubborn, timeout_ms=10), task("next", echo)]
         async with Stage(*handlers, workers=1) as stage:
-            assert (await stage.run("limited")).outcome.status is Status.TIMED_OUT, "what comes too late is no result"
+            assert (await stage.run("limited")).outcome.status is Status.TIMED_OUT, "a late result must be ignored"
             job = stage.submit("stubborn")
             await until(lambda: job in stage.started)
             assert stage.executor.cancel(job)
             finished = await stage.end_of(job)
-            assert finished.verdict is Verdict.DONE, "it came to its end all the same"
+            assert finished.verdict is Verdict.DONE, "a cancelled job that returns has succeeded"
             assert decode(finished.outcome.result) == "at last"
             assert (await stage.run("next")).verdict is Verdict.DONE
 
     asyncio.run(scenario())
 
 
-def test_a_running_job_can_be_cancelled_and_is_not_retried() -> None:
+def test_cancelled_running_job_is_not_retried() -> None:
     async def scenario() -> None:
         async def cleans_up_badly(params: dict[str, Any]) -> None:
             try:
@@ -630,7 +630,7 @@ def test_a_running_job_can_be_cancelled_and_is_not_retried() -> None:
     asyncio.run(scenario())
 
 
-def test_a_job_that_has_not_started_is_removed_when_cancelled() -> None:
+def test_cancelled_queued_job_never_starts() -> None:
     async def scenario() -> None:
         crowd = Crowd()
         async with Stage(task("stay", crowd.stay), workers=1) as stage:
@@ -641,14 +641,14 @@ def test_a_job_that_has_not_started_is_removed_when_cancelled() -> None:
             crowd.gate.set()
             await stage.end_of(third)
             assert stage.started == [first, third]
-            assert stage.executor.cancel(first), "one that has ended needs no stopping"
+            assert stage.executor.cancel(first), "cancelling a finished job must succeed"
             assert stage.ended[first].verdict is Verdict.DONE
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("suspends", [True, False])
-def test_a_handler_that_cancels_its_own_task_harms_no_other_job(suspends: bool) -> None:
+def test_job_cancelling_its_own_task_affects_no_other_job(suspends: bool) -> None:
     async def scenario() -> None:
         async def call(params: dict[str, Any]) -> None:
             worker = asyncio.current_task()
@@ -671,7 +671,7 @@ def test_a_handler_that_cancels_its_own_task_harms_no_other_job(suspends: bool) 
 
 
 @pytest.mark.parametrize("has_been_given_a_job", [False, True])
-def test_an_idle_worker_that_somebody_cancels_takes_no_job_with_it(has_been_given_a_job: bool) -> None:
+def test_cancelling_an_idle_worker_loses_no_job(has_been_given_a_job: bool) -> None:
     async def scenario() -> None:
         async with Stage(task("it", nothing), workers=1) as stage:
             await stage.run("it")
@@ -687,7 +687,7 @@ def test_an_idle_worker_that_somebody_cancels_takes_no_job_with_it(has_been_give
     asyncio.run(scenario())
 
 
-def test_timeouts_and_task_groups_work_in_a_handler_as_anywhere() -> None:
+def test_asyncio_timeouts_and_task_groups_work_in_jobs() -> None:
     async def scenario() -> None:
         async def call(params: dict[str, Any]) -> list[str]:
             seen: list[str] = []
@@ -720,7 +720,7 @@ def test_timeouts_and_task_groups_work_in_a_handler_as_anywhere() -> None:
 # --- waiting for other jobs ---------------------------------------------------------------------------------------
 
 
-def test_with_one_slot_a_job_can_wait_for_another() -> None:
+def test_job_can_wait_for_another_with_one_slot() -> None:
     async def scenario() -> None:
         async def parent(params: dict[str, Any]) -> Any:
             child = stage.submit("echo", x=1)
@@ -735,7 +735,7 @@ def test_with_one_slot_a_job_can_wait_for_another() -> None:
     asyncio.run(scenario())
 
 
-def test_a_job_waits_for_several_at_once() -> None:
+def test_job_can_wait_for_several_jobs_at_once() -> None:
     async def scenario() -> None:
         async def result_of(job: JobId) -> Any:
             async with stage.executor.waiting():
@@ -754,7 +754,7 @@ def test_a_job_waits_for_several_at_once() -> None:
     asyncio.run(scenario())
 
 
-def test_a_job_that_comes_back_goes_before_new_jobs() -> None:
+def test_resuming_job_gets_a_slot_before_new_jobs() -> None:
     async def scenario() -> None:
         crowd = Crowd()
         over = asyncio.Event()
@@ -784,7 +784,7 @@ def test_a_job_that_comes_back_goes_before_new_jobs() -> None:
     asyncio.run(scenario())
 
 
-def test_never_more_jobs_run_than_there_are_slots_however_they_wait() -> None:
+def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
     chance = random.Random(5)
     working = most = 0
 
@@ -814,8 +814,8 @@ def test_never_more_jobs_run_than_there_are_slots_however_they_wait() -> None:
     assert most == 3
 
 
-@pytest.mark.parametrize("place", ["while it waits", "on its way back"])
-def test_a_job_whose_wait_times_out_goes_on_with_a_slot(place: str) -> None:
+@pytest.mark.parametrize("place", ["while it waits", "while it resumes"])
+def test_job_needs_a_slot_after_its_wait_times_out(place: str) -> None:
     async def scenario() -> None:
         crowd = Crowd()
         gave_up = asyncio.Event()
@@ -834,21 +834,21 @@ def test_a_job_whose_wait_times_out_goes_on_with_a_slot(place: str) -> None:
             job = stage.submit("parent")
             stage.submit("stay")
             await until(lambda: crowd.inside == 1)
-            if place == "on its way back":
+            if place == "while it resumes":
                 over.set()
                 await turns()
             limit.reschedule(asyncio.get_running_loop().time())
             await turns()
-            assert not gave_up.is_set(), "it has to wait for the slot"
+            assert not gave_up.is_set(), "the job must wait for a slot"
             crowd.gate.set()
             assert decode((await stage.end_of(job)).outcome.result) == "gave up"
 
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("place", ["while it waits", "on its way back"])
+@pytest.mark.parametrize("place", ["while it waits", "while it resumes"])
 @pytest.mark.parametrize("how", ["cancel", "timeout"])
-def test_a_waiting_job_that_is_told_to_stop_ends_without_a_slot(how: str, place: str) -> None:
+def test_waiting_job_can_be_stopped_without_a_slot(how: str, place: str) -> None:
     async def scenario() -> None:
         crowd = Crowd()
         over = asyncio.Event()
@@ -863,7 +863,7 @@ def test_a_waiting_job_that_is_told_to_stop_ends_without_a_slot(how: str, place:
             job = stage.submit("parent")
             stage.submit("stay")
             await until(lambda: crowd.inside == 1)
-            if place == "on its way back":
+            if place == "while it resumes":
                 over.set()
                 await turns()
             if how == "cancel":
@@ -877,7 +877,7 @@ def test_a_waiting_job_that_is_told_to_stop_ends_without_a_slot(how: str, place:
     asyncio.run(scenario())
 
 
-def test_a_part_of_a_job_that_still_waits_when_the_job_ends_takes_no_slot() -> None:
+def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
     async def scenario() -> None:
         left: list[asyncio.Task[None]] = []
         gate = asyncio.Event()
@@ -905,7 +905,7 @@ def test_a_part_of_a_job_that_still_waits_when_the_job_ends_takes_no_slot() -> N
     asyncio.run(scenario())
 
 
-def test_waiting_outside_of_a_job_does_nothing() -> None:
+def test_waiting_outside_a_job_does_nothing() -> None:
     async def scenario() -> None:
         async with Stage() as stage, stage.executor.waiting():
             assert stage.executor.capacity() == 2
@@ -913,10 +913,10 @@ def test_waiting_outside_of_a_job_does_nothing() -> None:
     asyncio.run(scenario())
 
 
-# --- the end ------------------------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
-def test_when_the_node_has_left_what_runs_ends_and_what_waits_does_not_begin() -> None:
+def test_clear_queue_drops_queued_jobs_but_not_running_ones() -> None:
     began: list[str] = []
 
     async def work() -> None:
@@ -939,7 +939,7 @@ def test_when_the_node_has_left_what_runs_ends_and_what_waits_does_not_begin() -
     assert began == ["first"]
 
 
-def test_close_ends_what_runs_and_begins_nothing_new() -> None:
+def test_close_cancels_running_jobs_and_starts_no_more() -> None:
     async def scenario() -> None:
         cleaned: list[str] = []
 
@@ -962,14 +962,14 @@ def test_close_ends_what_runs_and_begins_nothing_new() -> None:
 
 
 @pytest.mark.parametrize("ignores", [asyncio.CancelledError, BaseException])
-def test_close_ends_a_handler_that_will_not_stop(
+def test_close_force_closes_a_job_that_ignores_cancellation(
     ignores: type[BaseException], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(executor_module, "CANCEL_AGAIN_S", 0.01)
 
     async def scenario() -> None:
         async def stubborn(params: dict[str, Any]) -> None:
-            for _ in range(5):  # in the end it has to, or the collector complains
+            for _ in range(5):  # it must stop eventually, or the garbage collector warns
                 try:
                     await asyncio.sleep(1000)
                 except ignores:
@@ -983,7 +983,7 @@ def test_close_ends_a_handler_that_will_not_stop(
     assert any("stubborn" in record.getMessage() for record in caplog.records)
 
 
-def test_a_loop_that_ends_without_close_is_not_held_up() -> None:
+def test_unclosed_executor_does_not_block_loop_shutdown() -> None:
     async def scenario() -> None:
         stage = Stage(task("it", sleep_long), workers=2)
         stage.executor.open()
@@ -993,7 +993,7 @@ def test_a_loop_that_ends_without_close_is_not_held_up() -> None:
     asyncio.run(scenario())
 
 
-def test_two_hundred_lives_leave_no_thread_and_no_descriptor() -> None:
+def test_repeated_executors_leak_no_threads_or_descriptors() -> None:
     async def scenario() -> None:
         function = Handler("thread", "thread", lambda params: None, 1000, 0, Backoff(), None)
         async with Stage(task("it", nothing), function) as stage:

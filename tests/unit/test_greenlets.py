@@ -1,4 +1,4 @@
-"""A node says so where its threads would be greenlets."""
+"""A node refuses to start if gevent or eventlet has replaced threads with greenlets."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ import zhero
         ("eventlet.patcher", "is_monkey_patched", "thread"),
     ],
 )
-def test_a_node_below_greenlets_is_refused_with_the_cure(
+def test_node_refuses_to_start_with_patched_threads(
     module: str, asked: str, patched: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, module, SimpleNamespace(**{asked: patched.__eq__}))
-    with pytest.raises(zhero.NotRunning, match=r"greenlets in the place of threads, .* `-k gthread`"):
+    with pytest.raises(zhero.NotRunning, match=r"replaced threads with greenlets, .* `-k gthread`"):
         zhero.Node().start()
 
 
-def test_a_program_that_leaves_threads_alone_may_have_gevent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gevent_is_allowed_if_threads_are_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched="socket".__eq__))
     node = zhero.Node(cluster="greenlets")
     node.start()

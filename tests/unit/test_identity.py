@@ -1,4 +1,4 @@
-"""A key of each node's own: files, lists, and which ids belong to which key."""
+"""Per-node keys: key files, allow lists, and the link between node ids and keys."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from zhero.runtime.journal.journal import Journal
 from zhero.settings.resolve import resolve
 
 
-def test_a_key_file_is_its_users_alone_and_is_never_written_over(tmp_path: Path) -> None:
+def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         public = make_key_file(tmp_path / "key")
@@ -37,7 +37,7 @@ def test_a_key_file_is_its_users_alone_and_is_never_written_over(tmp_path: Path)
         make_key_file(tmp_path / "key")
 
 
-def test_an_identity_is_the_own_key_and_all_that_are_allowed(tmp_path: Path) -> None:
+def test_identity_has_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
     own, other, third = (make_key_file(tmp_path / name) for name in "abc")
     (tmp_path / "allow").write_text(f"# web\n{own} web-1\n\n{other}\n")
     it = read_identity(tmp_path / "a", (str(tmp_path / "allow"), third, third))
@@ -52,7 +52,7 @@ def test_an_identity_is_the_own_key_and_all_that_are_allowed(tmp_path: Path) -> 
     assert set(ring.allowed.values()) == set(ring.marks)
 
 
-def test_an_id_says_which_key_has_to_stand_behind_it(tmp_path: Path) -> None:
+def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
     own, other = (make_key_file(tmp_path / name) for name in "ab")
     one, two = (read_identity(tmp_path / name, (own, other)) for name in "ab")
     ring = one.keyring()
@@ -66,7 +66,7 @@ def test_an_id_says_which_key_has_to_stand_behind_it(tmp_path: Path) -> None:
     assert ring.mark_of(theirs, "") == prefix_of(two.public).hex() == two.keyring().mark
     shared = Keyring((keys_of(generate(), "shop"),))
     assert shared.vouches(NodeId(bytes(16)), "")
-    assert shared.mark_of(theirs, "told") == "told"
+    assert shared.mark_of(theirs, "claimed") == "claimed"
 
 
 @pytest.mark.parametrize(
@@ -74,16 +74,16 @@ def test_an_id_says_which_key_has_to_stand_behind_it(tmp_path: Path) -> None:
     [
         ("chmod key", "read by others"),
         ("chmod list", "written by others"),
-        ("a secret", "must hold one key"),
-        ("cut", "must hold one key"),
+        ("a secret", "must contain exactly one key"),
+        ("cut", "must contain exactly one key"),
         ("none", "can't be read"),
         ("no list", "can't be read"),
-        ("not a key", "no public key"),
-        ("not among them", "own key .* is missing"),
-        ("too many", "can be"),
+        ("not a key", "not a public key"),
+        ("not among them", "public key of .* is missing"),
+        ("too many", "are required"),
     ],
 )
-def test_what_is_no_identity_is_refused_and_says_why(spoil: str, why: str, tmp_path: Path) -> None:
+def test_invalid_key_file_or_allow_list_is_refused(spoil: str, why: str, tmp_path: Path) -> None:
     key, listed = tmp_path / "key", tmp_path / "allow"
     public = make_key_file(key)
     listed.write_text(public)
@@ -112,9 +112,7 @@ def test_what_is_no_identity_is_refused_and_says_why(spoil: str, why: str, tmp_p
     assert "zhero-node-" not in str(caught.value)
 
 
-def test_settings_take_a_key_with_its_list_in_place_of_a_secret(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_settings_accept_key_file_instead_of_a_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     public = make_key_file(tmp_path / "key")
     (tmp_path / "allow").write_text(public)
@@ -138,7 +136,7 @@ def test_settings_take_a_key_with_its_list_in_place_of_a_secret(
     assert resolve().identity == found.identity
 
 
-def test_a_journal_is_of_one_key(tmp_path: Path) -> None:
+def test_journal_of_another_key_is_refused(tmp_path: Path) -> None:
     first = Journal(tmp_path, "shop", "process", 1, b"0123456789")
     assert first.node.startswith(b"0123456789")
     first.close()
@@ -149,7 +147,7 @@ def test_a_journal_is_of_one_key(tmp_path: Path) -> None:
         Journal(tmp_path, "shop", "process", 3, b"9876543210")
 
 
-def test_the_command_line_makes_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keygen_creates_a_node_key_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["keygen", "--node", str(tmp_path / "key")]) == 0
     public = capsys.readouterr().out.strip()
     assert read_identity(tmp_path / "key", (public,)).allowed

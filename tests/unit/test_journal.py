@@ -1,4 +1,4 @@
-"""The journal by itself: what is given to it comes back, and what is damaged is found."""
+"""The SQLite journal on its own: round trips, migrations, damage detection and disk failures."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ OTHER = Life(NodeId(b"o" * 16), 1_000, 0)
 HEADER = Header("send_email")
 NOW_MS = 1_700_000_000_000
 JOBS = 6
-"""Places of what `told` returns that are about jobs."""
+"""The number of leading items of `shard_state` that describe live jobs."""
 
 
 class Kept:
-    """An open journal, and what it has said."""
+    """An open journal, and a record of its callbacks."""
 
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
@@ -82,7 +82,7 @@ class Kept:
         self.is_faulty.set()
 
     def wait(self, ticket: int) -> None:
-        """Until that is written; a disk that is full may have room again, one that has failed never writes."""
+        """Wait until the ticket is written. Keep waiting on a full disk, but fail at once on a permanent error."""
         with self._changed:
             self._changed.wait_for(lambda: self._written >= ticket or DiskFault.FAILED in self.faults, PATIENCE_S)
             assert self._written >= ticket, (self._written, self.faults)
@@ -101,7 +101,7 @@ def opened(folder: Path, cluster: str = "shop", level: str = "process", now_ms: 
 
 
 class Home:
-    """A home whose shard is kept as the engine does it. `found`: it was on a shelf before."""
+    """A primary that journals its shard as the engine does. `stored` is the segment that it continues, if any."""
 
     def __init__(self, slice_: Shard | None = None, found: Shelf | None = None) -> None:
         self.outbox = Outbox()
@@ -129,7 +129,7 @@ def put(first: int, count: int, *, due_at_ms: int = 0, keyed: bool = False) -> P
 
 
 def told(shard: Shard) -> tuple[object, ...]:
-    """All that a shard holds, comparable; first its jobs."""
+    """Return a shard's whole state in comparable form, starting with its live jobs."""
     remembered = Chunk()
     for job in shard.memory.jobs():
         shard.memory.tell(job, remembered)
@@ -150,7 +150,7 @@ def told(shard: Shard) -> tuple[object, ...]:
 
 @pytest.mark.parametrize("level", ["process", "power"])
 @pytest.mark.parametrize("count", [10, 25_000])
-def test_what_was_given_comes_back(tmp_path: Path, level: str, count: int) -> None:
+def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, count: int) -> None:
     home, simulated = Home(), Disk(LIFE.node)
     jobs = [JobId(number) for number in range(1, count + 1)]
     steps = [
@@ -190,7 +190,7 @@ def rebuilt(journal: Journal) -> Shard:
     return shard
 
 
-def test_rows_of_jobs_that_have_ended_go_with_the_next_fold(tmp_path: Path) -> None:
+def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
     home = Home()
     ticket = 0
     with opened(tmp_path) as kept:
@@ -208,7 +208,7 @@ def test_rows_of_jobs_that_have_ended_go_with_the_next_fold(tmp_path: Path) -> N
     db.close()
 
 
-def test_a_cleared_shelf_is_empty(tmp_path: Path) -> None:
+def test_deleted_segment_is_not_restored(tmp_path: Path) -> None:
     home = Home()
     with opened(tmp_path) as kept:
         persist = home.decide(put(1, 20_000))
@@ -221,7 +221,7 @@ def test_a_cleared_shelf_is_empty(tmp_path: Path) -> None:
         assert kept.journal.found.noted == Noted([OTHER.node], None)
 
 
-def test_a_copy_of_which_not_all_had_come_is_none(tmp_path: Path) -> None:
+def test_incomplete_replica_is_not_restored(tmp_path: Path) -> None:
     with opened(tmp_path) as kept:
         shard_id = Home().log.id
         kept.append(Persist(1, [Shelved(1, shard_id, True, 5)]))
@@ -230,14 +230,14 @@ def test_a_copy_of_which_not_all_had_come_is_none(tmp_path: Path) -> None:
         assert kept.journal.found.shelves == []
 
 
-def test_the_boot_grows_even_if_the_clock_goes_back(tmp_path: Path) -> None:
+def test_boot_time_increases_even_if_the_clock_goes_back(tmp_path: Path) -> None:
     with opened(tmp_path, now_ms=NOW_MS) as kept:
         node = kept.journal.node
     with opened(tmp_path, now_ms=NOW_MS - 5_000) as kept:
         assert (kept.journal.node, kept.journal.boot) == (node, NOW_MS + 1)
 
 
-def test_a_journal_of_another_cluster_or_of_a_later_version_is_refused(tmp_path: Path) -> None:
+def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) -> None:
     with opened(tmp_path):
         pass
     with pytest.raises(DataDirInvalid, match=r"holds the journal of cluster 'shop'.*another data directory"):
@@ -246,25 +246,25 @@ def test_a_journal_of_another_cluster_or_of_a_later_version_is_refused(tmp_path:
     db.execute("PRAGMA user_version = 99")
     db.close()
     with pytest.raises(
-        DataDirInvalid, match=rf"version 99, .* up to {VERSION}: start the newer zhero .* another data dir"
+        DataDirInvalid, match=rf"version 99, .* up to {VERSION}: run the newer zhero .* another data dir"
     ):
         Journal(tmp_path, "shop", "process", NOW_MS)
     assert version_of(tmp_path) == 99
 
 
-# --- portions -----------------------------------------------------------------------------------------------------
+# --- compaction -------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def folds_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Into portions of a few jobs; and all is written again as soon as half of what they say is out of date."""
+    """Compact on every write, into chunks of a few jobs, and rewrite all chunks once half of their data is stale."""
     monkeypatch.setattr(journal, "FOLD_COUNT", 1)
     for name, value in {"PORTION_BYTES": 400, "SLACK_BYTES": 0, "AGAIN_FACTOR": 0, "RECORD_BYTES": 40}.items():
         monkeypatch.setattr(folding, name, value)
 
 
 def files_of(folder: Path, into: Path) -> Path:
-    """A copy of the files as they are, as nobody else can open those of an open journal."""
+    """Copy the database files as they are, because an open journal locks out other connections."""
     into.mkdir(exist_ok=True)
     for end in ("", "-wal"):
         (into / (DATABASE + end)).write_bytes((folder / (DATABASE + end)).read_bytes())
@@ -278,7 +278,7 @@ def portions_count(folder: Path) -> int:
 
 
 @pytest.mark.usefixtures("folds_each_turn")
-def test_what_was_said_last_of_a_job_counts_over_many_starts(tmp_path: Path) -> None:
+def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
     jobs = [JobId(number) for number in range(1, 41)]
     turns: list[list[Entry]] = [
         [put(1, 40)],
@@ -303,12 +303,13 @@ def test_what_was_said_last_of_a_job_counts_over_many_starts(tmp_path: Path) -> 
             assert shelf.entries == []
             again = rebuilt(kept.journal)
             again.check()
-            assert told(again)[:JOBS] == told(home.log.shard)[:JOBS]  # ids come again here before they are forgotten
+            # only live jobs: this test reuses ids whose results are still stored
+            assert told(again)[:JOBS] == told(home.log.shard)[:JOBS]
             home = Home(again, shelf)
 
 
 @pytest.mark.usefixtures("folds_each_turn")
-def test_what_is_out_of_date_goes_in_time_and_all_of_it_where_nothing_is_left(tmp_path: Path) -> None:
+def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
     home, standing, turns = Home(), 60, 150
     counts: list[int] = []
     with opened(tmp_path) as kept:
@@ -320,7 +321,7 @@ def test_what_is_out_of_date_goes_in_time_and_all_of_it_where_nothing_is_left(tm
             kept.append(persist)
             kept.wait(persist.ticket)
             counts.append(portions_count(files_of(tmp_path, tmp_path / "now")))
-        assert counts[-1] <= max(counts) < 50  # some 400 were written
+        assert counts[-1] <= max(counts) < 50  # about 400 were written
         left = list(home.log.shard.ready)
         assert len(left) == standing
         persist = home.decide(Lent(left, LIFE), Done(left, [SUCCEEDED] * len(left), NOW_MS))
@@ -331,7 +332,7 @@ def test_what_is_out_of_date_goes_in_time_and_all_of_it_where_nothing_is_left(tm
 
 
 @pytest.mark.usefixtures("folds_each_turn")
-def test_queued_jobs_come_back_in_their_order(tmp_path: Path) -> None:
+def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
     home = Home()
     with opened(tmp_path) as kept:
         for turn, at_ms in enumerate((1, 2, 2, 3, 3, 3, 4)):
@@ -348,21 +349,21 @@ def test_queued_jobs_come_back_in_their_order(tmp_path: Path) -> None:
         assert again.take(100, LIFE, {HEADER.work}) == order
 
 
-def test_a_damaged_portion_is_told_and_the_others_are_read(tmp_path: Path) -> None:
+def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
     written(tmp_path, 60_000)
     assert portions_count(tmp_path) > 1
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
         db.execute("UPDATE portions SET body = zeroblob(length(body)) WHERE number = 2")
         db.commit()
     with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        assert "portion 2 of jobs is damaged" in kept.journal.damage
+        assert "checksum mismatch in job chunk 2" in kept.journal.damage
         (shelf,) = kept.journal.found.shelves
         assert shelf.is_damaged
         assert 20_000 < len(rebuilt(kept.journal)) < 60_000
 
 
-def test_a_shelf_that_is_taken_again_has_nothing_of_before(tmp_path: Path) -> None:
-    """That of a copy of which not all had come when the process was killed: a start does not find it."""
+def test_reused_segment_has_no_old_contents(tmp_path: Path) -> None:
+    """A segment is reused if it held a replica that was incomplete when the process was killed."""
     home = Home()
     persist = home.decide(put(1, 20_000))
     assert persist is not None
@@ -382,16 +383,16 @@ def test_a_shelf_that_is_taken_again_has_nothing_of_before(tmp_path: Path) -> No
 # --- older versions -----------------------------------------------------------------------------------------------
 
 OLD = sorted(Path(__file__).with_name("golden").glob("journal_*.sqlite"))
-"""One of each version that there was, written by a node of its time and never touched since.
+"""One journal of each earlier version, written by a node of that version and never modified.
 
-It has five jobs of task "add" that are ready, one with an id of its caller's own, one that was due a minute later, a
-dead letter of "bad", the outcome of a job that gave 42, and the schedule of "tick", which runs every hour. No table is
-empty: some of that is in folded rows, and some in the log.
+Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a dead letter of
+"bad", a result of 42, and the hourly schedule of "tick". No table is empty: some data is compacted, and some is in the
+log.
 """
 
 
 def sum_of(number: int, *parts: bytes) -> int:
-    """The checksum of a row."""
+    """Return the checksum of a row."""
     return crc32(b"".join(parts), number & 0xFFFFFFFF)
 
 
@@ -407,7 +408,7 @@ def schema_of(folder: Path) -> list[tuple[str, str]]:
 
 
 def summary_of(journal: Journal) -> dict[str, Counter[str]]:
-    """Shard -> task, state and params, schedules, and how jobs have ended -> how many."""
+    """Count the jobs, schedules and results in each shard of the journal, by their description."""
     found: dict[str, Counter[str]] = {}
     for shelf in journal.found.shelves:
         shard = Shard(shelf.shard_id.name, shelf.home, shelf.epoch, Limits())
@@ -440,12 +441,12 @@ OLD_DELAYED = {
 }
 
 
-def test_there_is_a_journal_of_each_older_version() -> None:
+def test_every_older_version_has_a_golden_journal() -> None:
     assert [file.stem for file in OLD] == [f"journal_{version}" for version in range(1, VERSION)]
 
 
 @pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
-def test_an_older_journal_is_brought_to_this_version_and_nothing_of_it_is_lost(old: Path, tmp_path: Path) -> None:
+def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> None:
     new = tmp_path / "new"
     new.mkdir()
     with opened(new):
@@ -465,7 +466,7 @@ def test_an_older_journal_is_brought_to_this_version_and_nothing_of_it_is_lost(o
 
 
 @pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
-def test_where_there_is_no_room_for_that_it_stays_as_it_is(
+def test_migration_on_full_disk_leaves_journal_unchanged(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copy(old, tmp_path / DATABASE)
@@ -479,7 +480,7 @@ def test_where_there_is_no_room_for_that_it_stays_as_it_is(
 
     with monkeypatch.context() as patch:
         patch.setattr(Journal, "_connect", small)
-        with pytest.raises(DataDirInvalid, match=rf"of version {version}, .* no room .* version {VERSION}: nothing is"):
+        with pytest.raises(DataDirInvalid, match=rf"from version {version} to version {VERSION} .* full; .* unchanged"):
             Journal(tmp_path, "golden", "process", NOW_MS)
     assert version_of(tmp_path) == version
     with opened(tmp_path, "golden") as kept:
@@ -494,7 +495,7 @@ ROWS = [
     ("ended", "xor(xor(id, shelf << 20), forget_at_ms)", "body"),
     ("log", "xor(id, shelf << 20)", "body"),
 ]
-"""Table, what its checksum begins with, and what it is over."""
+"""Each table with the SQL for its checksum's seed and the columns that the checksum covers."""
 FORMS = [
     pytest.param(version, *row, id=f"{version}-{row[0]}")
     for version in range(1, VERSION + 1)
@@ -504,7 +505,7 @@ FORMS = [
 
 
 @pytest.mark.parametrize(("version", "table", "number", "over"), FORMS)
-def test_whole_rows_in_a_form_that_is_not_known_are_no_damage_and_stay_as_they_are(
+def test_valid_rows_in_unknown_format_are_refused_unchanged(
     tmp_path: Path, version: int, table: str, number: str, over: str
 ) -> None:
     shutil.copy(OLD[min(version, VERSION - 1) - 1], tmp_path / DATABASE)
@@ -513,33 +514,33 @@ def test_whole_rows_in_a_form_that_is_not_known_are_no_damage_and_stay_as_they_a
             pass
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
         db.create_function("xor", 2, xor)
-        where = "WHERE kind & 7 > 1" if table == "jobs" else ""  # the others are bytes of another form
+        where = "WHERE kind & 7 > 1" if table == "jobs" else ""  # the bodies of queued jobs are raw bytes
         db.execute(f"UPDATE {table} SET body = ? {where}", [packb("of another time")])
         for first, *parts, old in db.execute(f"SELECT {number}, {over}, crc FROM {table} {where}").fetchall():
             db.execute(f"UPDATE {table} SET crc = ? WHERE crc = ?", [sum_of(first, *parts), old])
         db.commit()
         before = list(db.iterdump())
-    with pytest.raises(DataDirInvalid, match=r"rows in a form .* the zhero that wrote it .* another data directory"):
+    with pytest.raises(DataDirInvalid, match=r"unknown format: .* version that wrote it .* another data directory"):
         Journal(tmp_path, "golden", "process", NOW_MS)
     assert version_of(tmp_path) == version
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
         assert list(db.iterdump()) == before
 
 
-def test_a_file_of_no_version_is_damaged(tmp_path: Path) -> None:
+def test_journal_without_a_version_counts_as_damaged(tmp_path: Path) -> None:
     with opened(tmp_path):
         pass
     with contextlib.closing(sqlite3.connect(tmp_path / DATABASE)) as db:
         db.execute("PRAGMA user_version = 0")
     with opened(tmp_path) as kept:
-        assert any("there is no version 0" in text for text in kept.journal.damage)
+        assert any("unknown format version 0" in text for text in kept.journal.damage)
 
 
 # --- damage -------------------------------------------------------------------------------------------------------
 
 
 def written(folder: Path, count: int = 20_000) -> bytes:
-    """A journal with folded jobs and a log. Returns: the node's id."""
+    """Write a journal with compacted jobs and log entries, and return its node id."""
     home = Home()
     with opened(folder) as kept:
         for number, entry in enumerate((put(1, count), put(count + 1, 50), put(count + 100, 50)), 1):
@@ -551,7 +552,7 @@ def written(folder: Path, count: int = 20_000) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_flipped_bit_is_found_or_matters_to_nothing(tmp_path: Path, seed: int) -> None:
+def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
     node = written(tmp_path)
     rng = random.Random(seed)
     file = tmp_path / DATABASE
@@ -564,13 +565,13 @@ def test_a_flipped_bit_is_found_or_matters_to_nothing(tmp_path: Path, seed: int)
             assert kept.journal.node == node
             assert len(rebuilt(kept.journal)) == 20_100
             return
-        assert kept.journal.node != node  # what others have of that node counts more
+        assert kept.journal.node != node  # a new identity, so that the replicas on other nodes take precedence
         assert all(it.is_copy and it.is_damaged and it.number == 0 for it in found)
         assert (tmp_path / f"damaged-{NOW_MS + 10}" / DATABASE).exists()
 
 
 @pytest.mark.parametrize("gone", [True, False])
-def test_without_its_header_a_job_is_not_taken_for_one_of_another_task(tmp_path: Path, gone: bool) -> None:
+def test_lost_header_does_not_give_jobs_another_task(tmp_path: Path, gone: bool) -> None:
     home = Home()
     with opened(tmp_path) as kept:
         puts = [
@@ -593,20 +594,20 @@ def test_without_its_header_a_job_is_not_taken_for_one_of_another_task(tmp_path:
         assert all(it.params == it.task.encode() for it in infos)
 
 
-def test_an_empty_file_is_a_new_journal_unless_there_is_something_in_its_wal(tmp_path: Path) -> None:
+def test_empty_database_is_damaged_only_if_wal_has_data(tmp_path: Path) -> None:
     (tmp_path / DATABASE).touch()
     with opened(tmp_path) as kept:
         assert kept.journal.damage == []
     killed(tmp_path, tmp_path / "left")
     (tmp_path / "left" / DATABASE).write_bytes(b"")
     with opened(tmp_path / "left", now_ms=NOW_MS + 10) as kept:
-        assert kept.journal.damage[0] == f"{DATABASE} is empty, and {DATABASE}-wal is not"
+        assert kept.journal.damage[0] == f"{DATABASE} is empty, but {DATABASE}-wal is not"
         assert len(kept.journal.damage) == 2
         assert (tmp_path / "left" / f"damaged-{NOW_MS + 10}" / f"{DATABASE}-wal").stat().st_size
 
 
 @pytest.mark.parametrize("share", [0.0, 0.1, 0.5, 0.9])
-def test_a_journal_that_was_cut_off_is_set_aside(tmp_path: Path, share: float) -> None:
+def test_truncated_journal_is_quarantined(tmp_path: Path, share: float) -> None:
     node = written(tmp_path)
     file = tmp_path / DATABASE
     size = file.stat().st_size
@@ -615,12 +616,12 @@ def test_a_journal_that_was_cut_off_is_set_aside(tmp_path: Path, share: float) -
     with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
         assert kept.journal.damage or share == 0.0
         assert kept.journal.node != node
-    with opened(tmp_path) as kept:  # and what came in its place is whole
+    with opened(tmp_path) as kept:  # the replacement journal is intact
         assert kept.journal.damage == []
 
 
 def killed(folder: Path, into: Path) -> None:
-    """The files as they are while a journal is open: what is left by a process that was killed."""
+    """Copy the files of an open journal, which is what a killed process leaves behind."""
     home = Home()
     with opened(folder) as kept:
         for number in range(1, 31):
@@ -631,7 +632,7 @@ def killed(folder: Path, into: Path) -> None:
         files_of(folder, into)
 
 
-def test_a_torn_tail_of_the_wal_costs_only_what_was_written_last(tmp_path: Path) -> None:
+def test_torn_wal_tail_loses_only_the_last_write(tmp_path: Path) -> None:
     killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE + "-wal")
     with wal.open("r+b") as file:
@@ -643,9 +644,9 @@ def test_a_torn_tail_of_the_wal_costs_only_what_was_written_last(tmp_path: Path)
 
 
 def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
-    """A WAL for which power failed: of its pages that had changed, any may be as they were.
+    """Return a WAL as a power failure may leave it: any changed page may still have its old contents.
 
-    But for its head, which SQLite syncs before it writes anything else.
+    The header is always new, because SQLite syncs it before writing anything else.
     """
     pages = [rng.choice([before, after])[at : at + 4096].ljust(4096, b"\0") for at in range(0, len(after), 4096)]
     return after[:32] + b"".join(pages)[32 : len(after)]
@@ -659,10 +660,10 @@ def system_starts(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> 
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("level", ["process", "power"])
-def test_a_power_cut_tears_only_what_was_not_synced(
+def test_power_failure_loses_only_unsynced_commits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: str, seed: int
 ) -> None:
-    """At level "power" that is the last commit, of many pages; at "process" it may be all since the start."""
+    """At level "power" that is only the last commit; at level "process" it can be any commit since the start."""
     rng = random.Random(seed)
     system_starts(monkeypatch, tmp_path, "first")
     folder, wal = tmp_path / "data", f"{DATABASE}-wal"
@@ -690,23 +691,23 @@ def test_a_power_cut_tears_only_what_was_not_synced(
 
 
 def break_middle(folder: Path) -> None:
-    """One page of its WAL is lost, and others follow."""
+    """Zero one page in the middle of the WAL."""
     wal = folder / f"{DATABASE}-wal"
     data = wal.read_bytes()
     middle = len(data) // 2
     wal.write_bytes(data[:middle] + bytes(4096) + data[middle + 4096 :])
 
 
-def test_without_a_power_cut_the_same_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_wal_page_without_a_reboot_is_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     system_starts(monkeypatch, tmp_path, "first")
     killed(tmp_path, tmp_path / "left")
     break_middle(tmp_path / "left")
     with opened(tmp_path / "left") as kept:
-        assert any("is damaged, and others follow" in text for text in kept.journal.damage)
+        assert any("later transactions follow" in text for text in kept.journal.damage)
 
 
-@pytest.mark.parametrize("place", [0, 8, 16, 100])  # number of the page, use of the file, checksum, the page
-def test_a_broken_frame_in_the_middle_of_the_wal_is_found(tmp_path: Path, place: int) -> None:
+@pytest.mark.parametrize("place", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
+def test_bad_frame_in_middle_of_wal_is_detected(tmp_path: Path, place: int) -> None:
     killed(tmp_path, tmp_path / "left")
     wal = tmp_path / "left" / (DATABASE + "-wal")
     assert wal_damage(wal) == []
@@ -714,17 +715,17 @@ def test_a_broken_frame_in_the_middle_of_the_wal_is_found(tmp_path: Path, place:
     (page,) = struct.unpack(">I", data[8:12])
     middle = 32 + (len(data) - 32) // (page + 24) // 2 * (page + 24)
     data[middle + place] ^= 4
-    data[middle + page + 24 + 8] ^= 4  # and of the next one what says of which use of the file it is
+    data[middle + page + 24 + 8] ^= 4  # also damage the salt of the next frame
     wal.write_bytes(data)
     with opened(tmp_path / "left") as kept:
-        assert any("is damaged, and others follow" in text for text in kept.journal.damage)
+        assert any("later transactions follow" in text for text in kept.journal.damage)
 
 
-# --- disks --------------------------------------------------------------------------------------------------------
+# --- disk failures ----------------------------------------------------------------------------------------------------
 
 
 def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True) -> type[sqlite3.Connection]:
-    """A connection to which that happens at statements that begin so, as long as it is bad."""
+    """Return a connection class that raises the SQLite error `name` for statements that start with `query`."""
 
     class Failing(sqlite3.Connection):
         def execute(self, sql: str, *given: Any) -> sqlite3.Cursor:
@@ -740,21 +741,21 @@ def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True)
 @pytest.mark.parametrize(
     ("name", "advice"),
     [
-        ("SQLITE_FULL", "make some room"),
-        ("SQLITE_IOERR_WRITE", "see what the system says of its disk"),
-        ("SQLITE_CANTOPEN", "let this user write there"),
-        ("SQLITE_READONLY_DIRECTORY", "let this user write there"),
-        ("SQLITE_BUSY", "end the program that has it open"),
+        ("SQLITE_FULL", "free some disk space"),
+        ("SQLITE_IOERR_WRITE", "check the system log for disk errors"),
+        ("SQLITE_CANTOPEN", "check write permission"),
+        ("SQLITE_READONLY_DIRECTORY", "give this user write permission"),
+        ("SQLITE_BUSY", "stop the program that has it open"),
     ],
 )
 @pytest.mark.parametrize("query", ["PRAGMA user_version", "PRAGMA quick_check(10)", "SELECT key", "INSERT"])
-def test_a_disk_that_fails_at_the_start_is_no_damage_and_the_journal_stays(
+def test_disk_error_on_opening_leaves_journal_intact(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, advice: str, query: str
 ) -> None:
     node = written(tmp_path, 10)
     with monkeypatch.context() as patch:
         patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing_at(query, name)))
-        with pytest.raises(DataDirInvalid, match=rf"{name}.*nothing is changed: {advice}.* and start again"):
+        with pytest.raises(DataDirInvalid, match=rf"{name}.*is unchanged: {advice}.* then start again"):
             Journal(tmp_path, "shop", "process", NOW_MS + 10)
     with opened(tmp_path) as kept:
         assert (kept.journal.damage, kept.journal.node) == ([], node)
@@ -762,21 +763,19 @@ def test_a_disk_that_fails_at_the_start_is_no_damage_and_the_journal_stays(
 
 
 @pytest.mark.parametrize("query", ["PRAGMA journal_mode", "INSERT", "COMMIT"])
-def test_one_that_could_not_be_made_for_lack_of_room_is_made_at_the_next_start(
+def test_creation_on_full_disk_succeeds_at_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, query: str
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing_at(query, "SQLITE_FULL")))
-        with pytest.raises(DataDirInvalid, match=r"can't open .*: make some room on its disk and start again"):
+        with pytest.raises(DataDirInvalid, match=r"can't open .*: free some disk space, then start again"):
             Journal(tmp_path, "shop", "process", NOW_MS)
     assert (tmp_path / DATABASE).exists()
     with opened(tmp_path) as kept:
         assert kept.journal.damage == []
 
 
-def test_a_damaged_journal_stays_as_it_is_until_there_is_room_for_another(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(folder: Path, **given: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -787,23 +786,23 @@ def test_a_damaged_journal_stays_as_it_is_until_there_is_room_for_another(
     for _ in range(2):
         with monkeypatch.context() as patch:
             patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing_at("INSERT", "SQLITE_FULL")))
-            with pytest.raises(DataDirInvalid, match="nothing is changed: make some room"):
+            with pytest.raises(DataDirInvalid, match="is unchanged: free some disk space"):
                 Journal(left, "shop", "process", NOW_MS + 10)
         with monkeypatch.context() as patch:
             patch.setattr(Path, "mkdir", full)
-            with pytest.raises(DataDirInvalid, match=r"No space left .* nothing is changed"):
+            with pytest.raises(DataDirInvalid, match=r"No space left .* is unchanged"):
                 Journal(left, "shop", "process", NOW_MS + 10)
         assert {file.name: file.read_bytes() for file in left.iterdir()} == before
-    (left / DATABASE).rename(left / f"{DATABASE}.away")  # it was killed just when it let go
+    (left / DATABASE).rename(left / f"{DATABASE}.away")  # as if killed in `close_unchanged`
     with opened(left, now_ms=NOW_MS + 20) as kept:
-        assert any("is damaged, and others follow" in text for text in kept.journal.damage)
+        assert any("later transactions follow" in text for text in kept.journal.damage)
         assert kept.journal.found.shelves
         aside = left / f"damaged-{NOW_MS + 20}"
         assert {file.name: file.read_bytes() for file in aside.iterdir()} == before
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_start_on_a_full_disk_takes_the_room_that_was_kept(
+def test_opening_on_full_disk_uses_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_damaged: bool
 ) -> None:
     left, reserve = tmp_path / "left", tmp_path / "left" / "reserve"
@@ -819,23 +818,23 @@ def test_a_start_on_a_full_disk_takes_the_room_that_was_kept(
         assert kept.journal.found.shelves
 
 
-def test_the_room_that_is_kept_stays_over_a_restart(tmp_path: Path) -> None:
-    """Each start would write 4 MiB otherwise."""
+def test_reserve_file_is_reused_after_a_restart(tmp_path: Path) -> None:
+    """Otherwise every start would write 4 MiB."""
     reserve = tmp_path / "reserve"
     with opened(tmp_path):
         first = reserve.stat().st_ino, reserve.read_bytes()
     with opened(tmp_path):
         assert (reserve.stat().st_ino, reserve.read_bytes()) == first
-    assert len(zlib.compress(first[1], 1)) > RESERVE_BYTES * 0.99  # or a disk that compresses would keep no room
+    assert len(zlib.compress(first[1], 1)) > RESERVE_BYTES * 0.99  # or a compressing file system would reserve nothing
     blocks = {first[1][start : start + 512] for start in range(0, RESERVE_BYTES, 512)}
-    assert len(blocks) * 512 == len(first[1]) == RESERVE_BYTES  # nor would one that deduplicates
+    assert len(blocks) * 512 == len(first[1]) == RESERVE_BYTES  # or a deduplicating one would not
     reserve.write_bytes(bytes(RESERVE_BYTES))
     with opened(tmp_path):
         assert any(reserve.read_bytes())
 
 
-def test_names_of_a_new_journal_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a power cut there would be no such file, or no such directory."""
+def test_directory_entries_of_new_journal_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power failure could lose the file or its directory."""
     folder = tmp_path / "a" / "b"
     synced: list[tuple[int, list[str]]] = []
     fsync = os.fsync
@@ -854,10 +853,10 @@ def test_names_of_a_new_journal_are_synced(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("values_max", [999, 32_766])
-def test_a_sqlite_that_takes_few_values_writes_as_much(
+def test_large_inserts_respect_the_sqlite_variable_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, values_max: int
 ) -> None:
-    """Before 3.32 a statement had at most 999."""
+    """Before SQLite 3.32, a statement could have at most 999 values."""
 
     class Older(sqlite3.Connection):
         def __init__(self, *given: Any, **named: Any) -> None:
@@ -871,16 +870,16 @@ def test_a_sqlite_that_takes_few_values_writes_as_much(
         assert kept.journal._db.execute("SELECT * FROM headers ORDER BY number").fetchall() == rows
 
 
-def test_an_open_journal_has_no_mapped_file(tmp_path: Path) -> None:
-    """Whoever writes to one of those on a full disk is killed."""
+def test_open_journal_has_no_memory_mapped_file(tmp_path: Path) -> None:
+    """Writing to a mapped file on a full disk kills the process."""
     with opened(tmp_path):
         assert {file.name for file in tmp_path.iterdir()} == {DATABASE, f"{DATABASE}-wal", "reserve"}
 
 
 def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """It has room for 30 pages, until what is returned is set.
+    """Limit the database to 30 pages until the returned event is set.
 
-    The thread that writes finds the room: a connection that two threads use at once fails in ways that no disk has.
+    The writer thread lifts the limit, because using a connection from two threads causes errors that no disk would.
     """
     is_larger = threading.Event()
     wait_for_room = Journal._wait_for_room
@@ -896,7 +895,7 @@ def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> thread
     return is_larger
 
 
-def test_a_full_disk_is_said_and_what_waits_is_written_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported_and_writes_resume_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home = Home()
     with opened(tmp_path) as kept:
         is_larger = on_a_small_disk(kept.journal, monkeypatch)
@@ -904,7 +903,7 @@ def test_a_full_disk_is_said_and_what_waits_is_written_later(tmp_path: Path, mon
         assert persist is not None
         kept.append(persist)
         assert kept.is_faulty.wait(PATIENCE_S)
-        assert not (tmp_path / "reserve").exists()  # so that there is room for what runs
+        assert not (tmp_path / "reserve").exists()  # released so that running jobs can be recorded
         is_larger.set()
         kept.wait(1)
         assert kept.has_room.wait(PATIENCE_S)
@@ -914,10 +913,10 @@ def test_a_full_disk_is_said_and_what_waits_is_written_later(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize(("error", "fault"), [(errno.EDQUOT, DiskFault.FULL), (errno.EIO, DiskFault.FAILED)])
-def test_a_quota_that_is_used_up_is_a_full_disk_and_a_broken_one_is_not(
+def test_exhausted_quota_is_distinguished_from_disk_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int, fault: DiskFault
 ) -> None:
-    """To SQLite both are a write that failed."""
+    """SQLite reports both as a failed write."""
     is_bad = threading.Event()
     failing = failing_at("INSERT", "SQLITE_IOERR_WRITE", is_bad.is_set)
     write = Reserve._write
@@ -943,9 +942,7 @@ def test_a_quota_that_is_used_up_is_a_full_disk_and_a_broken_one_is_not(
         assert kept.faults == [fault]
 
 
-def test_room_on_a_disk_that_was_full_is_noticed_by_a_node_that_writes_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_journal_notices_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home = Home()
     looks = threading.Semaphore(0)
     there_is_room = threading.Event()
@@ -963,7 +960,7 @@ def test_room_on_a_disk_that_was_full_is_noticed_by_a_node_that_writes_nothing(
         kept.append(persist)
         assert kept.is_faulty.wait(PATIENCE_S)
         is_larger.set()
-        kept.wait(1)  # it could be written, though there was no room for the reserve
+        kept.wait(1)  # the write fits, although the reserve does not
         assert looks.acquire(timeout=PATIENCE_S)
         assert not kept.has_room.is_set()
         there_is_room.set()
@@ -979,14 +976,14 @@ def failing(error: str) -> Callable[..., None]:
     return execute
 
 
-def test_a_python_without_sqlite_is_told_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_sqlite3_error_suggests_a_fix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "zhero.runtime.journal.journal")
     monkeypatch.setitem(sys.modules, "sqlite3", None)
     with pytest.raises(ConfigError, match=r"without sqlite3.*--no-data"):
         journal_in(tmp_path, Cluster("shop"), "process", NOW_MS)
 
 
-def test_any_other_failure_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_error_stops_the_journal_permanently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     home = Home()
     with opened(tmp_path) as kept:
         monkeypatch.setattr(kept.journal, "_commit", failing("disk I/O error"))
@@ -1000,10 +997,8 @@ def test_any_other_failure_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert kept.journal.found.shelves == []
 
 
-def test_a_sync_that_fails_when_the_wal_is_emptied_is_final_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """At level "process" there is no other sync; SQLite would tell nobody."""
+def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At level "process" this is the only sync, and an automatic checkpoint would hide the error."""
     is_bad = threading.Event()
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_IOERR_FSYNC", is_bad.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
@@ -1019,9 +1014,7 @@ def test_a_sync_that_fails_when_the_wal_is_emptied_is_final_too(
     assert kept.faults == [DiskFault.FAILED]
 
 
-def test_a_wal_for_which_the_database_has_no_room_waits_for_some(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wal_checkpoint_on_full_disk_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     is_full = threading.Event()
     failing = failing_at("PRAGMA wal_checkpoint", "SQLITE_FULL", is_full.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
@@ -1030,7 +1023,7 @@ def test_a_wal_for_which_the_database_has_no_room_waits_for_some(
     home = Home()
     with opened(tmp_path) as kept:
         is_full.set()
-        for first in (1, 20, 40):  # all is written, as the WAL has room
+        for first in (1, 20, 40):  # all writes succeed, because the WAL has space
             persist = home.decide(put(first, 10))
             assert persist is not None
             kept.append(persist)
@@ -1042,7 +1035,7 @@ def test_a_wal_for_which_the_database_has_no_room_waits_for_some(
         assert kept.faults == [DiskFault.FULL]
 
 
-def test_the_wal_is_emptied_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wal_size_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.runtime.journal.journal.WAL_PAGES", 50)
     home = Home()
     with opened(tmp_path) as kept:
@@ -1052,22 +1045,20 @@ def test_the_wal_is_emptied_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             kept.append(persist)
             kept.wait(number)
         pages = (tmp_path / f"{DATABASE}-wal").stat().st_size // PAGE_BYTES
-        assert 25 < pages < 100  # of more than 200 that were written
+        assert 25 < pages < 100  # more than 200 were written
 
 
 @pytest.mark.parametrize(("level", "synchronous", "fullfsync"), [("process", 1, 0), ("power", 2, 1)])
-def test_a_level_says_what_is_synced(tmp_path: Path, level: str, synchronous: int, fullfsync: int) -> None:
-    """No test can cut the power: so what SQLite is told has to do."""
+def test_durability_level_sets_the_sync_pragmas(tmp_path: Path, level: str, synchronous: int, fullfsync: int) -> None:
+    """A test cannot cut the power, so this checks SQLite's settings instead."""
     journal = Journal(tmp_path, "shop", level, NOW_MS)
     told = [journal._db.execute(f"PRAGMA {name}").fetchone()[0] for name in ("synchronous", "fullfsync")]
     journal.close()
     assert told == [synchronous, fullfsync]
 
 
-def test_what_waits_shares_a_commit_that_waits_for_nothing_more(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    commits: list[int] = []  # rows of the log in each
+def test_queued_writes_share_a_commit_without_delay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commits: list[int] = []  # the number of log rows in each commit
     is_writing, may_write = threading.Semaphore(0), threading.Semaphore(0)
     commit, firsts = Journal._commit, count(100, 100)
 
@@ -1085,7 +1076,7 @@ def test_what_waits_shares_a_commit_that_waits_for_nothing_more(
                 persist = home.decide(put(next(firsts), 5))
                 assert persist is not None
                 kept.append(persist)
-            if number:  # this lot has come while the one before was being written
+            if number:  # this batch arrived while the previous one was being written
                 may_write.release()
             assert is_writing.acquire(timeout=PATIENCE_S)
         may_write.release()
@@ -1093,14 +1084,14 @@ def test_what_waits_shares_a_commit_that_waits_for_nothing_more(
     assert commits == [1, 5, 1]
 
 
-def test_added_entries_need_no_fold_to_come_back(tmp_path: Path) -> None:
+def test_small_write_is_appended_without_compaction(tmp_path: Path) -> None:
     home = Home()
     persist = home.decide(put(1, 5))
     assert persist is not None
     assert [type(step) for step in persist.steps] == [Shelved, Added]
 
 
-def test_a_fold_keeps_when_limits_let_the_next_job_begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "FOLD_COUNT", 1)
     persist = Home().decide(put(1, 2), Lent([JobId(1)], LIFE, [Pace("send_email()", b"", NOW_MS + 9_000)]))
     assert persist is not None

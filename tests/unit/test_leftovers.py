@@ -1,4 +1,4 @@
-"""Journals that nobody holds: what waits there is told without a change, and a removed one leaves an empty folder."""
+"""Orphaned journals can be inspected without modification, and removed safely."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PATIENCE_S = 60.0
 
 
 def written(folder: Path, writes: list[Persist]) -> Journal:
-    """A journal that has these, and is still open."""
+    """Write the operations to a new journal, and return it still open."""
     folder.mkdir(exist_ok=True, parents=True)
     journal, is_written = Journal(folder, "shop", "process", 1), threading.Event()
     journal.begin(lambda ticket: ticket < writes[-1].ticket or is_written.set(), lambda fault, why: None, lambda: None)
@@ -41,7 +41,7 @@ def files(folder: Path) -> dict[str, bytes]:
         (0, 0, Leftover(0), (False, False)),
     ],
 )
-def test_what_waits_in_a_journal(
+def test_summary_counts_own_jobs_and_replicas(
     tmp_path: Path, own: int, copied: int, found: Leftover, is_needed: tuple[bool, bool]
 ) -> None:
     writes = writes_of(A, slice_of(A, 1, own), slice_of(B, 10, copied))
@@ -50,7 +50,7 @@ def test_what_waits_in_a_journal(
     assert (found.is_needed([]), found.is_needed([B.node])) == is_needed
 
 
-def test_a_look_changes_nothing_though_its_node_was_killed(tmp_path: Path) -> None:
+def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> None:
     writes = writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2))
     journal = written(tmp_path / "held", writes)
     killed = tmp_path / "killed"
@@ -60,12 +60,12 @@ def test_a_look_changes_nothing_though_its_node_was_killed(tmp_path: Path) -> No
     assert before[f"{DATABASE}-wal"]
     assert leftover(killed) == Leftover(3, frozenset([B.node]))
     assert files(killed) == before
-    (killed / DATABASE).rename(killed / AWAY)  # whoever looked was killed, too
+    (killed / DATABASE).rename(killed / AWAY)  # as if an inspection had been killed too
     assert leftover(killed).jobs == 3
     assert files(killed) == before
 
 
-def test_a_removed_journal_leaves_a_folder_for_the_next_node(tmp_path: Path) -> None:
+def test_removed_journal_leaves_a_usable_slot(tmp_path: Path) -> None:
     root = tmp_path / "shop"
     held = DataDir(root / "0")
     written(held.folder, writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2))).close()
@@ -81,7 +81,7 @@ def test_a_removed_journal_leaves_a_folder_for_the_next_node(tmp_path: Path) -> 
     held.close()
 
 
-def test_whoever_is_killed_while_it_removes_a_journal_leaves_none(tmp_path: Path) -> None:
+def test_interrupted_removal_leaves_no_journal(tmp_path: Path) -> None:
     journal = written(tmp_path / "held", writes_of(A, slice_of(A, 1, 3), slice_of(B, 10, 2)))
     killed = tmp_path / "killed"
     shutil.copytree(tmp_path / "held", killed)
@@ -93,7 +93,7 @@ def test_whoever_is_killed_while_it_removes_a_journal_leaves_none(tmp_path: Path
     assert not (killed / GONE).exists()
 
 
-def test_what_cannot_be_read_may_have_jobs(tmp_path: Path) -> None:
+def test_unreadable_journal_is_assumed_to_have_jobs(tmp_path: Path) -> None:
     (tmp_path / DATABASE).write_bytes(b"no database" * 100)
     before = files(tmp_path)
     assert leftover(tmp_path) == Leftover(None)

@@ -1,4 +1,4 @@
-"""Where processes of one user meet, whatever their variables are: each node is in all places, with one key for all."""
+"""A user's processes find each other and share one key, even if their environments differ."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OTHER = replace(ENTRY, node=NodeId(b"2" * 16), name="web-2")
 
 
 class Host:
-    """Directories of one user, in which a process has `XDG_RUNTIME_DIR` or has not."""
+    """One user's directories, as a shell (with `XDG_RUNTIME_DIR`) or a service (without it) sees them."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.session, self.temporary = folder / "run", folder / "tmp"
@@ -46,7 +46,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     return Host(tmp_path, monkeypatch)
 
 
-def test_a_service_and_a_shell_see_one_another_and_have_one_key(host: Host) -> None:
+def test_service_and_shell_share_entries_and_key(host: Host) -> None:
     service = host.service()
     secret = service.own_secret()
     service.announce(ENTRY)
@@ -57,7 +57,7 @@ def test_a_service_and_a_shell_see_one_another_and_have_one_key(host: Host) -> N
     assert host.service().entries() == [ENTRY, OTHER]
 
 
-def test_whoever_is_in_two_places_is_one_and_leaves_both(host: Host) -> None:
+def test_node_in_two_directories_is_listed_once(host: Host) -> None:
     shell = host.shell()
     shell.announce(ENTRY)
     assert [len(Directory(path, "shop").entries()) for path in shell.paths] == [1, 1]
@@ -68,14 +68,14 @@ def test_whoever_is_in_two_places_is_one_and_leaves_both(host: Host) -> None:
     assert [len(Directory(path, "shop").entries()) for path in shell.paths] == [0, 0]
 
 
-def test_after_a_logout_and_a_login_all_is_there_again(host: Host) -> None:
+def test_entry_and_key_are_restored_after_logout_and_login(host: Host) -> None:
     shell = host.shell()
     secret = shell.own_secret()
     shell.announce(ENTRY)
     shutil.rmtree(host.session)
     shell.renew()
     assert host.shell().entries() == [ENTRY]
-    assert not host.session.exists()  # it is the system's to make
+    assert not host.session.exists()  # only the system may create it
     host.session.mkdir()
     later = host.shell()
     assert later.own_secret() == secret
@@ -83,7 +83,7 @@ def test_after_a_logout_and_a_login_all_is_there_again(host: Host) -> None:
     assert Directory(host.session / "zhero", "shop").entries() == [ENTRY]
 
 
-def test_what_is_tidied_up_everywhere_is_put_back_with_its_key(host: Host) -> None:
+def test_deleted_directories_are_restored_with_the_same_key(host: Host) -> None:
     shell = host.shell()
     secret = shell.own_secret()
     shell.announce(ENTRY)
@@ -94,7 +94,7 @@ def test_what_is_tidied_up_everywhere_is_put_back_with_its_key(host: Host) -> No
     assert host.service().entries() == [ENTRY]
 
 
-def test_a_place_that_can_not_be_used_is_passed_over(host: Host) -> None:
+def test_unusable_directory_is_skipped(host: Host) -> None:
     (host.temporary / f"zhero-{os.geteuid()}").touch()
     shell = host.shell()
     shell.own_secret()
@@ -105,8 +105,8 @@ def test_a_place_that_can_not_be_used_is_passed_over(host: Host) -> None:
         host.service().announce(OTHER)
 
 
-def test_where_two_keys_were_made_both_are_taken_and_first_that_of_a_node(host: Host) -> None:
-    """As processes did that did not know of one another."""
+def test_key_in_use_comes_first_if_directories_differ(host: Host) -> None:
+    """Processes that did not see each other may have created different keys."""
     session, temporary = host.shell().paths
     for path in (session, temporary):
         path.mkdir(mode=0o700)
@@ -118,6 +118,6 @@ def test_where_two_keys_were_made_both_are_taken_and_first_that_of_a_node(host: 
     assert [(path / KEY_FILE).read_text().strip() for path in (session, temporary)] == [of_session, of_service]
 
 
-def test_a_place_that_a_person_names_is_the_only_one(host: Host, tmp_path: Path) -> None:
+def test_configured_directory_is_the_only_one(host: Host, tmp_path: Path) -> None:
     assert meeting_places(tmp_path / "own") == (tmp_path / "own",)
     assert Meeting("shop", tmp_path / "own").paths == (tmp_path / "own",)

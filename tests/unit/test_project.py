@@ -1,4 +1,4 @@
-"""Which program this is, and what its cluster is called: the same over releases, shells and services."""
+"""The default cluster name is the same across releases, shells and services."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TELL = "from zhero.settings.resolve import resolve; it = resolve().as_cluster();
 
 
 def release(site: Path, name: str, *, file: str = "pyproject.toml") -> Path:
-    """Unpack a release there."""
+    """Create a release directory with a project file."""
     folder = site / name
     folder.mkdir(parents=True)
     (folder / file).write_text("")
@@ -45,13 +45,13 @@ def cluster_in(folder: Path, monkeypatch: pytest.MonkeyPatch) -> str:
         (("shop_v1.9", "shop_v1.10"), "shop", "shop"),
     ],
 )
-def test_all_releases_of_a_project_are_of_one_cluster(
+def test_all_releases_of_a_project_share_one_cluster(
     releases: tuple[str, str], current: str | None, site: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = tmp_path / "srv"
     old, new = (release(place, name) for name in releases)
     names: set[str] = set()
-    for folder in (old, new):  # the old one goes on while the link has moved already
+    for folder in (old, new):  # the old release keeps running after the link has moved
         if current is not None:
             link(place / current, folder)
             names.add(cluster_in(place / current, monkeypatch))
@@ -63,7 +63,7 @@ def test_all_releases_of_a_project_are_of_one_cluster(
     assert found.releases == (old, new)
 
 
-def test_projects_of_one_release_are_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_projects_in_one_release_have_separate_clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in (1, 2):
         release(tmp_path / "releases" / str(number), "web")
         release(tmp_path / "releases" / str(number), "admin")
@@ -74,7 +74,7 @@ def test_projects_of_one_release_are_apart(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("names", [("shop", "blog"), ("shop1", "shop2"), ("releases/shop", "releases/blog")])
-def test_folders_that_lie_beside_one_another_are_no_releases(
+def test_sibling_directories_are_not_mistaken_for_releases(
     names: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in names:
@@ -85,26 +85,24 @@ def test_folders_that_lie_beside_one_another_are_no_releases(
     assert len({cluster_in(tmp_path / name, monkeypatch) for name in names}) == 2
 
 
-def test_a_folder_is_known_by_its_real_path_however_a_shell_came_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_symlinked_working_directory_gives_the_same_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = release(tmp_path, "shop")
     (tmp_path / "s").symlink_to(folder)
     monkeypatch.setenv("PWD", str(tmp_path / "s"))
     assert cluster_in(tmp_path / "s", monkeypatch) == cluster_in(folder, monkeypatch) == cluster_name("shop", folder)
 
 
-def test_the_clusters_that_a_release_of_before_had_are_known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_former_cluster_names_cover_all_releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = (release(tmp_path / "shop" / "releases", name) for name in ("17", "18"))
     monkeypatch.chdir(new)
     project = find_project()
     assert project.former("web") == tuple((it, cluster_name("web", it)) for it in (new, old))
     assert project.former(None) == ((new, cluster_name("18", new)), (old, cluster_name("17", old)))
     monkeypatch.chdir(release(tmp_path, "elsewhere"))
-    assert find_project().former("web") == ()  # it has always been called so
+    assert find_project().former("web") == ()  # its name has never changed
 
 
-def test_a_working_directory_that_is_gone_is_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_working_directory_is_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)
@@ -113,11 +111,11 @@ def test_a_working_directory_that_is_gone_is_a_clear_error(tmp_path: Path, monke
         find_project()
 
 
-# --- in "/" -------------------------------------------------------------------------------------------------------
+# --- programs that start in "/" ---------------------------------------------------------------------------------------
 
 
 def told(*command: str | Path, cwd: str | Path = "/", **variables: str) -> tuple[str, bool]:
-    """Name of its cluster, and whether that is a guess, as a program has it."""
+    """Run a program, and return its cluster name and whether that name is a guess."""
     environment = {**os.environ, **variables}
     shown = subprocess.run(
         [sys.executable, *map(str, command)], cwd=cwd, env=environment, capture_output=True, text=True, check=True
@@ -132,27 +130,27 @@ def program(folder: Path, name: str = "main.py") -> Path:
     return folder / name
 
 
-def test_services_in_the_root_directory_are_known_by_where_their_programs_lie(tmp_path: Path) -> None:
+def test_service_in_root_is_identified_by_its_main_file(tmp_path: Path) -> None:
     shop, blog = program(tmp_path / "shop"), program(tmp_path / "blog")
     assert told(shop) == (cluster_name("shop", shop.parent), False)
     assert told(blog) == (cluster_name("blog", blog.parent), False)
-    assert told(shop) == told(shop, cwd=shop.parent)  # as a shell has it there
+    assert told(shop) == told(shop, cwd=shop.parent)  # as when started from a shell in that directory
 
 
-def test_a_program_in_the_root_directory_is_of_the_project_above_it(tmp_path: Path) -> None:
+def test_service_in_root_uses_project_above_its_main_file(tmp_path: Path) -> None:
     release(tmp_path, "shop")
     main, other = program(tmp_path / "shop" / "app"), program(tmp_path / "shop" / "app" / "jobs", "__main__.py")
     assert told(main) == told(other) == (cluster_name("shop", tmp_path / "shop"), False)
     assert told("-m", "app.jobs", PYTHONPATH=str(tmp_path / "shop")) == told(main)
 
 
-def test_a_package_that_is_run_lies_above_its_folder(tmp_path: Path) -> None:
+def test_package_run_in_root_uses_its_parent_directory(tmp_path: Path) -> None:
     program(tmp_path / "app" / "jobs", "__main__.py")
     assert told("-m", "app.jobs", PYTHONPATH=str(tmp_path)) == (cluster_name(tmp_path.name, tmp_path), False)
 
 
-def test_a_command_in_the_root_directory_is_of_its_virtual_environment() -> None:
-    """As gunicorn and `zhero` are: their own file is in an environment, and that in a project."""
+def test_command_in_root_is_identified_by_its_virtual_environment() -> None:
+    """The main file of gunicorn or `zhero` is in a virtual environment, which is usually inside the project."""
     environment = Path(sys.prefix).resolve()
     expected = environment.parent if environment.name == ".venv" else environment
     name, is_guess = told("-c", TELL)
@@ -160,7 +158,7 @@ def test_a_command_in_the_root_directory_is_of_its_virtual_environment() -> None
     assert name.endswith(cluster_name("", expected)[-8:])
 
 
-def test_what_can_not_be_known_is_told(tmp_path: Path) -> None:
+def test_name_of_unidentifiable_program_is_marked_as_guess(tmp_path: Path) -> None:
     name, is_guess = told("-c", TELL, cwd=tmp_path)
     assert (name, is_guess) == (cluster_name(tmp_path.name, tmp_path), True)
     assert told(program(tmp_path), cwd=tmp_path) == (name, False)
@@ -168,5 +166,5 @@ def test_what_can_not_be_known_is_told(tmp_path: Path) -> None:
     assert told("-c", TELL, cwd=tmp_path) == (name, False)
 
 
-def test_a_project_is_a_plain_value() -> None:
+def test_find_project_returns_a_project() -> None:
     assert isinstance(find_project(), Project)

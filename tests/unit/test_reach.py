@@ -1,4 +1,4 @@
-"""Addresses: where others reach a node, what names stand for, and who refuses a connect."""
+"""A node's public endpoints, host name resolution, and connection probes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def free_port() -> int:
 
 
 def names(known: dict[str, list[str]]) -> Callable[..., Awaitable[list[object]]]:
-    """A name server for a loop: name -> addresses; others are not known."""
+    """Return a fake `getaddrinfo` that resolves only the given names."""
 
     async def getaddrinfo(host: str, port: int, **options: object) -> list[object]:
         if host not in known:
@@ -50,17 +50,17 @@ def names(known: dict[str, list[str]]) -> Callable[..., Awaitable[list[object]]]
     return getaddrinfo
 
 
-# --- where a node is reached --------------------------------------------------------------------------------------
+# --- public endpoints -------------------------------------------------------------------------------------------------
 
 
-def test_a_node_is_reached_where_it_is_bound() -> None:
+def test_public_endpoints_default_to_the_bound_ones() -> None:
     assert place_of("tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", None, []) == Place(
         "tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", False
     )
     assert place_of("tcp://[::1]:7040", "tcp://[::1]:7041", None, []).beats == "tcp://[::1]:7041"
 
 
-def test_a_node_is_reached_where_a_person_says_and_its_beats_one_port_above() -> None:
+def test_advertise_setting_overrides_the_bound_endpoints() -> None:
     bound = ("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041")
     assert place_of(*bound, "tcp://203.0.113.5:9000", []) == Place(
         "tcp://203.0.113.5:9000", "tcp://203.0.113.5:9001", True
@@ -70,7 +70,7 @@ def test_a_node_is_reached_where_a_person_says_and_its_beats_one_port_above() ->
     )
 
 
-def test_a_node_on_every_address_is_reached_at_one_that_this_host_has() -> None:
+def test_wildcard_bind_is_replaced_by_a_local_address() -> None:
     place = place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, ["tcp://127.0.0.1:7050"])
     host, port = address_of(place.endpoint) or ("", 0)
     assert (port, place.advertised) == (7040, False)
@@ -80,7 +80,7 @@ def test_a_node_on_every_address_is_reached_at_one_that_this_host_has() -> None:
         probe.bind((host, 0))  # only an address of this host can be bound
 
 
-def test_the_way_to_the_first_seed_that_is_elsewhere_says_which_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_route_to_first_remote_seed_selects_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []
 
     def towards(host: str, family: socket.AddressFamily) -> str | None:
@@ -93,8 +93,8 @@ def test_the_way_to_the_first_seed_that_is_elsewhere_says_which_address(monkeypa
     assert asked == ["10.0.0.7"]
 
 
-def test_without_a_way_out_it_is_the_address_of_an_interface(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first node of several hosts is told of no other, and there may be no way to the rest of the world."""
+def test_interface_address_is_used_without_a_default_route(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first node of a multi-host cluster has no seeds, and its host may have no default route."""
     of_interfaces = {"lo": "127.0.0.1", "eth0": "169.254.7.7", "eth1": "10.0.0.3", "eth2": "10.1.0.3"}
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", lambda host, family: None)
     monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(of_interfaces, 1)))
@@ -102,8 +102,8 @@ def test_without_a_way_out_it_is_the_address_of_an_interface(monkeypatch: pytest
     assert place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://10.0.0.3:7040"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="asks the system as Linux has it")
-def test_what_the_system_says_of_its_interfaces_are_addresses_that_can_be_bound() -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="uses Linux interface names")
+def test_reported_interface_addresses_can_be_bound() -> None:
     for family in (socket.AF_INET, socket.AF_INET6):
         for address in _addresses(family):
             with socket.socket(family) as probe:
@@ -112,7 +112,7 @@ def test_what_the_system_says_of_its_interfaces_are_addresses_that_can_be_bound(
     assert _address_of_interface("no-such-one") is None
 
 
-def test_a_host_without_an_address_is_left_with_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_without_an_address_falls_back_to_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", lambda host, family: None)
     monkeypatch.setattr(socket, "if_nameindex", lambda: [])
     assert place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://127.0.0.1:7040"
@@ -122,14 +122,14 @@ def test_a_host_without_an_address_is_left_with_loopback(monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("host", "expected"), [("127.0.0.9", True), ("::1", True), ("localhost", True), ("10.0.0.1", False), ("a", False)]
 )
-def test_what_only_this_host_reaches_is_known(host: str, expected: bool) -> None:
+def test_loopback_hosts_are_recognized(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
 
 
 # --- names --------------------------------------------------------------------------------------------------------
 
 
-def test_a_name_stands_for_each_of_its_addresses_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_resolves_to_each_address_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         known = names({"jobs.internal": ["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::7"]})
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", known)
@@ -139,12 +139,12 @@ def test_a_name_stands_for_each_of_its_addresses_once(monkeypatch: pytest.Monkey
             "tcp://[fd00::7]:7040",
         ]
         with pytest.raises(OSError, match="no such name"):
-            await resolve("tcp://nobody.internal:7040")
+            await resolve("tcp://unknown.internal:7040")
 
     asyncio.run(main())
 
 
-def test_localhost_is_a_name_that_is_known() -> None:
+def test_localhost_resolves_to_loopback() -> None:
     assert "tcp://127.0.0.1:7040" in asyncio.run(resolve("tcp://localhost:7040"))
 
 
@@ -156,18 +156,18 @@ def test_localhost_is_a_name_that_is_known() -> None:
         ("tcp://[::]:7040", "tcp://[::1]:7040"),
     ],
 )
-def test_addresses_need_no_look_up(endpoint: str, near: str) -> None:
+def test_ip_address_needs_no_lookup(endpoint: str, near: str) -> None:
     assert asyncio.run(resolve(endpoint)) == [near]
 
 
 # --- probes -------------------------------------------------------------------------------------------------------
 
 
-def test_only_a_refusal_is_a_refusal() -> None:
+def test_only_connection_refused_counts_as_refused() -> None:
     async def main() -> None:
         assert await is_refused(f"tcp://127.0.0.1:{free_port()}")
         with socket.socket() as bound, socket.socket() as mute:
-            # Bound and not listening: the connect is refused, as after a kill.
+            # A bound socket that is not listening refuses connections, like the port of a killed process.
             bound.bind(("127.0.0.1", 0))
             assert await is_refused(f"tcp://127.0.0.1:{bound.getsockname()[1]}")
             mute.bind(("127.0.0.1", 0))
@@ -179,7 +179,7 @@ def test_only_a_refusal_is_a_refusal() -> None:
     asyncio.run(main())
 
 
-def test_a_node_answers_a_probe_at_once_by_itself() -> None:
+def test_zeromq_socket_answers_a_probe_immediately() -> None:
     async def main() -> None:
         context = new_context()
         inbox = new_socket(context, zmq.ROUTER, send_max=1, receive_max=1)
@@ -194,13 +194,13 @@ def test_a_node_answers_a_probe_at_once_by_itself() -> None:
     asyncio.run(main())
 
 
-def test_a_listener_that_goes_after_it_has_taken_the_connect_has_refused_it() -> None:
+def test_listener_closing_during_a_probe_counts_as_refused() -> None:
     async def main() -> None:
         dying = socket.socket()
         dying.bind(("127.0.0.1", 0))
         dying.listen()
         probe = asyncio.ensure_future(is_refused(f"tcp://127.0.0.1:{dying.getsockname()[1]}", PATIENCE_S))
-        await asyncio.to_thread(select.select, [dying], [], [], PATIENCE_S)  # the connect has been taken
+        await asyncio.to_thread(select.select, [dying], [], [], PATIENCE_S)  # wait until the connection is established
         dying.close()
         assert await probe
 
@@ -208,9 +208,7 @@ def test_a_listener_that_goes_after_it_has_taken_the_connect_has_refused_it() ->
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "0.0.0.0"])
-def test_this_host_knows_whether_a_listener_is_gone_or_a_firewall_refuses(
-    host: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_local_probe_distinguishes_dead_listener_from_firewall(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuses(endpoint: str) -> bool:
         return True
 
@@ -224,14 +222,14 @@ def test_this_host_knows_whether_a_listener_is_gone_or_a_firewall_refuses(
                 patch.setattr("zhero.cluster.addresses._refuses", refuses)
                 assert await look_for_listener(endpoint) is Listener.REFUSED
             with socket.create_connection(address_of(endpoint) or ("", 0)):
-                listening.accept()[0].close()  # what stays of a connection is no listener
+                listening.accept()[0].close()  # a lingering closed connection is not a listener
         assert await look_for_listener(endpoint) is Listener.GONE
 
     asyncio.run(main())
 
 
-def test_of_another_host_nobody_knows(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where this one may take addresses that it does not have, as hosts with a shared address do."""
+def test_remote_address_is_never_bound_as_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host with a shared virtual address may be allowed to bind addresses that it does not have."""
     taken: list[object] = []
     monkeypatch.setattr(socket.socket, "bind", lambda _, address: taken.append(address))
     assert not is_free_here("tcp://192.0.2.1:7040")
@@ -239,7 +237,7 @@ def test_of_another_host_nobody_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     assert taken == []
 
 
-def test_an_endpoint_is_vacant_once_that_is_certain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     answers: list[bool] = []
 
     async def refuses(endpoint: str) -> bool:
@@ -258,7 +256,7 @@ def test_an_endpoint_is_vacant_once_that_is_certain(monkeypatch: pytest.MonkeyPa
     asyncio.run(main())
 
 
-def test_to_look_for_a_listener_keeps_nobody_from_listening() -> None:
+def test_bind_test_does_not_block_a_new_listener() -> None:
     port = free_port()
     with socket.socket() as looking, socket.socket() as listening:
         for it in (looking, listening):
@@ -267,7 +265,7 @@ def test_to_look_for_a_listener_keeps_nobody_from_listening() -> None:
         listening.listen()
 
 
-def test_a_host_that_says_nothing_is_waited_for_no_longer_than_said_and_nothing_stays() -> None:
+def test_probes_of_silent_host_time_out_without_leaks() -> None:
     async def main() -> None:
         with socket.socket() as full:
             full.bind(("127.0.0.1", 0))
@@ -275,7 +273,7 @@ def test_a_host_that_says_nothing_is_waited_for_no_longer_than_said_and_nothing_
             endpoint = f"tcp://127.0.0.1:{full.getsockname()[1]}"
             before = len(os.listdir("/proc/self/fd"))
             async with asyncio.timeout(PATIENCE_S):
-                # The queue of the listener fills up; what comes then gets no answer at all.
+                # Once the listener's backlog is full, further connections get no answer.
                 answers = await all_vacant([endpoint] * 20, 0.1)
             assert answers == [False] * 20
             assert len(os.listdir("/proc/self/fd")) == before
@@ -283,7 +281,7 @@ def test_a_host_that_says_nothing_is_waited_for_no_longer_than_said_and_nothing_
     asyncio.run(main())
 
 
-def test_a_name_is_refused_only_if_all_its_addresses_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_is_refused_only_if_all_addresses_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr(
             asyncio.get_running_loop(), "getaddrinfo", names({"two": ["127.0.0.1", "127.0.0.2"], "none": []})

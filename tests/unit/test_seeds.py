@@ -1,4 +1,4 @@
-"""Whom a node knocks at: who stands in the runtime directory, or what a person has named."""
+"""A node's seeds come from the runtime directory or from the `join` setting."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def seeds(directory: Meeting, join: Sequence[str] = (), boot: int = 5) -> Seeds:
     return Seeds(join, directory, ME, boot, LOGGER, Random(1))
 
 
-def test_neighbours_are_seeds_and_the_node_itself_is_none(own_runtime_dir: Path) -> None:
+def test_other_local_nodes_are_seeds(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(0, "tcp://127.0.0.1:1"), entry(1, endpoint))
@@ -51,7 +51,7 @@ def test_neighbours_are_seeds_and_the_node_itself_is_none(own_runtime_dir: Path)
         assert len(directory.entries()) == 2
 
 
-def test_entries_of_the_dead_are_removed(own_runtime_dir: Path) -> None:
+def test_entries_of_dead_nodes_are_removed(own_runtime_dir: Path) -> None:
     dead, gone = listener()
     dead.close()
     alive, endpoint = listener("127.0.0.2")
@@ -61,20 +61,18 @@ def test_entries_of_the_dead_are_removed(own_runtime_dir: Path) -> None:
         assert [it.name for it in directory.entries()] == ["node-2"]
 
 
-def test_members_that_are_known_are_not_tried(own_runtime_dir: Path) -> None:
+def test_known_members_are_not_probed(own_runtime_dir: Path) -> None:
     dead, gone = listener()
     dead.close()
     directory = write(own_runtime_dir, entry(1, gone))
     look = seeds(directory).look
     assert asyncio.run(look({(NodeId((1).to_bytes(16)), 5)})) == []
     assert len(directory.entries()) == 1
-    assert asyncio.run(look({(NodeId((1).to_bytes(16)), 4)})) == []  # an earlier start of it is known, not this one
+    assert asyncio.run(look({(NodeId((1).to_bytes(16)), 4)})) == []  # only an earlier start of this node is known
     assert directory.entries() == []
 
 
-def test_of_many_neighbours_only_some_are_tried_and_those_that_answered_not_soon_again(
-    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_probing_stops_at_first_batch_with_a_live_node(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[str] = []
     alive = "tcp://127.0.0.1:3"
 
@@ -90,12 +88,12 @@ def test_of_many_neighbours_only_some_are_tried_and_those_that_answered_not_soon
     assert found[: module.OLDEST_COUNT] == [alive, *endpoints[module.TRIED_AT_ONCE :]][: module.OLDEST_COUNT]
     assert len(set(found)) == module.OLDEST_COUNT + module.CHANCE_COUNT
     assert tried == endpoints[: module.TRIED_AT_ONCE]
-    assert asyncio.run(look(())) == [alive]  # none of the others is: so all are tried, and removed
+    assert asyncio.run(look(())) == [alive]  # the others are all dead, so all are probed and removed
     assert sorted(tried) == sorted(endpoints)
     assert [it.endpoint for it in directory.entries()] == [alive]
 
 
-def test_who_was_there_before_is_an_elder(own_runtime_dir: Path) -> None:
+def test_older_local_node_is_detected(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(1, endpoint))  # its boot is 5
@@ -105,17 +103,17 @@ def test_who_was_there_before_is_an_elder(own_runtime_dir: Path) -> None:
             assert mine.has_elder is has_elder
     mine = seeds(directory, boot=6)
     asyncio.run(mine.look(()))
-    assert not mine.has_elder, "it is gone"
+    assert not mine.has_elder, "the older node has exited"
 
 
 @pytest.mark.parametrize("is_elder", [True, False])
-def test_the_first_look_ends_when_an_elder_has_answered_and_the_next_one_tries_the_rest(
+def test_first_refresh_ends_when_an_older_node_answers(
     is_elder: bool, own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow, alive = "tcp://127.0.0.1:1", "tcp://127.0.0.1:2"
 
     async def is_vacant(endpoint: str, within_s: float) -> bool:
-        for _ in range(100 if endpoint == slow else 0):  # turns of the loop
+        for _ in range(100 if endpoint == slow else 0):  # loop iterations
             await asyncio.sleep(0)
         return endpoint == slow
 
@@ -127,7 +125,7 @@ def test_the_first_look_ends_when_an_elder_has_answered_and_the_next_one_tries_t
     assert asyncio.run(mine.look(())) == [alive]
 
 
-def test_a_neighbour_on_every_address_is_reached_at_the_nearest(own_runtime_dir: Path) -> None:
+def test_local_node_with_wildcard_bind_is_reached_on_loopback(own_runtime_dir: Path) -> None:
     with socket.socket() as everywhere:
         everywhere.bind(("0.0.0.0", 0))
         everywhere.listen()
@@ -136,7 +134,7 @@ def test_a_neighbour_on_every_address_is_reached_at_the_nearest(own_runtime_dir:
         assert asyncio.run(seeds(directory).look(())) == [f"tcp://127.0.0.1:{port}"]
 
 
-def test_what_a_person_names_replaces_the_neighbours(own_runtime_dir: Path) -> None:
+def test_join_setting_replaces_local_discovery(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(1, endpoint))
@@ -144,7 +142,7 @@ def test_what_a_person_names_replaces_the_neighbours(own_runtime_dir: Path) -> N
         assert asyncio.run(named.look(())) == ["tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"]
 
 
-def test_a_name_is_looked_up_each_time_and_keeps_what_it_stood_for_while_it_is_not_known(
+def test_seed_name_keeps_last_addresses_while_lookup_fails(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -170,7 +168,7 @@ def test_a_name_is_looked_up_each_time_and_keeps_what_it_stood_for_while_it_is_n
     assert [it.levelname for it in caplog.records].count("WARNING") == 1  # when it stopped resolving, not at the start
 
 
-def test_name_that_never_resolves_is_one_warning(monkeypatch, caplog) -> None:
+def test_name_that_never_resolves_is_logged_once(monkeypatch, caplog) -> None:
     def unknown(*_, **__):
         raise socket.gaierror("unknown name")
 

@@ -1,4 +1,4 @@
-"""How many lines of the log others can cause."""
+"""The rate limit on log lines that peers can cause."""
 
 from __future__ import annotations
 
@@ -30,29 +30,29 @@ def lines(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     return caplog
 
 
-def test_members_that_are_made_up_fill_no_log(lines: pytest.LogCaptureFixture) -> None:
+def test_invented_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     telling = Telling(logging.getLogger("zhero"), clock)
     for number in range(10 * LINES_MAX_COUNT):
         telling.tell(joined(number))
     assert len(lines.messages) == LINES_MAX_COUNT + 1
-    assert "no more now" in lines.messages[-1]
+    assert "suppressing the rest" in lines.messages[-1]
     clock.now_s += TELL_S
     telling.tell(joined(0))
-    assert lines.messages[-2] == f"! left out: {9 * LINES_MAX_COUNT} lines about members"
+    assert lines.messages[-2] == f"! cluster log lines were suppressed count={9 * LINES_MAX_COUNT}"
     assert "joined invented 0" in lines.messages[-1]
 
 
-def test_at_the_end_it_says_what_it_left_out(lines: pytest.LogCaptureFixture) -> None:
+def test_close_logs_the_number_of_suppressed_lines(lines: pytest.LogCaptureFixture) -> None:
     telling = Telling(logging.getLogger("zhero"), Clock())
     for number in range(LINES_MAX_COUNT + 5):
         telling.tell(joined(number))
     telling.close()
     telling.close()
-    assert [text for text in lines.messages if "left out" in text] == ["! left out: 5 lines about members"]
+    assert [text for text in lines.messages if "suppressed" in text] == ["! cluster log lines were suppressed count=5"]
 
 
-def test_of_one_peer_that_misbehaves_there_is_a_line_a_minute(lines: pytest.LogCaptureFixture) -> None:
+def test_misbehaving_peer_is_logged_once_a_minute(lines: pytest.LogCaptureFixture) -> None:
     clock = Clock()
     telling = Telling(logging.getLogger("zhero"), clock)
     for number in range(2):
@@ -62,14 +62,14 @@ def test_of_one_peer_that_misbehaves_there_is_a_line_a_minute(lines: pytest.LogC
         clock.now_s += TELL_S
 
 
-def test_nor_do_those_who_say_that_they_are_no_neighbours(lines: pytest.LogCaptureFixture) -> None:
+def test_rejection_warnings_cannot_flood_the_log(lines: pytest.LogCaptureFixture) -> None:
     telling = Telling(logging.getLogger("zhero"), Clock())
     for number in range(2 * LINES_MAX_COUNT):
-        telling.warn(f"! tcp://127.0.0.1:{number} is no neighbour")
+        telling.warn(f"! rejected by peer endpoint=tcp://127.0.0.1:{number}")
     assert len(lines.messages) == LINES_MAX_COUNT + 1
 
 
-def test_lines_about_jobs_are_never_left_out(lines: pytest.LogCaptureFixture) -> None:
+def test_job_lines_are_never_suppressed(lines: pytest.LogCaptureFixture) -> None:
     telling = Telling(logging.getLogger("zhero"), Clock())
     for number in range(2 * LINES_MAX_COUNT):
         telling.tell(joined(number))

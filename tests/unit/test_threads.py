@@ -1,4 +1,4 @@
-"""Jobs in threads."""
+"""The executor with jobs that run in threads."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def task(call: Function, *, timeout_ms: int | None = None, retries: int = 0) -> 
 
 
 class Stage:
-    """An executor, open within `async with`, and what it has reported."""
+    """An executor that is open inside `async with`, and a record of its reports."""
 
     def __init__(self, *handlers: Handler, workers: int = 2) -> None:
         self.started: list[int] = []
@@ -84,7 +84,7 @@ def our_threads() -> set[str]:
     return {it.name for it in threading.enumerate() if it.name.startswith("zhero-")}
 
 
-def test_a_function_runs_in_a_thread_of_ours_with_its_params_and_its_context() -> None:
+def test_function_runs_in_pool_thread_with_job_context() -> None:
     def where(params: dict[str, Any]) -> list[Any]:
         here = current()
         seen = [threading.current_thread().name, here.job_id, here.node, here.cancelled, params["x"], COLOUR.get()]
@@ -103,8 +103,8 @@ def test_a_function_runs_in_a_thread_of_ours_with_its_params_and_its_context() -
     asyncio.run(scenario())
 
 
-def test_what_a_function_returns_is_awaited_on_the_loop_in_the_same_context() -> None:
-    """As a plain decorator around a coroutine function does."""
+def test_returned_awaitable_runs_on_loop_in_same_context() -> None:
+    """A plain decorator around a coroutine function returns such an awaitable."""
 
     async def inner(x: int) -> list[Any]:
         name = threading.current_thread().name
@@ -133,7 +133,7 @@ def test_what_a_function_returns_is_awaited_on_the_loop_in_the_same_context() ->
     asyncio.run(scenario())
 
 
-def test_what_a_function_has_returned_to_be_awaited_can_be_cancelled() -> None:
+def test_returned_awaitable_can_be_cancelled() -> None:
     gate = threading.Event()
     inside: list[str] = []
 
@@ -153,7 +153,7 @@ def test_what_a_function_has_returned_to_be_awaited_can_be_cancelled() -> None:
         async with Stage(task(outer), task(outer_in_time, timeout_ms=50)) as stage:
             early = stage.submit(outer)
             await until(lambda: inside == ["outer"])
-            assert not stage.executor.cancel(early), "nothing can stop a thread"
+            assert not stage.executor.cancel(early), "a thread cannot be interrupted"
             gate.set()
             assert (await stage.end_of(early)).verdict is Verdict.CANCELLED
             late = stage.submit(outer)
@@ -165,7 +165,7 @@ def test_what_a_function_has_returned_to_be_awaited_can_be_cancelled() -> None:
     asyncio.run(scenario())
 
 
-def test_what_a_function_raises_is_judged_as_on_the_loop() -> None:
+def test_exceptions_in_threads_are_handled_as_in_coroutines() -> None:
     def fails(params: dict[str, Any]) -> None:
         raise ValueError("no")
 
@@ -194,7 +194,7 @@ def test_what_a_function_raises_is_judged_as_on_the_loop() -> None:
     asyncio.run(scenario())
 
 
-def test_the_pool_grows_to_what_is_needed_at_once_and_its_threads_are_used_again() -> None:
+def test_pool_grows_on_demand_and_reuses_threads() -> None:
     gate = threading.Event()
 
     def stay(params: dict[str, Any]) -> None:
@@ -218,7 +218,7 @@ def test_the_pool_grows_to_what_is_needed_at_once_and_its_threads_are_used_again
     asyncio.run(scenario())
 
 
-def test_many_results_all_come_home() -> None:
+def test_all_results_of_many_jobs_are_delivered() -> None:
     def double(params: dict[str, Any]) -> int:
         return int(params["x"]) * 2
 
@@ -231,7 +231,7 @@ def test_many_results_all_come_home() -> None:
     asyncio.run(scenario())
 
 
-def test_a_function_that_runs_too_long_fails_at_once_and_its_late_end_is_ignored(
+def test_timed_out_thread_is_abandoned_and_replaced(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     gate = threading.Event()
@@ -253,7 +253,7 @@ def test_a_function_that_runs_too_long_fails_at_once_and_its_late_end_is_ignored
             before = our_threads()
             try:
                 job = stage.submit(stay)
-                await until(begun.is_set)  # else no thread has it that could be abandoned
+                await until(begun.is_set)  # otherwise there is no thread to abandon
                 assert (await stage.end_of(job)).outcome.status is Status.TIMED_OUT
                 assert any(job_text(job) in it.getMessage() for it in caplog.records)
                 assert (await stage.run(quick)).verdict is Verdict.DONE, "the slot is free again"
@@ -269,7 +269,7 @@ def test_a_function_that_runs_too_long_fails_at_once_and_its_late_end_is_ignored
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_function_can_only_be_asked_to_stop_and_its_result_counts(fails: bool) -> None:
+def test_cancelled_thread_job_decides_its_own_outcome(fails: bool) -> None:
     def polls(params: dict[str, Any]) -> str:
         here = current()
         while not here.cancelled:
@@ -291,7 +291,7 @@ def test_a_function_can_only_be_asked_to_stop_and_its_result_counts(fails: bool)
     asyncio.run(scenario())
 
 
-def test_a_job_in_a_thread_can_wait_for_another_with_one_slot() -> None:
+def test_thread_job_can_wait_for_another_with_one_slot() -> None:
     def child(params: dict[str, Any]) -> int:
         return 1
 
@@ -324,7 +324,7 @@ def test_a_job_in_a_thread_can_wait_for_another_with_one_slot() -> None:
     asyncio.run(scenario())
 
 
-def test_close_leaves_a_busy_thread_behind_and_does_not_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_does_not_wait_for_a_busy_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads_module, "JOIN_MAX_S", 1000.0)
     begun, gate = threading.Event(), threading.Event()
 
@@ -336,7 +336,7 @@ def test_close_leaves_a_busy_thread_behind_and_does_not_wait_for_it(monkeypatch:
         async with Stage(task(stay), workers=2) as stage:
             stage.submit(stay)
             await until(begun.is_set)
-        assert our_threads(), "it has waited for the end"
+        assert our_threads(), "close waited for the busy thread"
 
     try:
         asyncio.run(scenario())
@@ -344,7 +344,7 @@ def test_close_leaves_a_busy_thread_behind_and_does_not_wait_for_it(monkeypatch:
         gate.set()
 
 
-def test_a_thread_that_waits_for_a_slot_is_let_go_by_close() -> None:
+def test_close_unblocks_a_thread_waiting_for_a_slot() -> None:
     gate, waiting = threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:
@@ -366,7 +366,7 @@ def test_a_thread_that_waits_for_a_slot_is_let_go_by_close() -> None:
             await until(waiting.is_set)
             stage.submit(stay)
             await until(lambda: len(stage.started) == 2)
-            gate.set()  # parent comes back and finds the slot taken
+            gate.set()  # the parent job resumes and finds the slot taken
         assert asyncio.all_tasks() == {asyncio.current_task()}
         executor_closed.set()
         await until(lambda: not our_threads())
@@ -375,7 +375,7 @@ def test_a_thread_that_waits_for_a_slot_is_let_go_by_close() -> None:
     asyncio.run(scenario())
 
 
-def test_a_thread_that_comes_back_after_close_does_not_need_the_loop() -> None:
+def test_thread_resuming_after_close_does_not_need_the_loop() -> None:
     gate, waiting, ended = threading.Event(), threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:
@@ -397,7 +397,7 @@ def test_a_thread_that_comes_back_after_close_does_not_need_the_loop() -> None:
     asyncio.run(scenario())
 
 
-def test_threads_whose_calls_are_given_up_end_with_them() -> None:
+def test_abandoned_threads_exit_when_their_calls_finish() -> None:
     gate = threading.Event()
     begun: list[str] = []
 
@@ -426,7 +426,7 @@ def test_threads_whose_calls_are_given_up_end_with_them() -> None:
     asyncio.run(scenario())
 
 
-def test_a_call_that_is_given_up_before_it_began_is_skipped() -> None:
+def test_call_cancelled_before_it_starts_is_skipped() -> None:
     begun: list[str] = []
 
     def work(name: str) -> Callable[[], Ending]:
@@ -441,7 +441,7 @@ def test_a_call_that_is_given_up_before_it_began_is_skipped() -> None:
         interval = sys.getswitchinterval()
         try:
             await threads.run(work("first"), copy_context())
-            sys.setswitchinterval(100)  # the thread can't run before this one lets it
+            sys.setswitchinterval(100)  # keeps the pool thread from running until this one yields
             given_up = threads.run(work("given up"), copy_context())
             given_up.send(None)
             with pytest.raises(asyncio.CancelledError):

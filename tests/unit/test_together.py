@@ -1,4 +1,4 @@
-"""Enqueues of many callers that become one call: each is answered as if it were alone."""
+"""Batched enqueues: each caller gets the answer that it would have got on its own."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def call(job: int, task: str = "t", params: bytes = b"\x80", priority: int | Non
 
 
 def joined(*calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = None) -> tuple[list[Batch], list[Waiter]]:
-    """What these calls become, and who waits for each."""
+    """Batch the calls, and return the batches and each call's future."""
     together = Together(again or (lambda call, waiter: None))
     waiters: list[Waiter] = [asyncio.get_running_loop().create_future() for _ in calls]
     for one, waiter in zip(calls, waiters, strict=True):
@@ -30,7 +30,7 @@ def joined(*calls: Enqueue, again: Callable[[Enqueue, Waiter], None] | None = No
     return batches, waiters
 
 
-def test_alike_calls_are_one_and_each_hears_of_its_own_job() -> None:
+def test_compatible_calls_share_a_batch_with_separate_answers() -> None:
     async def main() -> None:
         (one, other, urgent), waiters = joined(call(1), call(2, "u"), call(3), call(4, priority=5))
         assert [job for job, _ in one.call.jobs] == [1, 3]
@@ -43,7 +43,7 @@ def test_alike_calls_are_one_and_each_hears_of_its_own_job() -> None:
     asyncio.run(main())
 
 
-def test_what_travels_with_one_does_not_travel_with_others() -> None:
+def test_calls_with_different_headers_use_separate_batches() -> None:
     async def main() -> None:
         traced = [replace(call(number), carried=(("trace", trace),)) for number, trace in enumerate("aab")]
         batches, _ = joined(call(9), *traced)
@@ -56,7 +56,7 @@ def test_what_travels_with_one_does_not_travel_with_others() -> None:
     asyncio.run(main())
 
 
-def test_a_batch_ends_where_it_would_be_too_large() -> None:
+def test_batch_is_limited_in_count_and_bytes() -> None:
     async def main() -> None:
         batches, _ = joined(*(call(number) for number in range(JOBS_MAX_COUNT + 1)))
         assert [len(it.call.jobs) for it in batches] == [JOBS_MAX_COUNT, 1]
@@ -67,7 +67,7 @@ def test_a_batch_ends_where_it_would_be_too_large() -> None:
 
 
 @pytest.mark.parametrize("why", [Refusal.QUEUE_FULL, Refusal.PARAMS_INVALID])
-def test_a_batch_that_is_refused_is_asked_for_job_by_job(why: Refusal) -> None:
+def test_refused_batch_is_resubmitted_job_by_job(why: Refusal) -> None:
     async def main() -> None:
         again: list[tuple[Enqueue, Waiter]] = []
         (batch,), waiters = joined(call(1), call(2), again=lambda call, waiter: again.append((call, waiter)))
@@ -77,8 +77,8 @@ def test_a_batch_that_is_refused_is_asked_for_job_by_job(why: Refusal) -> None:
     asyncio.run(main())
 
 
-def test_one_alone_hears_the_answer_as_it_is() -> None:
-    """Of a periodic task the job that is accepted is its next round, whatever id was asked for."""
+def test_single_call_batch_gets_the_answer_unchanged() -> None:
+    """For a periodic task, the accepted job is its next occurrence, whichever id was requested."""
 
     async def main() -> None:
         answers: list[Answer] = [Accepted([JobId(7)]), Refused(Refusal.QUEUE_FULL, "1 jobs (max_jobs)")]
@@ -90,7 +90,7 @@ def test_one_alone_hears_the_answer_as_it_is() -> None:
     asyncio.run(main())
 
 
-def test_who_is_not_accepted_in_time_is_told_of_its_own_job() -> None:
+def test_accept_timeout_reports_each_callers_own_job() -> None:
     async def main() -> None:
         (batch,), waiters = joined(call(1), call(2))
         batch.set_result(Refused(Refusal.NOT_ACCEPTED, f"{1:032x}"))
@@ -101,20 +101,20 @@ def test_who_is_not_accepted_in_time_is_told_of_its_own_job() -> None:
     asyncio.run(main())
 
 
-def test_every_field_of_an_enqueue_is_shared_or_keeps_it_alone() -> None:
-    """A new field belongs into one of the two lists: else a batch would say of all jobs what its first call said."""
+def test_every_enqueue_field_is_shared_or_unbatchable() -> None:
+    """A new field must be in one of the lists, or a batch would apply the first call's value to all of its jobs."""
     assert sorted(it.name for it in fields(Enqueue)) == sorted(["jobs", *SHARED, *ALONE])
 
 
 @pytest.mark.parametrize("field", [*SHARED, *ALONE])
-def test_a_call_that_says_something_else_does_not_join(field: str) -> None:
+def test_calls_that_differ_in_any_field_are_not_batched(field: str) -> None:
     said: dict[str, Any] = {field: "something"}
     other = likeness(replace(call(2), **said))
     assert likeness(call(1)) not in (None, other)
     assert (other is None) == (field in ALONE)
 
 
-def test_the_call_of_the_first_stays_as_it_was() -> None:
+def test_batching_does_not_modify_the_first_call() -> None:
     async def main() -> None:
         first = call(1)
         joined(first, call(2))

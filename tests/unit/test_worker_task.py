@@ -1,4 +1,4 @@
-"""Each job finds an asyncio Task on which no other job has left anything."""
+"""Each job runs in an asyncio task that has no state from an earlier job."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ TRACES: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
 
 @pytest.mark.parametrize("waits", [False, True], ids=["ends at once", "waits"])
 @pytest.mark.parametrize("trace", TRACES)
-def test_what_a_job_hangs_on_its_task_is_not_there_for_the_next(trace: str, waits: bool) -> None:
+def test_state_attached_to_task_is_hidden_from_next_job(trace: str, waits: bool) -> None:
     leave, find = TRACES[trace]
     found: list[object] = []
 
@@ -71,7 +71,7 @@ def test_what_a_job_hangs_on_its_task_is_not_there_for_the_next(trace: str, wait
     assert others is None
 
 
-def test_a_callback_is_called_when_the_job_has_ended() -> None:
+def test_task_done_callback_runs_when_the_job_finishes() -> None:
     async def calls(params: dict[str, Any]) -> None:
         here().add_done_callback(lambda _: ended.append("closed"))
 
@@ -83,7 +83,7 @@ def test_a_callback_is_called_when_the_job_has_ended() -> None:
     asyncio.run(scenario())
 
 
-def test_the_name_of_a_task_says_which_job_it_runs() -> None:
+def test_asyncio_task_name_identifies_the_job() -> None:
     names: list[str] = []
 
     async def tells(params: dict[str, Any]) -> None:
@@ -97,7 +97,7 @@ def test_the_name_of_a_task_says_which_job_it_runs() -> None:
     asyncio.run(scenario())
 
 
-def test_jobs_that_leave_nothing_share_a_task(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_that_attach_nothing_share_one_task(monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[str] = []
 
     class Counted(WorkerTask):
