@@ -13,7 +13,7 @@ from zhero.core.schema.values import Verdict, job_text
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.worker_task import WorkerTask
 
-from .test_executor import Stage, nothing, task, until
+from ...test_executor import Stage, nothing, task, until
 
 Current = "asyncio.Task[Any]"
 

@@ -382,7 +382,7 @@ def test_reused_segment_has_no_old_contents(tmp_path: Path) -> None:
 
 # --- older versions -----------------------------------------------------------------------------------------------
 
-OLD = sorted(Path(__file__).with_name("golden").glob("journal_*.sqlite"))
+OLD = sorted((Path(__file__).parents[2] / "golden").glob("journal_*.sqlite"))
 """One journal of each earlier version, written by a node of that version and never modified.
 
 Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a dead letter of

@@ -13,7 +13,7 @@ from zhero.runtime.journal.data_dir import AWAY, DATABASE, DataDir, unheld
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.journal.leftovers import GONE, LOOK_MAX_BYTES, Leftover, leftover, remove
 
-from .journals import A, B, slice_of, writes_of
+from ...journals import A, B, slice_of, writes_of
 
 PATIENCE_S = 60.0
 
