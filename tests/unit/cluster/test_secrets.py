@@ -14,7 +14,7 @@ import zmq
 
 from zhero import Node
 from zhero.cli.main import main
-from zhero.cluster import secrets as auth
+from zhero.cluster import secrets
 from zhero.cluster.cluster import Cluster
 from zhero.cluster.secrets import (
     KEY_FILE,
@@ -89,7 +89,7 @@ def test_keyring_listens_with_first_secret_and_accepts_all() -> None:
 
 
 def test_libzmq_without_curve_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(auth.zmq, "has", lambda capability: False)
+    monkeypatch.setattr(secrets.zmq, "has", lambda capability: False)
     with pytest.raises(ConfigError, match="without CURVE"):
         keyring_of(Secret((generate(),)), "shop")
     insecure = Cluster("shop", insecure=True)

@@ -28,7 +28,7 @@ from msgpack import packb, unpackb
 
 from zhero.cluster.cluster import Cluster
 from zhero.core.jobs.shard import Shard
-from zhero.core.journal import compaction as folding
+from zhero.core.journal import compaction
 from zhero.core.journal import writer as journal
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
@@ -256,11 +256,11 @@ def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) ->
 
 
 @pytest.fixture
-def folds_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def compacts_on_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Compact on every write, into chunks of a few jobs, and rewrite all chunks once half of their data is stale."""
     monkeypatch.setattr(journal, "FOLD_COUNT", 1)
     for name, value in {"PORTION_BYTES": 400, "SLACK_BYTES": 0, "AGAIN_FACTOR": 0, "RECORD_BYTES": 40}.items():
-        monkeypatch.setattr(folding, name, value)
+        monkeypatch.setattr(compaction, name, value)
 
 
 def files_of(folder: Path, into: Path) -> Path:
@@ -277,7 +277,7 @@ def portions_count(folder: Path) -> int:
     return int(count)
 
 
-@pytest.mark.usefixtures("folds_each_turn")
+@pytest.mark.usefixtures("compacts_on_every_write")
 def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
     jobs = [JobId(number) for number in range(1, 41)]
     turns: list[list[Entry]] = [
@@ -308,7 +308,7 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
             home = Home(again, shelf)
 
 
-@pytest.mark.usefixtures("folds_each_turn")
+@pytest.mark.usefixtures("compacts_on_every_write")
 def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
     home, standing, turns = Home(), 60, 150
     counts: list[int] = []
@@ -331,7 +331,7 @@ def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
         assert portions_count(files_of(tmp_path, tmp_path / "now")) == 0
 
 
-@pytest.mark.usefixtures("folds_each_turn")
+@pytest.mark.usefixtures("compacts_on_every_write")
 def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
     home = Home()
     with opened(tmp_path) as kept:
