@@ -300,7 +300,7 @@ def test_last_node_without_journal_reports_lost_jobs(place: Place) -> None:
             await one.enqueue_many("note", [{"n": n, "wait": 5} for n in range(9)])
         process.send_signal(signal.SIGTERM)
         assert await asyncio.to_thread(process.wait, PATIENCE_S) == 1
-        assert "accepted jobs that will not run any more: 9" in place.log(0)
+        assert "accepted jobs that were lost at shutdown: 9" in place.log(0)
         assert not (place.folder / ".zhero").exists()
 
     asyncio.run(scenario())
@@ -320,7 +320,7 @@ def test_full_shutdown_without_journal_runs_or_counts_every_job(
         codes = [await asyncio.to_thread(process.wait, PATIENCE_S) for process in place.processes]
         logs = [place.log(number) for number in range(3)]
         assert sorted(codes) == [0, 0, 1], logs
-        told = re.findall(r"accepted jobs that will not run any more: (\d+)", "".join(logs))
+        told = re.findall(r"accepted jobs that were lost at shutdown: (\d+)", "".join(logs))
         begun, ended = place.counts()
         assert max(begun.values()) == 1
         assert [len(ended) + int(lost) for lost in told] == [300], (len(begun), told)

@@ -413,7 +413,7 @@ def test_node_stops_when_its_heartbeat_thread_fails(
     with started(add) as node:
         monkeypatch.setattr(Heart, "_look", fail)
         asyncio.run(asyncio.wait_for(node.wait_stopped(), PATIENCE_S))
-    assert "heart of this node has failed" in caplog.text
+    assert "heartbeat thread failed" in caplog.text
 
 
 def test_signal_can_interrupt_start_and_stop(slow_journal: threading.Event, tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ def test_invented_members_cannot_flood_the_log(lines: pytest.LogCaptureFixture) 
     clock.now_s += TELL_S
     telling.tell(joined(0))
     assert lines.messages[-2] == f"! cluster log lines were suppressed count={9 * LINES_MAX_COUNT}"
-    assert "joined invented 0" in lines.messages[-1]
+    assert "member joined node=invented 0" in lines.messages[-1]
 
 
 def test_close_logs_the_number_of_suppressed_lines(lines: pytest.LogCaptureFixture) -> None:
