@@ -152,7 +152,7 @@ class Components:
             limits.backups,
         )
         self.journal = JournalWriter(
-            roster, shards, self.replicas, outbox, self.loans.parts_of, limits.journal_wait_ms, is_on=journal
+            roster, shards, self.replicas, outbox, self.loans.moves.parts_of, limits.journal_wait_ms, is_on=journal
         )
         self.recovery = Recovery(
             roster,

@@ -202,7 +202,7 @@ class Engine:
     @property
     def moved(self) -> Container[ShardId]:
         """The shards that are known to have been merged into other shards."""
-        return self._loans.moved
+        return self._loans.moves.moved
 
     def dropped(self, counts: dict[str, int]) -> None:
         """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""

@@ -87,7 +87,7 @@ class Recovery:
                     for source in _parts_of(shelf):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
-                        self._loans.moved[source], self._loans.moving[source] = shelf.shard_id, None
+                        self._loans.moves.moved[source], self._loans.moves.moving[source] = shelf.shard_id, None
                 else:
                     self._journal.place(replica, shelf)
                 self._copies_wait.append(shelf.shard_id)
@@ -109,9 +109,9 @@ class Recovery:
             self._ownership.waits_for_owner = True
         for source, into in self._journal.taken():
             is_own = into not in self._replicas
-            self._loans.moved[source] = self._rejoin.name_to_be(into) if is_own else into
+            self._loans.moves.moved[source] = self._rejoin.name_to_be(into) if is_own else into
             if self._replicas.get(source) is not None:
-                self._loans.moving[source] = None  # The node stopped before the import was complete.
+                self._loans.moves.moving[source] = None  # The node stopped before the import was complete.
         if found.shelves:
             self._outbox.tell(Recovered(count, len(self._copies_wait)))
 
@@ -174,11 +174,11 @@ class Recovery:
 
     def on_given(self, log: ShardLog) -> None:
         """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
-        into = self._loans.moved.get(log.id)
+        into = self._loans.moves.moved.get(log.id)
         if into is not None and log.home != self._roster.mine.life:
             name = self._rejoin.name_to_be(log.id)
-            for source in [source for source, it in self._loans.moved.items() if it == name]:
-                self._loans.moved[source] = into
+            for source in [source for source, it in self._loans.moves.moved.items() if it == name]:
+                self._loans.moves.moved[source] = into
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""

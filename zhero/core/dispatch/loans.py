@@ -101,13 +101,6 @@ class Loans:
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
         self._over: dict[ShardId, Life] = {}  # shard -> the node that is taking it over; its assignments are rejected
         self.closed = False  # if true, this node is leaving and accepts no new jobs
-        # Shortcuts for callers that do not use `moves` and `flow_control` directly.
-        self.moved = self.moves.moved
-        self.moving = self.moves.moving
-        self.latest = self.moves.latest
-        self.parts_of = self.moves.parts_of
-        self.on_no_work = self.flow_control.on_no_work
-        self.on_work_available = self.flow_control.on_work_available
 
     # --- capacity and outgoing messages -------------------------------------------------------------------------------
 

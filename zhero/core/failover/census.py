@@ -86,8 +86,8 @@ class Censuses:
             self._outbox.post(life, AskLoans(self._ref, shard_id, number))
 
     def _moved(self, shard_id: ShardId) -> ShardId | None:
-        into = self._loans.latest(shard_id)
-        return None if into == shard_id or shard_id in self._loans.moving else into
+        into = self._loans.moves.latest(shard_id)
+        return None if into == shard_id or shard_id in self._loans.moves.moving else into
 
     def cancel(self, shard_id: ShardId) -> None:
         """Drop the query for a shard, and ignore further replies."""
@@ -106,7 +106,7 @@ class Censuses:
         if census is None or sender not in census.open:
             return
         census.loans.setdefault(sender, []).extend(message.loans)
-        into = message.into and self._loans.latest(message.into)
+        into = message.into and self._loans.moves.latest(message.into)
         if into is not None and into.home in self._roster:
             census.into = into
         elif message.kept and census.into is None:

@@ -69,7 +69,7 @@ class Placement:
         self._dispatcher = dispatcher
         self._verdicts = verdicts
         self._on_resumed = on_resumed
-        self.ownership = Ownership(roster, shards, majority, limits, outbox, loans.moved, on_owner_changed)
+        self.ownership = Ownership(roster, shards, majority, limits, outbox, loans.moves.moved, on_owner_changed)
         self._censuses = Censuses(roster, loans, outbox)
         self.takeover = Takeover(
             *(roster, shards, majority, replicas, loans, self._censuses, outbox),
@@ -169,7 +169,7 @@ class Placement:
         mine = self._shards.get(message.shard_id)
         self._loans.on_shard_moved(message)
         if not message.more:
-            self.ownership.on_shard_moved(message.shard_id, self._loans.latest(message.shard_id), now_ms)
+            self.ownership.on_shard_moved(message.shard_id, self._loans.moves.latest(message.shard_id), now_ms)
         if mine is not None and not mine.frozen:
             # Another node has taken over a shard that this node still serves. Either this node's event loop was
             # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be

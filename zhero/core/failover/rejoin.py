@@ -147,7 +147,9 @@ class Rejoin:
         log = self._asked.get(census.shard_id)
         if log is None:
             return
-        into = self._loans.latest(census.into or census.shard_id)  # the shard may have moved again since the reply
+        into = self._loans.moves.latest(
+            census.into or census.shard_id
+        )  # the shard may have moved again since the reply
         heir = self._returned(census.into)
         if self._has_less(census, into) or (heir is not None and self._waits_for(heir, into)):
             returned = self.returns.take(census.into)
@@ -194,7 +196,7 @@ class Rejoin:
         it waits for former members, because the sender does not wait for them. Otherwise the sender could take over
         from a shorter replica (seed 7100012).
         """
-        mine, shard_id = self._roster.mine.life, self._loans.latest(message.shard_id)
+        mine, shard_id = self._roster.mine.life, self._loans.moves.latest(message.shard_id)
         if shard_id not in self.reaches or shard_id.home.boot == mine.boot or sender.node == mine.node:
             return False
         has_all = shard_id != message.shard_id or 0 < message.number <= self._reach(shard_id) + 1
@@ -214,7 +216,7 @@ class Rejoin:
         for chunk in returned.chunks:
             log.append(Imported(source, chunk))
         to_be, now_to_be = self.name_to_be(before.id), self.name_to_be(name)
-        for part in self._loans.parts_of(to_be):
+        for part in self._loans.moves.parts_of(to_be):
             log.append(Imported(part, Chunk()))  # record the earlier imports in the journal
         log.append(Rehomed(self._roster.mine.life, restarted=True))
         if name != before.id:
@@ -264,7 +266,7 @@ class Rejoin:
     def _is_mutual(self, other: Life) -> bool:
         """Return whether this node also took over a shard of the other node, and has the higher node id."""
         mine = self._roster.mine.life
-        moved = self._loans.moved.items()
+        moved = self._loans.moves.moved.items()
         took = any(before.home.node == other.node and into.home.node == mine.node for before, into in moved)
         return took and mine.node > other.node
 

@@ -199,7 +199,7 @@ class Takeover:
         case = self._cases.get(shard_id)
         if case is None:
             return self._roster.of_node(shard_id.home.node) is None  # a primary that has returned reports its own shard
-        if shard_id in self._loans.moving and self._loans.latest(shard_id).home in self._roster:
+        if shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).home in self._roster:
             return False
         nothing: tuple[int, bool] = (0, False)
         others = [life for life in self._peers(shard_id) if case.said.get(life) != nothing]
@@ -335,7 +335,7 @@ class Takeover:
 
     def _is_at_it(self, shard_id: ShardId, case: _Case) -> bool:
         """Return whether the winner of the election has started to import the shard."""
-        return shard_id in self._loans.moving and self._loans.latest(shard_id).home == case.waits_for
+        return shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).home == case.waits_for
 
     # --- import -------------------------------------------------------------------------------------------------------
 
@@ -508,8 +508,8 @@ class Takeover:
         shard_id = census.shard_id
         took = ShardMoved(shard_id, target.id, more)
         self.tell_all(took)
-        for source in self._loans.moved:
-            if source.home in self._roster and self._loans.latest(source) == shard_id:
+        for source in self._loans.moves.moved:
+            if source.home in self._roster and self._loans.moves.latest(source) == shard_id:
                 # its first successor may not have notified it
                 self._outbox.post(source.home, ShardMoved(source, target.id, more))
         latest: dict[JobId, int] = {}
@@ -559,7 +559,7 @@ class Takeover:
     def hear_late(self, census: Census, sender: Life, now_ms: int) -> None:
         """Apply a reply to a recovery query that arrived after the shard got its new primary."""
         self.finish(now_ms, census.shard_id)
-        target = self._shards.get(self._loans.latest(census.shard_id))
+        target = self._shards.get(self._loans.moves.latest(census.shard_id))
         if target is None or target.frozen:
             return
         loans = census.loans.get(sender, [])
@@ -586,7 +586,7 @@ class Takeover:
                 self._loans.answer_loans(sender, message.ref, message.shard_id, further, kept=True)
                 return
             self.drop(message.shard_id, now_ms)
-            if self.is_to_take(self._loans.latest(message.shard_id)):
+            if self.is_to_take(self._loans.moves.latest(message.shard_id)):
                 self._asked.append((sender, message))  # reply when the successor shard has a new primary
                 return
         elif self._majority.is_on and home is not None and not home.lagging:
@@ -618,7 +618,11 @@ class Takeover:
 
         The replica may belong to a later incarnation of the shard, which the primary's journal does not know.
         """
-        shard_id = message.shard_id if message.shard_id in self._loans.moving else self._loans.latest(message.shard_id)
+        shard_id = (
+            message.shard_id
+            if message.shard_id in self._loans.moves.moving
+            else self._loans.moves.latest(message.shard_id)
+        )
         replica = self._replicas.get(shard_id)
         if replica is None or not replica.number or not message.number:
             return None
@@ -642,15 +646,15 @@ class Takeover:
         Args:
             infer: Whether a later incarnation of the shard counts as its successor. False if its primary is asking.
         """
-        into = None if shard_id in self._loans.moving else self._loans.latest(shard_id)
+        into = None if shard_id in self._loans.moves.moving else self._loans.moves.latest(shard_id)
         if not infers or into is None or (into != shard_id and into.home in self._roster):
             return (None if into == shard_id else into), False
         for name, replica in self._replicas:
             is_later = name == into != shard_id or _is_later(name, into)
             if is_later and replica.is_whole and replica.number and name.home not in self._roster:
                 return name, True
-        for name in self._loans.moved:
-            latest = self._loans.latest(name)
+        for name in self._loans.moves.moved:
+            latest = self._loans.moves.latest(name)
             if _is_later(name, into) and latest.home == self._roster.mine.life and name not in self._damaged:
                 return latest, False
         return (None if into == shard_id else into), False

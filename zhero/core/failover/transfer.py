@@ -220,7 +220,7 @@ class Transfer:
     def _fail(self, shard_id: ShardId, now_ms: int) -> None:
         gift = self._gifts.pop(shard_id)
         gift.log.frozen = False
-        into = self._loans.latest(shard_id)
+        into = self._loans.moves.latest(shard_id)
         if into != shard_id and into.home in self._roster and into.home not in (gift.to, self._roster.mine.life):
             self.give(gift.log, into.home, gift.ended, now_ms)  # the successor has passed its shard on
             return
@@ -233,7 +233,7 @@ class Transfer:
     def rename(self, log: ShardLog) -> None:
         """Give a shard a new id if other members may believe that it was merged into a shard that is now gone."""
         before = log.id
-        into = self._loans.latest(before)
+        into = self._loans.moves.latest(before)
         if into == before:
             return
         self._replication.renew(log)
@@ -382,12 +382,12 @@ class Transfer:
         The member may come from the other side of a partition or from a restart. It may also still follow an owner
         whose delayed shard was merged into this node's.
         """
-        own, latest = self._shards.own, self._loans.latest
-        known = [it for it in self._loans.moved if it.name == "own"]
+        own, latest = self._shards.own, self._loans.moves.latest
+        known = [it for it in self._loans.moves.moved if it.name == "own"]
         taken = [it for it in known if it.home.node == own.home.node or (latest(it) == own.id and not own.frozen)]
-        taken = [it for it in taken if it not in self._loans.moving]
+        taken = [it for it in taken if it not in self._loans.moves.moving]
         mine = self._roster.mine.life
-        queues = [it for it, into in self._loans.moved.items() if it.name == "delayed" and into.home == mine]
+        queues = [it for it, into in self._loans.moves.moved.items() if it.name == "delayed" and into.home == mine]
         queue = self._shards.delayed
         if queue is not None and queue.frozen:
             queues = []  # the shard's future id is not known yet
@@ -400,9 +400,9 @@ class Transfer:
         The caller must leave the assignments of such a shard unchanged for now.
         """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
-        latest = self._loans.latest(shard_id)
+        latest = self._loans.moves.latest(shard_id)
         comes = latest.name == "own" and latest != shard_id and self._takeover.is_to_take(latest)
-        if shard_id in (own, into) or not (comes or latest == own) or self._loans.latest(into) == own:
+        if shard_id in (own, into) or not (comes or latest == own) or self._loans.moves.latest(into) == own:
             return False
         if not comes and self._roster.mine.life > into.home:
             self._outbox.post(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
@@ -415,7 +415,11 @@ class Transfer:
     def _settle_doubles(self, now_ms: int) -> None:
         """Hand off the local shard to a higher incarnation that has imported one of the same shards."""
         for shard_id, double in list(self._doubles.items()):
-            own, into, latest = self._shards.own, self._loans.latest(double.into), self._loans.latest(shard_id)
+            own, into, latest = (
+                self._shards.own,
+                self._loans.moves.latest(double.into),
+                self._loans.moves.latest(shard_id),
+            )
             if self._takeover.is_to_take(latest):
                 continue  # it is part of a shard that this node is about to import
             if latest != own.id or into == own.id:
