@@ -1,4 +1,4 @@
-"""The command line against a real `zhero run`, in a process of its own."""
+"""Tests of the command line against a real `zhero run` process."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def make() -> zhero.Node:
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An application's folder, which is the working directory."""
+    """Create an application folder and make it the working directory."""
     (tmp_path / "zhero.toml").touch()
     (tmp_path / "tasks").mkdir()
     (tmp_path / "tasks" / "some.py").write_text(TASKS)
@@ -102,12 +102,12 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def errors_of(done: subprocess.CompletedProcess[str]) -> list[str]:
-    """What went wrong, without the lines of the log."""
+    """Return the error messages on stderr, without the log lines."""
     return [line for line in done.stderr.splitlines() if line.startswith("zhero: ")]
 
 
 def until(condition: Callable[[], Any], what: str) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until the condition is true, or fail with the given message after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, what
@@ -115,7 +115,7 @@ def until(condition: Callable[[], Any], what: str) -> None:
 
 
 class Running:
-    """A `zhero run`. `log`: what it has said on stderr so far."""
+    """A running `zhero run` process. `log` is its output so far."""
 
     def __init__(self, process: subprocess.Popen[bytes], file: Path) -> None:
         self.process = process
@@ -132,7 +132,7 @@ class Running:
 
 @contextmanager
 def running(project: Path, *argv: str) -> Generator[Running]:
-    """A node in its own process, reachable; killed in the end if it still runs."""
+    """Start a node in its own process and wait until it is reachable. Kill it on exit if it still runs."""
     runtime_dir = Path(os.environ["ZHERO_RUNTIME_DIR"])
     before = set(runtime_dir.glob("*/*.json"))
     file = project / f"log-{len(list(project.glob('log-*')))}"
@@ -154,7 +154,7 @@ def running(project: Path, *argv: str) -> Generator[Running]:
 
 
 def failing_run(project: Path, *argv: str) -> subprocess.CompletedProcess[str]:
-    """A `zhero run` that is expected to end by itself."""
+    """Run a `zhero run` command that is expected to fail at startup."""
     return subprocess.run(
         [sys.executable, "-m", "zhero", "run", *argv],
         cwd=project,
@@ -166,13 +166,13 @@ def failing_run(project: Path, *argv: str) -> subprocess.CompletedProcess[str]:
 
 
 class Shell:
-    """The command line in this process."""
+    """A runner for `zhero` commands in this process."""
 
     def __init__(self, capture: pytest.CaptureFixture[str]) -> None:
         self._capture = capture
 
     def __call__(self, *argv: str, code: int = 0) -> str:
-        """What it prints on stdout, or on stderr where that is all; the exit code has to be `code`."""
+        """Run a command, check its exit code, and return its stdout, or its stderr if stdout is empty."""
         got = main(argv)
         told = self._capture.readouterr()
         assert got == code, told
@@ -214,29 +214,29 @@ def test_jobs_are_enqueued_waited_for_and_counted(project: Path, zhero: Shell) -
         assert node.stop() == 0
 
 
-def test_the_cluster_is_watched_over_a_kill_until_ctrl_c(project: Path) -> None:
+def test_top_reconnects_after_a_kill_and_exits_on_ctrl_c(project: Path) -> None:
     seen = project / "seen"
 
     def pictures() -> list[Any]:
         return [json.loads(line) for line in seen.read_text().splitlines()]
 
-    with open(seen, "wb") as out, open(project / "said", "wb") as err:
+    with open(seen, "wb") as out, open(project / "stderr", "wb") as err:
         with running(project, "--name", "one") as node:
             watching = subprocess.Popen(
                 [sys.executable, "-m", "zhero", "top", "--json", "--every", "0.1"], cwd=project, stdout=out, stderr=err
             )
-            until(lambda: len(pictures()) >= 2, "there is no second picture")
+            until(lambda: len(pictures()) >= 2, "top printed no second sample")
             assert [it["name"] for it in pictures()[-1]["status"]["members"]] == ["one"]
             assert pictures()[-1]["stats"]["totals"]["dead"] == 0
             node.stop(signal.SIGKILL)
-        until(lambda: "asking again" in (project / "said").read_text(), "it did not say that nobody answers")
+        until(lambda: "; retrying" in (project / "stderr").read_text(), "top did not report the outage")
         with running(project, "--name", "two"):
-            until(lambda: pictures()[-1]["status"]["members"][0]["name"] == "two", "it did not find the next one")
+            until(lambda: pictures()[-1]["status"]["members"][0]["name"] == "two", "top did not find the new node")
             watching.send_signal(signal.SIGINT)
             assert watching.wait(PATIENCE_S) == 0
 
 
-def test_on_a_terminal_each_picture_takes_the_place_of_the_one_before(project: Path) -> None:
+def test_top_redraws_and_crops_on_a_terminal(project: Path) -> None:
     ours, theirs = pty.openpty()
     try:
         with running(project, "--name", "one"):
@@ -267,18 +267,18 @@ def test_dead_letters_are_listed_retried_and_discarded(project: Path, zhero: She
         assert (dead["name"], dead["error"], dead["state"]) == ("fail", "ValueError: no luck", "dead")
         assert "some.py" in dead["traceback"]
         zhero("retry", dead["id"])
-        until(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 2, "it did not run again")
+        until(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 2, "the job did not run again")
         zhero("discard", dead["id"])
         assert zhero.read("failed") == []
         zhero("discard", dead["id"], code=1)
         assert node.stop() == 0
 
 
-def test_a_job_is_shown_wherever_it_is_in_its_life(project: Path, zhero: Shell) -> None:
+def test_job_command_shows_scheduled_cancelled_and_failed_jobs(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one") as node:
         later = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()
         shown = zhero("job", later)
-        assert "due later at" in shown
+        assert "scheduled at" in shown
         assert "param a" in shown
         zhero("cancel", later)
         assert "cancelled" in zhero("job", later)
@@ -292,13 +292,13 @@ def test_a_job_is_shown_wherever_it_is_in_its_life(project: Path, zhero: Shell) 
         assert "ValueError: no luck" in shown
         assert "some.py" in shown
         assert zhero("retry", "--all", "fail") == "2 jobs of fail will run again\n"
-        until(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 4, "they did not run again")
-        assert zhero("discard", "--all", "fail") == "2 jobs of fail forgotten\n"
-        assert "nobody" in zhero("job", "nobody", code=1)
+        until(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 4, "the jobs did not run again")
+        assert zhero("discard", "--all", "fail") == "2 jobs of fail discarded\n"
+        assert "no-such-job" in zhero("job", "no-such-job", code=1)
         assert node.stop() == 0
 
 
-def test_a_delayed_job_is_listed_and_cancelled(project: Path, zhero: Shell) -> None:
+def test_delayed_job_is_listed_and_cancelled(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         job = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()
         (view,) = zhero.read("jobs", "--name", "add")
@@ -311,7 +311,7 @@ def test_a_delayed_job_is_listed_and_cancelled(project: Path, zhero: Shell) -> N
         assert node.stop() == 0
 
 
-def test_a_schedule_is_stopped_and_started(project: Path, zhero: Shell) -> None:
+def test_schedule_is_stopped_and_started(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("stop-task", "tick")
         zhero("stop-task", "tick", code=1)
@@ -323,9 +323,9 @@ def test_a_schedule_is_stopped_and_started(project: Path, zhero: Shell) -> None:
         assert node.stop() == 0
 
 
-def test_wrong_use_is_told_before_anything_is_queued(project: Path, zhero: Shell) -> None:
+def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
     with running(project) as node:
-        assert "nobody" in zhero("enqueue", "nobody", code=2)
+        assert "no_such_task" in zhero("enqueue", "no_such_task", code=2)
         assert "bogus" in zhero("enqueue", "add", "-p", "bogus=1", code=2)
         assert "max_payload" in zhero("enqueue", "add", "--json", json.dumps({"a": "x" * 1024 * 1024}), code=2)
         assert "32 hexadecimal digits" in zhero("cancel", "nonsense", code=1)
@@ -341,7 +341,7 @@ def test_wrong_use_is_told_before_anything_is_queued(project: Path, zhero: Shell
         ({"ZHERO_MAX_BYTES": "1000"}, ("child", "-p", "folder=" + "x" * 300), "max_bytes"),
     ],
 )
-def test_a_full_queue_takes_no_more_and_keeps_what_it_has(
+def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
     setting: dict[str, str],
     job: tuple[str, ...],
     complaint: str,
@@ -360,7 +360,7 @@ def test_a_full_queue_takes_no_more_and_keeps_what_it_has(
         assert node.stop() == 1
 
 
-def test_a_node_that_is_killed_leaves_nothing_in_the_way(project: Path, zhero: Shell) -> None:
+def test_killed_node_leaves_no_child_and_blocks_no_restart(project: Path, zhero: Shell) -> None:
     entries = Path(os.environ["ZHERO_RUNTIME_DIR"])
     with running(project) as node:
         zhero("enqueue", "child", "-p", f"folder={project}")
@@ -381,7 +381,7 @@ def test_a_node_that_is_killed_leaves_nothing_in_the_way(project: Path, zhero: S
 
 
 def is_gone(pid: int) -> bool:
-    """Whether a process has ended; one that nobody has waited for yet has, too."""
+    """Return whether a process has exited. A zombie process counts as exited."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -394,12 +394,12 @@ def is_gone(pid: int) -> bool:
         return True
 
 
-def test_without_a_node_no_cluster_is_reached(project: Path, zhero: Shell) -> None:
+def test_commands_exit_with_3_without_a_node(project: Path, zhero: Shell) -> None:
     for command in (["status"], ["jobs", "--json"], ["enqueue", "add"], ["cancel", "0" * 32]):
         assert "no node" in zhero(*command, code=3)
 
 
-def test_another_cluster_is_another_one(project: Path, zhero: Shell) -> None:
+def test_cluster_option_selects_the_cluster(project: Path, zhero: Shell) -> None:
     with running(project, "--cluster", "blue") as node:
         zhero("status", code=3)
         assert zhero.read("status", "--cluster", "blue")["cluster"] == "blue"
@@ -413,7 +413,7 @@ def test_another_cluster_is_another_one(project: Path, zhero: Shell) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Shell) -> None:
+def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=0.5")
         until((project / "started").exists, "the job did not start")
@@ -423,80 +423,80 @@ def test_a_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Sh
     assert "no node" in zhero("status", code=3)
 
 
-def test_signals_that_come_together_are_one(project: Path, zhero: Shell) -> None:
+def test_simultaneous_signals_count_as_one(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=1")
         until((project / "started").exists, "the job did not start")
-        node.process.send_signal(signal.SIGTERM)  # to the group, and then to the child
+        node.process.send_signal(signal.SIGTERM)  # A supervisor may signal both the group and the process.
         time.sleep(0.005)
         assert node.stop() == 0
         assert (project / "ended").exists()
 
 
-def test_a_second_signal_stops_at_once_and_says_what_is_lost(project: Path, zhero: Shell) -> None:
+def test_second_signal_stops_immediately_and_reports_lost_jobs(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
         until((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)
-        until(lambda: "drain" in node.log, "it does not say that it drains")
+        until(lambda: "drain" in node.log, "the node did not log that it is draining")
         time.sleep(SAME_S)
         assert node.stop() == 1
-        assert node.log.splitlines()[-1] == "zhero: accepted jobs that will not run any more: 1"
+        assert node.log.splitlines()[-1] == "zhero: accepted jobs that were lost at shutdown: 1"
         assert not (project / "ended").exists()
 
 
-def test_a_second_signal_stops_at_once_also_while_a_thread_is_at_work(project: Path, zhero: Shell) -> None:
+def test_second_signal_does_not_wait_for_a_thread(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "thread", "-p", f"folder={project}")
         until((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)
-        until(lambda: "drain" in node.log, "it does not say that it drains")
+        until(lambda: "drain" in node.log, "the node did not log that it is draining")
         time.sleep(SAME_S)
         assert node.stop() == 1
 
 
-def test_a_third_signal_ends_even_a_node_whose_loop_is_blocked(project: Path, zhero: Shell) -> None:
+def test_third_signal_kills_a_node_with_a_blocked_loop(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "block", "-p", f"folder={project}")
         until((project / "started").exists, "the job did not start")
-        until(lambda: ended_by_signals(node), "it goes on")
+        until(lambda: ended_by_signals(node), "the node is still running")
         assert node.process.returncode == -signal.SIGINT
 
 
 def ended_by_signals(node: Running) -> bool:
     if node.process.poll() is None:
-        node.process.send_signal(signal.SIGINT)  # two that come together may count as one, so again and again
+        node.process.send_signal(signal.SIGINT)  # Signals close together may count as one, so keep sending.
     return node.process.poll() is not None
 
 
-def test_a_limit_ends_the_drain(project: Path, zhero: Shell) -> None:
+def test_drain_timeout_ends_the_shutdown(project: Path, zhero: Shell) -> None:
     with running(project, "--drain-timeout", "0.1") as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
         until((project / "started").exists, "the job did not start")
         assert node.stop() == 1
 
 
-def test_log_lines_have_a_time_and_no_colour_in_a_file(project: Path, zhero: Shell) -> None:
+def test_log_file_has_timestamps_and_no_colour(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         job = zhero("enqueue", "fail").strip()
-        until(lambda: f"failed fail id={job}" in node.log, "the end of the job is not logged")
+        until(lambda: f"job failed task=fail id={job}" in node.log, "the failure is not logged")
         assert node.stop() == 0
     assert "\x1b" not in node.log
-    line = next(line for line in node.log.splitlines() if f"failed fail id={job}" in line)
+    line = next(line for line in node.log.splitlines() if f"job failed task=fail id={job}" in line)
     time.strptime(line[:8], "%H:%M:%S")
     assert line[8] == "."
     assert line[9:12].isdigit()
 
 
 @pytest.mark.parametrize(("place", "name"), [("app:node", "from-app"), ("app:make", "from-factory")])
-def test_a_node_of_an_application_is_run(place: str, name: str, project: Path, zhero: Shell) -> None:
+def test_run_starts_a_node_imported_from_the_application(place: str, name: str, project: Path, zhero: Shell) -> None:
     with running(project, place) as node:
         assert [member["name"] for member in zhero.read("members")] == [name]
         assert zhero("enqueue", "greet", "-p", "name=ann", "--wait") == '"hello ann"\n'
         assert node.stop() == 0
 
 
-def test_a_missing_tasks_folder_is_a_notice(project: Path, zhero: Shell) -> None:
+def test_missing_tasks_folder_is_only_logged(project: Path, zhero: Shell) -> None:
     (project / "tasks" / "some.py").unlink()
     (project / "tasks").rmdir()
     with running(project) as node:
@@ -505,15 +505,15 @@ def test_a_missing_tasks_folder_is_a_notice(project: Path, zhero: Shell) -> None
         assert node.stop() == 0
 
 
-def test_task_files_import_one_another(project: Path, zhero: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONSAFEPATH", "1")  # as the installed command: the working directory is not on the path
+def test_task_files_can_import_each_other(project: Path, zhero: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONSAFEPATH", "1")  # Like the installed command, omit the working directory from the path.
     (project / "tasks" / "more.py").write_text("from tasks.some import add\nsame = add\n")
     with running(project, "--tasks", "tasks") as node:
         assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "2\n"
         assert node.stop() == 0
 
 
-def test_changed_task_files_are_loaded_again(project: Path, zhero: Shell) -> None:
+def test_reload_applies_edits_and_survives_a_broken_file(project: Path, zhero: Shell) -> None:
     with running(project, "--reload") as node:
         assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "2\n"
         (project / "tasks" / "some.py").write_text(TASKS.replace("return a + b", "return a - b"))
@@ -524,7 +524,7 @@ def test_changed_task_files_are_loaded_again(project: Path, zhero: Shell) -> Non
         assert node.stop() == 0
 
 
-def test_what_keeps_a_node_from_starting_is_one_line(project: Path) -> None:
+def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         done = failing_run(project, "--bind", f"tcp://127.0.0.1:{port}")
@@ -532,7 +532,7 @@ def test_what_keeps_a_node_from_starting_is_one_line(project: Path) -> None:
     assert f"{port}" in done.stderr
 
 
-def test_an_unusable_runtime_directory_is_one_line_with_the_cure(
+def test_unusable_runtime_directory_error_suggests_a_fix(
     project: Path, zhero: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (project / "taken").touch()
@@ -556,7 +556,7 @@ def test_an_unusable_runtime_directory_is_one_line_with_the_cure(
         (["app:node", "--workers", "3"], "--workers"),
     ],
 )
-def test_wrong_options_of_run_are_wrong_usage(argv: list[str], complaint: str, project: Path) -> None:
+def test_invalid_run_option_is_a_usage_error(argv: list[str], complaint: str, project: Path) -> None:
     done = failing_run(project, *argv)
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
     assert done.stderr.startswith("zhero: ")
@@ -575,7 +575,7 @@ def test_wrong_options_of_run_are_wrong_usage(argv: list[str], complaint: str, p
         ("import zhero\n\n@zhero.task(scope='some')\nasync def who(): ...\n", "scope"),
     ],
 )
-def test_a_bad_task_file_keeps_the_node_from_starting(text: str, complaint: str, project: Path) -> None:
+def test_invalid_task_file_prevents_startup(text: str, complaint: str, project: Path) -> None:
     (project / "tasks" / "bad.py").write_text(text)
     done = failing_run(project)
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)

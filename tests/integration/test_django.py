@@ -1,4 +1,4 @@
-"""Tasks of Django, run by zhero: what the contract of its task backends asks for, in one process and under a server."""
+"""Tests of the Django task backend against Django's contract, in one process and under a server."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ from django.contrib.auth.models import User
 urls.urlpatterns.append(path("jobs/", include("zhero.django.urls")))
 ended(tasks.fails.enqueue("no stamp"))
 
-def asked(**user):
+def visit(**user):
     client = Client(enforce_csrf_checks=True)
     if user:
         client.force_login(User.objects.create_user(user["username"], is_staff=True, is_superuser=user["all"]))
     page = client.get("/jobs/")
     act = client.post("/jobs/api/discard", {"all": True}, "application/json")
-    told = client.get("/jobs/api/failed").content[-70:]
-    print(page.status_code, page.get("Content-Type", "")[:9], act.status_code, told)
+    body = client.get("/jobs/api/failed").content[-70:]
+    print(page.status_code, page.get("Content-Type", "")[:9], act.status_code, body)
 
 User.objects.create_user("guest")
-asked()
-asked(username="ann", all=False)
-asked(username="bob", all=True)
+visit()
+visit(username="ann", all=False)
+visit(username="bob", all=True)
 """
 SETTINGS = """
 import os
@@ -115,8 +115,9 @@ def enqueue(request, seconds):
     return JsonResponse({"id": job.id, "pid": os.getpid(), "members": len(node.members())})
 
 def result(request, id):
-    it = tasks.slow.get_result(id)
-    return JsonResponse({"status": it.status, "value": it.return_value if it.status == "SUCCESSFUL" else None})
+    found = tasks.slow.get_result(id)
+    value = found.return_value if found.status == "SUCCESSFUL" else None
+    return JsonResponse({"status": found.status, "value": value})
 
 urlpatterns = [path("enqueue/<int:seconds>", enqueue), path("result/<str:id>", result)]
 """
@@ -165,7 +166,7 @@ def project(tmp_path: Path) -> Path:
 
 
 def run(project: Path, program: str, *, check: bool = True) -> str:
-    """What a program of the project prints; it is a test, so its node is alone."""
+    """Run a program in the project, in an isolated test cluster. Return its stdout, or stderr if `check` is false."""
     done = subprocess.run(
         [sys.executable, "-c", ALONE + program],
         cwd=project,
@@ -178,18 +179,18 @@ def run(project: Path, program: str, *, check: bool = True) -> str:
     return done.stdout if check else done.stderr
 
 
-def test_a_task_runs_and_its_result_says_all_that_django_asks_for(project: Path) -> None:
+def test_result_has_every_field_that_django_specifies(project: Path) -> None:
     told = run(
         project,
         """
 first = tasks.add.enqueue(2, b=3)
 print(first.status, first.enqueued_at is not None, len(first.id), first.backend)
-it = ended(first)
-print(it.status, it.return_value, it.attempts, it.errors, it.started_at <= it.finished_at)
-again = tasks.add.get_result(it.id)
+result = ended(first)
+print(result.status, result.return_value, result.attempts, result.errors, result.started_at <= result.finished_at)
+again = tasks.add.get_result(result.id)
 print(again.args, again.kwargs, again.task == tasks.add, again.return_value)
-it = ended(tasks.later.enqueue("ann"))
-print(it.return_value, tasks.later.get_result(it.id).task.queue_name)
+result = ended(tasks.later.enqueue("ann"))
+print(result.return_value, tasks.later.get_result(result.id).task.queue_name)
 print(ended(tasks.who.enqueue()).return_value[::2])
 """,
     )
@@ -202,16 +203,16 @@ print(ended(tasks.who.enqueue()).return_value[::2])
     ]
 
 
-def test_what_fails_says_why_and_is_tried_again_if_it_is_to_be(project: Path) -> None:
+def test_failed_task_reports_its_error_and_retries_if_configured(project: Path) -> None:
     told = run(
         project,
         """
-it = ended(tasks.fails.enqueue("no stamp"))
-print(it.status, it.errors[0].exception_class.__name__, "no stamp" in it.errors[0].traceback, it.args)
-it = ended(tasks.unfit.enqueue())
-print(it.status, it.errors[0].exception_class_path)
-it = ended(tasks.flaky.enqueue())
-print(it.status, it.return_value, it.attempts)
+result = ended(tasks.fails.enqueue("no stamp"))
+print(result.status, result.errors[0].exception_class.__name__, "no stamp" in result.errors[0].traceback, result.args)
+result = ended(tasks.unfit.enqueue())
+print(result.status, result.errors[0].exception_class_path)
+result = ended(tasks.flaky.enqueue())
+print(result.status, result.return_value, result.attempts)
 """,
     )
     assert told.splitlines() == [
@@ -221,7 +222,7 @@ print(it.status, it.return_value, it.attempts)
     ]
 
 
-def test_what_can_not_be_is_refused_before_anything_is_queued(project: Path) -> None:
+def test_invalid_calls_and_options_raise_before_enqueuing(project: Path) -> None:
     told = run(
         project,
         """
@@ -251,17 +252,17 @@ tried(asyncio.run, view())
     assert kinds[4:] == ["ImproperlyConfigured", "ImproperlyConfigured", "NotRunning"]
 
 
-def test_whoever_hears_that_a_task_was_enqueued_may_use_the_database(project: Path) -> None:
+def test_task_enqueued_receiver_can_use_the_database(project: Path) -> None:
     told = run(
         project,
         """
 from django.db import connection
 from zhero.django.contract import task_enqueued
-def hear(sender, task_result, **kwargs):
+def receiver(sender, task_result, **kwargs):
     with connection.cursor() as cursor:
         cursor.execute("SELECT 7")
         print(task_result.id, cursor.fetchone()[0])
-task_enqueued.connect(hear)
+task_enqueued.connect(receiver)
 print(tasks.add.enqueue(1).id, 7)
 """,
     )
@@ -269,23 +270,23 @@ print(tasks.add.enqueue(1).id, 7)
     assert heard == enqueued
 
 
-def test_a_task_waits_for_the_commit_and_is_none_after_a_rollback(project: Path) -> None:
+def test_enqueue_waits_for_commit_and_is_dropped_on_rollback(project: Path) -> None:
     told = run(
         project,
         """
 from django.db import transaction
 after = tasks.add.using(backend="after")
 with transaction.atomic():
-    it = after.enqueue(1)
-    print(it.status, it.enqueued_at, after.get_backend().process.hub().all_jobs_sync())
-print(ended(it).return_value)
+    result = after.enqueue(1)
+    print(result.status, result.enqueued_at, after.get_backend().process.hub().all_jobs_sync())
+print(ended(result).return_value)
 try:
     with transaction.atomic():
-        it = after.enqueue(1)
+        result = after.enqueue(1)
         raise LookupError
 except LookupError:
     try:
-        it.refresh()
+        result.refresh()
     except Exception as error:
         print(type(error).__name__)
 """,
@@ -299,7 +300,7 @@ except LookupError:
 GUNICORN = ("gunicorn", "--bind", "127.0.0.1:0", "--workers", "3", "--threads", "2", "wsgi")
 
 
-def test_a_task_survives_the_worker_that_took_it(project: Path) -> None:
+def test_task_survives_the_death_of_the_enqueuing_worker(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         until(lambda: ask("enqueue/0")["members"] == 3)
         job = ask("enqueue/20")
@@ -308,7 +309,7 @@ def test_a_task_survives_the_worker_that_took_it(project: Path) -> None:
         assert ended["value"] != job["pid"]
 
 
-def test_a_management_command_is_a_client(project: Path) -> None:
+def test_management_command_acts_as_a_client(project: Path) -> None:
     with served(project, *GUNICORN) as ask:
         ask("enqueue/0")
         command = "from shop.tasks import add; it = add.enqueue(4)\nimport time\n"
@@ -324,7 +325,7 @@ def test_a_management_command_is_a_client(project: Path) -> None:
         assert "got 5" in done.stdout, done.stderr
 
 
-def test_staff_sees_the_dashboard_and_superusers_change_something_by_it(project: Path) -> None:
+def test_staff_can_view_the_dashboard_and_superusers_can_act(project: Path) -> None:
     nobody, staff, superuser = run(project, DASHBOARD).splitlines()
     assert nobody.startswith("302 text/html 302")
     assert staff.startswith("200 text/html 403")

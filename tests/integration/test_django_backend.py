@@ -43,7 +43,7 @@ assert hub.job_sync(first.id).params == {"customer": 7, "card": "(hidden)"}
     run(project, PRELUDE + program)
 
 
-def test_results_errors_and_signals(project):
+def test_results_and_signals_report_values_and_errors(project):
     program = """
 seen = {}
 def record(task_result, **_):
@@ -96,7 +96,7 @@ with pytest.raises(zhero.JobCancelled):
     run(project, PRELUDE + program)
 
 
-def test_refused_enqueue_after_commit_stops_nothing_else(project):
+def test_refused_enqueue_after_commit_does_not_skip_other_hooks(project):
     program = """
 from django.db import transaction
 @task(unique=zhero.Unique(then="raise"), backend="after")
@@ -121,7 +121,7 @@ else:
     run(project, PRELUDE.replace("hub = zhero.django.get_hub()", "") + program)
 
 
-def test_id_of_a_deferred_duplicate_leads_to_the_earlier_job(project):
+def test_deferred_duplicate_id_resolves_to_the_earlier_job(project):
     program = """
 from django.db import transaction
 @task(unique="order", backend="after")
@@ -190,7 +190,7 @@ def enqueue_in_child():
 
 
 @pytest.mark.parametrize("server", ["manage.py zhero", "-m gunicorn -b unix:web.sock wsgi"])
-def test_child_of_a_task_is_a_client_and_can_be_terminated(project, server):
+def test_forked_child_is_a_client_and_can_be_terminated(project, server):
     with (project / "shop" / "tasks.py").open("a") as file:
         file.write(FORKING_TASK)
     with (project / "wsgi.py").open("a") as file:

@@ -1,4 +1,4 @@
-"""`zhero doctor` beside real nodes: some answer, one is stopped, one is killed, one is of another cluster."""
+"""Tests of `zhero doctor` against real nodes that are healthy, suspended, killed or in another cluster."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CHILD = """
 import asyncio, json, sys, time
 
 wall_ns, off_ns = time.time_ns, 1_000_000 * int(sys.argv[2])
-time.time_ns = lambda: wall_ns() + off_ns  # before anybody takes the clock
+time.time_ns = lambda: wall_ns() + off_ns  # before zhero reads the clock
 
 import zhero
 
@@ -49,7 +49,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def child(name: str, *, clock_off_ms: int = 0, **given: Any) -> Iterator[subprocess.Popen[bytes]]:
-    """A node in a process of its own, whose wall clock is so far off; gone in the end, whatever happens."""
+    """Run a node in its own process, with its wall clock shifted by `clock_off_ms`. Kill it on exit."""
     command = [sys.executable, "-c", CHILD, json.dumps({"name": name, **given}), str(clock_off_ms)]
     process = subprocess.Popen(command, stdin=subprocess.PIPE)
     try:
@@ -62,7 +62,7 @@ def child(name: str, *, clock_off_ms: int = 0, **given: Any) -> Iterator[subproc
 
 
 def entry_of(name: str, cluster: str = CLUSTER) -> Entry:
-    """Its entry in the runtime directory, as soon as it is there."""
+    """Wait for a node's entry in the runtime directory, and return it."""
     directory = Directory(runtime_dir(), cluster)
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:
@@ -70,18 +70,18 @@ def entry_of(name: str, cluster: str = CLUSTER) -> Entry:
             if entry.name == name:
                 return entry
         time.sleep(0.02)
-    raise AssertionError(f"{name} has not shown itself")
+    raise AssertionError(f"{name} has no entry in the runtime directory")
 
 
 def doctor(capsys: Capture, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
-    """Exit code, and what was found by what was looked at."""
+    """Run `zhero doctor`. Return its exit code and its findings by subject."""
     code = main(["doctor", "--json", *options])
     told = json.loads(capsys.readouterr().out)
     return code, {it["what"]: it for it in told["checks"]}
 
 
 def until(capsys: Capture, what: str, word: str, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
-    """Look until a check says this, for a bounded time."""
+    """Repeat `zhero doctor` until the finding about a subject contains the text, or fail after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         code, told = doctor(capsys, *options)
@@ -91,7 +91,7 @@ def until(capsys: Capture, what: str, word: str, *options: str) -> tuple[int, di
         time.sleep(0.05)
 
 
-def test_nodes_that_answer_are_found_by_entries_and_by_seeds(capsys: Capture) -> None:
+def test_nodes_are_found_through_entries_and_seeds(capsys: Capture) -> None:
     with child("one"), child("two"):
         seed = entry_of("one").endpoint
         code, told = until(capsys, "cluster", "2 members", "--join", seed)
@@ -105,7 +105,7 @@ def test_nodes_that_answer_are_found_by_entries_and_by_seeds(capsys: Capture) ->
         assert "node two" in capsys.readouterr().out
 
 
-def test_a_member_is_found_that_only_another_one_knows(
+def test_member_is_discovered_through_another_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setenv("ZHERO_SECRET", "one passphrase for all")
@@ -119,7 +119,7 @@ def test_a_member_is_found_that_only_another_one_knows(
         assert told["cluster"]["found"].startswith("2 members")
 
 
-def test_a_node_that_is_stopped_is_a_problem_and_well_again_when_it_goes_on(capsys: Capture) -> None:
+def test_suspended_node_is_a_problem_until_it_continues(capsys: Capture) -> None:
     with child("one"), child("two") as stopped:
         entry_of("two")
         until(capsys, "cluster", "2 members")
@@ -135,7 +135,7 @@ def test_a_node_that_is_stopped_is_a_problem_and_well_again_when_it_goes_on(caps
         assert told["node two"]["level"] == "ok"
 
 
-def test_a_node_that_was_killed_is_left_behind_and_removed(capsys: Capture) -> None:
+def test_entry_of_a_killed_node_is_reported_and_removed(capsys: Capture) -> None:
     with child("one") as killed:
         entry_of("one")
         killed.kill()
@@ -150,26 +150,26 @@ def test_a_node_that_was_killed_is_left_behind_and_removed(capsys: Capture) -> N
 
 
 @pytest.mark.parametrize(("off_ms", "where"), [(30_000, "ahead"), (-30_000, "behind")])
-def test_a_clock_that_is_off_is_said_with_the_cure(off_ms: int, where: str, capsys: Capture) -> None:
+def test_clock_skew_is_a_warning_with_advice(off_ms: int, where: str, capsys: Capture) -> None:
     with child("one"), child("two", clock_off_ms=off_ms):
         until(capsys, "cluster", "2 members")
         code, told = until(capsys, "node two", where)
-        assert code == 0  # a warning: work goes on, and only a `run_at` may be early or late
+        assert code == 0  # Only a warning: jobs still run, but `run_at` may be early or late.
         assert told["node two"]["level"] == "warning"
         assert "NTP" in told["node two"]["advice"]
         assert told["node one"]["level"] == "ok"
 
 
-def test_a_seed_of_another_cluster_is_a_problem_that_says_so(capsys: Capture) -> None:
-    with child("stranger", cluster="another"):
-        seed = entry_of("stranger", "another").endpoint
+def test_seed_in_another_cluster_is_a_problem(capsys: Capture) -> None:
+    with child("outsider", cluster="another"):
+        seed = entry_of("outsider", "another").endpoint
         code, told = doctor(capsys, "--join", seed)
         assert code == 1
         assert "another cluster" in told[f"seed {seed}"]["found"]
         assert CLUSTER in told[f"seed {seed}"]["advice"]
 
 
-def test_a_bind_that_one_of_the_nodes_has_is_fine(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_bind_address_used_by_a_member_is_ok(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     with child("one"):
         monkeypatch.setenv("ZHERO_BIND", entry_of("one").endpoint)
         code, told = until(capsys, "cluster", "one member")
@@ -177,7 +177,7 @@ def test_a_bind_that_one_of_the_nodes_has_is_fine(monkeypatch: pytest.MonkeyPatc
         assert told["bind"]["found"].endswith("node one of this cluster")
 
 
-def test_a_node_in_this_process_tells_its_clock() -> None:
+def test_handshake_reports_the_node_clock() -> None:
     async def ahead_ms() -> int:
         async with zhero.Node([], name="one"), zhero.Client() as client:
             return client.welcome.now_ms - time.time_ns() // 1_000_000
@@ -185,10 +185,10 @@ def test_a_node_in_this_process_tells_its_clock() -> None:
     assert abs(asyncio.run(ahead_ms())) < PATIENCE_S * 1000
 
 
-def test_two_that_do_not_know_one_another_are_a_split(
+def test_nodes_with_different_member_lists_are_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    """Of one cluster, on one host, and each with a runtime directory of its own."""
+    """The two nodes share a cluster and a host, but each has its own runtime directory."""
     monkeypatch.setenv("ZHERO_SECRET", "one passphrase for both")
     folders = [str(tmp_path / name) for name in ("left", "right")]
     with child("one", runtime_dir=folders[0]), child("two", runtime_dir=folders[1]):
@@ -200,4 +200,4 @@ def test_two_that_do_not_know_one_another_are_a_split(
         code, told = doctor(capsys, "--join", seeds[0], "--join", seeds[1])
         assert code == 1
         assert told["cluster"]["level"] == "problem"
-        assert "one counts one; two counts two" in told["cluster"]["found"]
+        assert "one sees one; two sees two" in told["cluster"]["found"]

@@ -71,7 +71,7 @@ async def instant(failures: int = 0) -> None:
 
 
 @pytest.mark.parametrize(("failures", "runs"), [(0, 1), (1, 2), (2, 2)])
-async def test_each_run_counts_and_delays_are_not_waits(failures, runs):
+async def test_wait_is_recorded_per_run_and_excludes_delays(failures, runs):
     async with TestNode([instant]) as node:
         await instant.options(run_in=HOUR_S).enqueue(failures)
         await node.advance(10 * HOUR_S)
@@ -80,7 +80,7 @@ async def test_each_run_counts_and_delays_are_not_waits(failures, runs):
         assert sum_s < PATIENCE_S
 
 
-async def test_wait_excludes_the_run_time_of_a_coroutine_that_never_suspends():
+async def test_wait_excludes_run_time_of_a_blocking_coroutine():
     @zhero.task
     async def blocks() -> None:
         time.sleep(0.3)

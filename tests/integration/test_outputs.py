@@ -1,4 +1,4 @@
-"""Outputs of a live node hold no sensitive value, and users' text stays text in them."""
+"""Tests that a live node's outputs contain no sensitive values, and that user text in them is escaped."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ async def command(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 
 
 @pytest.mark.parametrize("task", [in_coroutine, in_thread, in_child])
-async def test_sensitive_value_is_in_no_output(
+async def test_sensitive_value_appears_in_no_output(
     task: Any, envelopes: list[str], caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]
 ) -> None:
     marker = secrets.token_hex(8)
@@ -194,12 +194,12 @@ async def echo(day: datetime.date, text: Any) -> list[Any]:
 async def test_error_text_cannot_forge_log_lines(caplog: pytest.LogCaptureFixture) -> None:
     async with zhero.Node(tasks=[rejects]):
         with pytest.raises(zhero.JobFailed):
-            await (await rejects.enqueue("ann\x1b[2J\r\n! died web-1\u2028")).result(PATIENCE_S)
+            await (await rejects.enqueue("ann\x1b[2J\r\n! member declared dead\u2028")).result(PATIENCE_S)
     messages = [record.getMessage() for record in caplog.records if "ann" in record.getMessage()]
     assert len(messages) == 2
     for message in messages:
         first, *traceback = message.split("\n")
-        assert r"ann\x1b[2J\r\n! died" in first
+        assert r"ann\x1b[2J\r\n! member declared dead" in first
         assert all(line.isprintable() and line.startswith("  ") for line in traceback)
 
 

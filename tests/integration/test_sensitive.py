@@ -1,4 +1,4 @@
-"""Sensitive params on a live cluster: the task gets them, and nobody is shown them, wherever anything is shown."""
+"""Tests that sensitive arguments reach their task on a live cluster, but appear in no output."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def tasks(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_sensitive_param_reaches_its_task_and_is_shown_nowhere(
+def test_sensitive_argument_reaches_the_task_but_no_output(
     tasks: Path, caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown: list[str] = []

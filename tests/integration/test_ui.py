@@ -1,4 +1,4 @@
-"""`zhero ui`: the dashboard beside a running cluster."""
+"""Tests of `zhero ui` against a running node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import zhero
 PATIENCE_S = 60
 
 
-def test_it_serves_this_machine_until_ctrl_c_and_says_what_was_done_by_it() -> None:
+def test_ui_serves_the_dashboard_and_logs_actions_until_ctrl_c() -> None:
     command = [sys.executable, "-m", "zhero", "ui", "--no-browser", "--cluster", "shown"]
     node = zhero.Node(cluster="shown", name="one")
     node.start()
@@ -33,7 +33,7 @@ def test_it_serves_this_machine_until_ctrl_c_and_says_what_was_done_by_it() -> N
                     assert len(json.load(answer)["done"]) == 32
                 ui.send_signal(signal.SIGINT)
                 _, said = ui.communicate(timeout=PATIENCE_S)
-                assert '127.0.0.1 did enqueue {"task": "runAction"}' in said
+                assert 'user=127.0.0.1 action=enqueue request={"task": "runAction"}' in said
                 assert ui.returncode == 0
             finally:
                 ui.kill()

@@ -1,4 +1,4 @@
-"""What annotations say of params and results: what is sent, what is built again, and what is refused."""
+"""Tests of the adapters that convert annotated arguments and results to plain data and back."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Item:
 class Order:
     id: UUID
     items: list[Item] = field(default_factory=list)
-    parent: Optional[Order] = None  # noqa: UP045  # as people write it
+    parent: Optional[Order] = None  # noqa: UP045  # a common spelling
     file: Path = None  # type: ignore[assignment]
     total: Decimal = field(init=False, default=Decimal(0))
 
@@ -118,7 +118,7 @@ def adapter(hint: Any) -> Any:
 
 
 def returned(hint: Any, value: Any) -> Any:
-    """A value that has been sent."""
+    """Return the value after a round trip through its adapter and the codec."""
     made = adapter(hint)
     return made.load(decode(encode(made.dump(value), "params")))
 
@@ -160,7 +160,7 @@ def returned(hint: Any, value: Any) -> Any:
     ],
     ids=str,
 )
-def test_a_value_is_sent_as_plain_data_and_comes_back_as_it_was(hint: Any, value: Any, plain: Any) -> None:
+def test_annotated_value_round_trips_through_plain_data(hint: Any, value: Any, plain: Any) -> None:
     sent = adapter(hint).dump(value)
     assert sent == plain
     assert type(decode(encode(sent, "params"))) is type(plain)
@@ -169,7 +169,7 @@ def test_a_value_is_sent_as_plain_data_and_comes_back_as_it_was(hint: Any, value
     assert type(back) is type(value)
 
 
-def test_a_class_that_holds_itself_comes_back() -> None:
+def test_recursive_dataclass_round_trips() -> None:
     back = returned(Order, ORDER)
     assert back == ORDER
     assert (type(back.parent), type(back.items[0]), type(back.file)) == (Order, Item, type(Path()))
@@ -185,7 +185,7 @@ def test_a_class_that_holds_itself_comes_back() -> None:
     ],
     ids=str,
 )
-def test_what_is_sent_as_it_is_needs_no_adapter(hint: Any) -> None:
+def test_natively_supported_type_needs_no_adapter(hint: Any) -> None:
     assert adapter_of(hint, Scope(__name__)) is None
 
 
@@ -203,16 +203,16 @@ def test_what_is_sent_as_it_is_needs_no_adapter(hint: Any) -> None:
     ],
     ids=str,
 )
-def test_plain_data_may_be_given_in_its_place(hint: Any, given: Any, value: Any) -> None:
+def test_plain_data_is_accepted_in_place_of_the_type(hint: Any, given: Any, value: Any) -> None:
     assert returned(hint, given) == value
 
 
 @pytest.mark.parametrize(
     ("hint", "value", "told"),
     [
-        (Colour, "green", "params: no member of Colour has this value; there are 'red', 'blue'"),
-        (Path, 5, "params: give a path or its text, not a int"),
-        (Item, 5, "params: give a Item, or a dict of its fields"),
+        (Colour, "green", "params: no member of Colour has this value; valid values are 'red', 'blue'"),
+        (Path, 5, "params: expected a path or a string, got int"),
+        (Item, 5, "params: expected a Item or a dict of its fields"),
         (Item, {"sku": "a"}, "params: Item needs the field 'price'"),
         (Item, {"sku": "a", "price": 1, "color": 1}, "params: Item has no field 'color'; did you mean 'colour'?"),
         (
@@ -223,20 +223,20 @@ def test_plain_data_may_be_given_in_its_place(hint: Any, given: Any, value: Any)
         (Order, RushOrder(AN_ID), "params: this RushOrder would arrive as a Order: annotate it with RushOrder"),
         (Square | Cube, Cube(1), "params: this Cube would arrive as a Square: .*such as kind: Literal['cube']"),
         (Colour | str, Colour.RED, "params: this Colour would arrive as a str"),
-        (Sealed, Sealed("a", "b"), "params: a Sealed can't be built again: it does not keep 'key'"),
-        (Positive, {"n": 0}, "params: Positive refuses these fields: ValueError: must be positive"),
-        (Point, [1, "red", 3], "params: give a Point, or its 2 values"),
-        (tuple[Colour, int], ("red",), "params: give a tuple of 2"),
-        (list[Colour], "red", "params: give a list, not a str"),
-        (dict[str, Colour], [], "params: give a dict, not a list"),
+        (Sealed, Sealed("a", "b"), "params: a Sealed cannot be rebuilt: it does not store 'key'"),
+        (Positive, {"n": 0}, "params: Positive rejected these fields: ValueError: must be positive"),
+        (Point, [1, "red", 3], "params: expected a Point, or its 2 values"),
+        (tuple[Colour, int], ("red",), "params: expected a tuple of length 2"),
+        (list[Colour], "red", "params: expected a list, got str"),
+        (dict[str, Colour], [], "params: expected a dict, got list"),
         (dict[str, Colour], {"a": "green"}, "params['a']: no member"),
-        (dict[Item, int], {ITEM: 1}, "params: a key is sent as a dict"),
-        (Hit, {"at": 5}, "params['at']: give a Point"),
-        ("Missing", ITEM, "params: this Item can't be sent, as its annotation 'Missing' can't be resolved"),
+        (dict[Item, int], {ITEM: 1}, "params: a key would be sent as a dict"),
+        (Hit, {"at": 5}, "params['at']: expected a Point"),
+        ("Missing", ITEM, "params: this Item cannot be sent, because its annotation 'Missing' cannot be resolved"),
     ],
     ids=str,
 )
-def test_what_does_not_fit_is_refused_with_the_way_to_it(hint: Any, value: Any, told: str) -> None:
+def test_mismatch_error_has_path_and_reason(hint: Any, value: Any, told: str) -> None:
     with pytest.raises(Misfit) as caught:
         returned(hint, value)
     begin, _, end = told.partition(".*")
@@ -244,27 +244,27 @@ def test_what_does_not_fit_is_refused_with_the_way_to_it(hint: Any, value: Any, 
     assert end in caught.value.told("params")
 
 
-def test_an_annotation_that_can_not_be_resolved_is_in_the_way_of_nothing_else() -> None:
+def test_unresolvable_annotation_still_passes_plain_data() -> None:
     assert returned("Missing", [1]) == [1]
 
 
-# --- of libraries that an application may have --------------------------------------------------------------------
+# --- optional third-party libraries -----------------------------------------------------------------------------------
 
 
-def test_classes_of_attrs_travel() -> None:
+def test_attrs_class_round_trips() -> None:
     attrs = pytest.importorskip("attrs")
     made = attrs.make_class("Made", {"_hidden": attrs.field(type=Colour), "n": attrs.field(type=int, default=1)})
     assert adapter(made).dump(made(hidden=Colour.RED)) == {"hidden": "red", "n": 1}
     assert returned(made, made(hidden=Colour.RED)) == made(hidden=Colour.RED)
 
 
-def test_structs_of_msgspec_travel() -> None:
+def test_msgspec_struct_round_trips() -> None:
     msgspec = pytest.importorskip("msgspec")
     made = msgspec.defstruct("Made", [("colour", Colour), ("n", int, 1)])
     assert returned(made, made(Colour.RED)) == made(Colour.RED)
 
 
-def test_models_of_pydantic_travel() -> None:
+def test_pydantic_model_round_trips() -> None:
     pydantic = pytest.importorskip("pydantic")
     one = pydantic.create_model(
         "One",
@@ -289,7 +289,7 @@ def test_models_of_pydantic_travel() -> None:
     assert returned(other, {"size": "5"}) == other(size=5)
 
 
-def test_what_pydantic_refuses_is_refused_with_its_field_and_without_the_value() -> None:
+def test_pydantic_error_names_the_field_but_not_the_value() -> None:
     pydantic = pytest.importorskip("pydantic")
     model = pydantic.create_model("Model", size=(int, ...), name=(str, ...))
     derived = pydantic.create_model("Derived", __base__=model)
@@ -300,7 +300,7 @@ def test_what_pydantic_refuses_is_refused_with_its_field_and_without_the_value()
         adapter(list[model]).dump([derived(size=1, name="a")])
 
 
-def test_no_library_is_imported_to_find_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_optional_libraries_are_not_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("pydantic", "attrs", "attr", "msgspec"):
         monkeypatch.setitem(sys.modules, name, None)  # an import raises
         monkeypatch.delitem(sys.modules, name)

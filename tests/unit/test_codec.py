@@ -1,4 +1,4 @@
-"""Params and results to bytes and back: what is kept, what is refused, and what bytes may not do."""
+"""Tests of the encoding of arguments and results: round trips, unsupported values and malformed bytes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def nested(wrap: Callable[[Any], Any], depth: int) -> Any:
     return value
 
 
-# --- what is kept -------------------------------------------------------------------------------------------------
+# --- round trips ------------------------------------------------------------------------------------------------------
 
 KEPT: list[Any] = [
     None,
@@ -63,15 +63,15 @@ KEPT: list[Any] = [
 
 
 @pytest.mark.parametrize("value", KEPT, ids=lambda value: repr(value)[:40])
-def test_a_value_comes_back_as_it_was(value: Any) -> None:
+def test_supported_value_round_trips_exactly(value: Any) -> None:
     back = decode(encode(value, "params"))
     assert type(back) is type(value)
-    assert repr(back) == repr(value)  # tells tuples from lists, 1 from True, -0.0 from 0.0, NaN from NaN with a payload
+    assert repr(back) == repr(value)  # Distinguishes tuples from lists, 1 from True, -0.0 from 0.0, and NaN payloads.
 
 
 @needs_zones
 @pytest.mark.parametrize("fold", [0, 1])
-def test_a_zone_is_kept_by_its_key(fold: int) -> None:
+def test_datetime_keeps_its_time_zone_and_fold(fold: int) -> None:
     moment = datetime(2026, 10, 25, 2, 30, fold=fold, tzinfo=ZoneInfo(BERLIN))
     back = decode(encode(moment, "params"))
     assert back.tzinfo is moment.tzinfo
@@ -80,14 +80,14 @@ def test_a_zone_is_kept_by_its_key(fold: int) -> None:
 
 
 @needs_zones
-def test_a_time_of_day_keeps_its_zone() -> None:
+def test_time_keeps_its_time_zone() -> None:
     back = decode(encode(time(2, 30, tzinfo=ZoneInfo(BERLIN)), "params"))
     assert back == time(2, 30, tzinfo=ZoneInfo(BERLIN))
     assert back.tzinfo is ZoneInfo(BERLIN)
 
 
 @needs_zones
-def test_where_the_rules_of_a_zone_differ_the_moment_stays_right() -> None:
+def test_differing_zone_rules_preserve_the_instant() -> None:
     data = encode(datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN)), "params")
     hour_us = HOUR // timedelta(microseconds=1)
     back = decode(data.replace(packb(2 * hour_us), packb(3 * hour_us)))
@@ -96,7 +96,7 @@ def test_where_the_rules_of_a_zone_differ_the_moment_stays_right() -> None:
 
 
 @needs_zones
-def test_where_a_zone_is_unknown_the_moment_stays_right() -> None:
+def test_unknown_zone_preserves_the_instant() -> None:
     moment = datetime(2026, 7, 1, 12, tzinfo=ZoneInfo(BERLIN))
     back = decode(encode(moment, "params").replace(BERLIN.encode(), b"Europe/Utopia"))
     assert back == moment
@@ -104,7 +104,7 @@ def test_where_a_zone_is_unknown_the_moment_stays_right() -> None:
 
 
 class Foreign(tzinfo):
-    """A tzinfo of somebody else's."""
+    """A third-party tzinfo with a fixed offset. An offset of zero makes it raise."""
 
     def __init__(self, offset: timedelta | None) -> None:
         self.offset = offset
@@ -122,22 +122,20 @@ class Foreign(tzinfo):
 
 
 class Changing(Foreign):
-    """One whose clocks change, and whose rules are its own."""
+    """A third-party tzinfo with daylight saving time and no IANA key."""
 
     def utcoffset(self, dt: datetime | None) -> timedelta | None:
         return None if dt is None else HOUR * (2 if 4 <= dt.month <= 9 else 1)
 
 
-def test_a_zone_whose_rules_nobody_else_knows_is_refused() -> None:
-    with pytest.raises(ParamsInvalid, match=r"^params: this datetime can't be sent: .* give a ZoneInfo"):
+def test_unidentifiable_time_zone_is_rejected() -> None:
+    with pytest.raises(ParamsInvalid, match=r"^params: this datetime cannot be sent: .* use a ZoneInfo"):
         encode(datetime(2026, 7, 1, tzinfo=Changing(None)), "params")
 
 
 @needs_zones
 @pytest.mark.parametrize("library", ["pytz", "dateutil", "dateutil_local", "pendulum"])
-def test_a_day_added_over_a_clock_change_is_right_whichever_library_made_the_zone(
-    library: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_third_party_zones_keep_daylight_saving_rules(library: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if library == "pytz":
         eve = pytest.importorskip("pytz").timezone(BERLIN).localize(datetime(2026, 3, 28, 12))
     elif library == "pendulum":
@@ -154,7 +152,7 @@ def test_a_day_added_over_a_clock_change_is_right_whichever_library_made_the_zon
     assert back + 24 * HOUR == datetime(2026, 3, 29, 12, tzinfo=ZoneInfo(BERLIN))
 
 
-def test_a_foreign_tzinfo_becomes_its_offset_and_name() -> None:
+def test_third_party_fixed_tzinfo_becomes_offset_and_name() -> None:
     moment = datetime(2026, 7, 1, 12, tzinfo=Foreign(3 * HOUR))
     back = decode(encode(moment, "params"))
     assert back == moment
@@ -168,14 +166,14 @@ def test_equal_sets_have_equal_bytes(elements: list[Any]) -> None:
     assert encode(frozenset(elements), "params") == encode(frozenset(backwards), "params")
 
 
-def test_a_value_is_a_snapshot() -> None:
+def test_later_mutation_does_not_change_encoded_value() -> None:
     params = {"tags": ["a"]}
     data = encode(params, "params")
     params["tags"].append("b")
     assert decode(data) == {"tags": ["a"]}
 
 
-def test_nothing_and_no_params_are_what_the_core_takes_them_for() -> None:
+def test_core_constants_match_encoded_none_and_empty_dict() -> None:
     assert encode(None, "result") == NOTHING
     assert encode({}, "params") == NO_PARAMS
 
@@ -196,17 +194,17 @@ def test_nothing_and_no_params_are_what_the_core_takes_them_for() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_the_bytes_of_each_code_stay_what_they_are(value: Any, data: str) -> None:
+def test_extension_types_have_stable_bytes(value: Any, data: str) -> None:
     assert encode(value, "params").hex() == data
     assert decode(bytes.fromhex(data)) == value
 
 
-def test_a_timestamp_of_msgpack_is_read_as_a_moment() -> None:
+def test_msgpack_timestamp_decodes_as_datetime() -> None:
     moment = datetime(2026, 1, 2, tzinfo=UTC)
     assert decode(packb(moment, datetime=True)) == moment
 
 
-def test_threads_encode_at_the_same_time() -> None:
+def test_encoding_is_thread_safe() -> None:
     params = {"pairs": [(number, {number, str(number)}, 2**70 + number) for number in range(200)]}
     expected = encode(params, "params")
     wrong: list[int] = []
@@ -224,7 +222,7 @@ def test_threads_encode_at_the_same_time() -> None:
     assert wrong == []
 
 
-# --- what is refused ----------------------------------------------------------------------------------------------
+# --- subclasses and unsupported values --------------------------------------------------------------------------------
 
 
 class Foo: ...
@@ -306,7 +304,7 @@ Pair = namedtuple("Pair", "one two")
     ],
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
-def test_what_derives_from_a_supported_type_comes_back_as_that_type_and_equal(value: Any) -> None:
+def test_subclass_round_trips_as_its_base_type(value: Any) -> None:
     back = decode(encode({"given": value}, "params"))["given"]
     assert back == value
     assert type(back) in type(value).__mro__
@@ -314,7 +312,7 @@ def test_what_derives_from_a_supported_type_comes_back_as_that_type_and_equal(va
 
 
 class Exact(datetime):
-    """As the moments of pandas, which have nanoseconds."""
+    """A datetime that is more precise than its base class, like a pandas timestamp."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Exact)
@@ -325,13 +323,13 @@ class Exact(datetime):
     __hash__ = datetime.__hash__
 
 
-def test_what_would_lose_something_as_the_type_that_it_derives_from_is_refused() -> None:
-    with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this Exact can't be sent: it is more exact"):
+def test_subclass_that_would_lose_precision_is_rejected() -> None:
+    with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this Exact cannot be sent: it has sub-microsecond"):
         encode({"at": Exact(2026, 1, 1)}, "params")
 
 
-def test_moments_are_sent_while_a_test_has_frozen_time() -> None:
-    """freezegun puts its own types in the place of `datetime` and `date` in every module."""
+def test_datetimes_round_trip_under_freezegun() -> None:
+    """freezegun replaces `datetime` and `date` with its own types in every module."""
     moments = [datetime(2026, 1, 1, tzinfo=UTC), date(2026, 1, 1), time(1, tzinfo=UTC)]
     with pytest.importorskip("freezegun").freeze_time("2026-01-01"):
         frozen = [datetime.now(UTC), date.today(), time(1, tzinfo=UTC)]
@@ -346,11 +344,12 @@ REFUSED: list[Any] = [
 
 
 @pytest.mark.parametrize("value", REFUSED, ids=lambda value: type(value).__name__)
-def test_what_would_not_come_back_as_it_was_is_refused(value: Any) -> None:
+def test_unsupported_type_is_rejected(value: Any) -> None:
     with pytest.raises(ParamsInvalid) as caught:
         encode({"user": {"tags": ["a", b"b", (1,), value]}}, "params")
     kind = type(value).__qualname__
-    assert str(caught.value).startswith(f"params['user']['tags'][3]: a value of type {kind} can't be sent; supported")
+    path = "params['user']['tags'][3]"
+    assert str(caught.value).startswith(f"{path}: a value of type {kind} cannot be sent; the supported")
     assert "datetime" in str(caught.value)
 
 
@@ -369,44 +368,44 @@ def test_what_would_not_come_back_as_it_was_is_refused(value: Any) -> None:
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_the_error_names_the_path_to_the_first_culprit(value: Any, path: str) -> None:
+def test_error_has_the_path_to_the_first_unsupported_value(value: Any, path: str) -> None:
     with pytest.raises(ParamsInvalid) as caught:
         encode(value, "params")
     assert str(caught.value).split(":")[0] == path
 
 
-def test_the_error_comes_without_the_insides_of_the_packer() -> None:
+def test_error_suppresses_the_packer_traceback() -> None:
     with pytest.raises(ParamsInvalid) as caught:
         encode([Foo()], "params")
     assert caught.value.__suppress_context__
 
 
-def test_a_long_path_is_cut() -> None:
+def test_long_error_path_is_truncated() -> None:
     with pytest.raises(ParamsInvalid, match=r"^params(\['step'\]){11}\.\.\.: a value of type Foo"):
         encode(nested(lambda value: {"step": value if value != 1 else Foo()}, 100), "params")
     with pytest.raises(ParamsInvalid, match=r"^params.{190,210}: a value of type Foo"):
         encode(nested(lambda value: {"step" * 8: value if value != 1 else Foo()}, 10), "params")
 
 
-def test_the_error_does_not_show_values() -> None:
+def test_error_does_not_show_values() -> None:
     with pytest.raises(ParamsInvalid) as caught:
         encode({"password": Secret("hunter2"), "pair": Pair("hunter2", 1)}, "params")
     assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize("value", ["\ud800", {"a\udcff": 1}, [("ok", "\ud800")]], ids=ascii)
-def test_text_with_lone_surrogates_is_refused(value: Any) -> None:
+def test_lone_surrogates_are_rejected(value: Any) -> None:
     with pytest.raises(ParamsInvalid, match="text with lone surrogates"):
         encode(value, "params")
 
 
 @pytest.mark.parametrize("offset", [None, timedelta(0)], ids=["has none", "raises"])
-def test_a_tzinfo_without_an_offset_is_refused(offset: timedelta | None) -> None:
-    with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this datetime can't be sent: "):
+def test_tzinfo_without_offset_is_rejected(offset: timedelta | None) -> None:
+    with pytest.raises(ParamsInvalid, match=r"^params\['at'\]: this datetime cannot be sent: "):
         encode({"at": datetime(2026, 1, 1, tzinfo=Foreign(offset))}, "params")
 
 
-def test_what_contains_itself_is_refused() -> None:
+def test_cyclic_value_is_rejected() -> None:
     list_in_itself: list[Any] = [1]
     list_in_itself.append(list_in_itself)
     dict_in_itself: dict[str, Any] = {}
@@ -432,7 +431,7 @@ def test_what_contains_itself_is_refused() -> None:
     ],
     ids=["list", "dict", "tuple", "frozenset"],
 )
-def test_depth_is_limited_and_all_up_to_the_limit_comes_back(wrap: Callable[[Any], Any], most: int, what: str) -> None:
+def test_nesting_is_accepted_only_up_to_the_limit(wrap: Callable[[Any], Any], most: int, what: str) -> None:
     data = encode(nested(wrap, most), "params")
     assert encode(decode(data), "params") == data
     with pytest.raises(ParamsInvalid, match=what):
@@ -442,7 +441,7 @@ def test_depth_is_limited_and_all_up_to_the_limit_comes_back(wrap: Callable[[Any
 
 
 MODULUS = 2**61 - 1
-"""Of the hashes of all numbers."""
+"""The modulus of Python's hash function for numbers."""
 
 SAME_HASHES: list[Callable[[int], Any]] = [
     lambda number: (number << 70) * MODULUS,
@@ -454,7 +453,7 @@ SAME_HASHES: list[Callable[[int], Any]] = [
 
 @pytest.mark.parametrize("make", SAME_HASHES, ids=["int", "Decimal", "UUID", "tuple"])
 @pytest.mark.parametrize("kind", [dict.fromkeys, set, frozenset], ids=["dict", "set", "frozenset"])
-def test_keys_made_to_have_one_hash_are_refused(make: Callable[[int], Any], kind: Callable[[list[Any]], Any]) -> None:
+def test_colliding_keys_are_rejected(make: Callable[[int], Any], kind: Callable[[list[Any]], Any]) -> None:
     few = kind([make(number) for number in range(SAME_HASH_MAX)])
     assert decode(encode(few, "params")) == few
     many = [make(number) for number in range(1_000)]
@@ -468,12 +467,12 @@ def test_keys_made_to_have_one_hash_are_refused(make: Callable[[int], Any], kind
         decode(told)
 
 
-def test_many_keys_that_only_look_alike_come_back() -> None:
+def test_many_similar_keys_round_trip() -> None:
     value = {(x, y): Decimal(x) for x in range(-50, 50) for y in range(-50, 50)}
     assert decode(encode(value, "params")) == value
 
 
-def test_the_deepest_value_fits_into_the_stack_of_a_thread() -> None:
+def test_deepest_value_fits_in_a_thread_stack() -> None:
     value = nested(lambda value: (nested_lists(value),), NESTED_MAX)
     sizes: list[int] = []
     thread = threading.Thread(target=lambda: sizes.append(len(decode(encode(value, "params")))))
@@ -488,7 +487,7 @@ def nested_lists(value: Any) -> Any:
     return value
 
 
-# --- what bytes may not do ----------------------------------------------------------------------------------------
+# --- malformed bytes --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -497,9 +496,9 @@ def nested_lists(value: Any) -> Any:
         b"",
         b"\xc1",  # a code that msgpack never uses
         b"\x01\x01",  # more than one value
-        b"\xa1",  # cut short
-        b"\xa1\xff",  # no UTF-8
-        b"\x81\x90\x01",  # a key that can't be hashed
+        b"\xa1",  # truncated
+        b"\xa1\xff",  # invalid UTF-8
+        b"\x81\x90\x01",  # an unhashable key
         b"\xdd\xff\xff\xff\xff",  # an array of 4 Gi
         b"\xdf\xff\xff\xff\xff",
         b"\xdb\xff\xff\xff\xff",
@@ -532,21 +531,21 @@ def nested_lists(value: Any) -> Any:
     ],
     ids=lambda data: data[:16].hex() or "empty",
 )
-def test_bytes_that_encode_does_not_make_are_refused(data: bytes) -> None:
-    with pytest.raises(ParamsInvalid, match="no encoded value"):
+def test_malformed_bytes_are_rejected(data: bytes) -> None:
+    with pytest.raises(ParamsInvalid, match="not a valid encoded value"):
         decode(data)
 
 
-def test_bytes_nested_deeper_than_a_value_may_be_are_refused() -> None:
+def test_too_deeply_nested_bytes_are_rejected() -> None:
     data = b"\x90"
     for _ in range(NESTED_MAX + 1):
         data = b"\x91" + packb(ExtType(2, data))
-    with pytest.raises(ParamsInvalid, match="no encoded value"):
+    with pytest.raises(ParamsInvalid, match="not a valid encoded value"):
         decode(data)
 
 
-def test_declared_lengths_do_not_take_memory() -> None:
-    """Each of 1,000 arrays in one another claims to hold as many elements as there are bytes."""
+def test_declared_lengths_cannot_exhaust_memory() -> None:
+    """Each of 1,000 nested arrays claims to have as many elements as the input has bytes."""
     size = 1024 * 1024
     data = ((b"\xdd" + (size - 1).to_bytes(4)) * 1_000).ljust(size, b"\x00")
     tracemalloc.start()

@@ -1,4 +1,4 @@
-"""What `zhero doctor` makes of what it finds: a line for each check, and its level. And what it finds on this host."""
+"""Tests of the checks of `zhero doctor`, and of its probes of the local host."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FAR = "tcp://10.0.0.7:7040"
 MEMBERS = {"1": "web-1", "2": "web-2"}
 WEB_1 = Answer(node="1", name="web-1", version="0.1.0", ahead_ms=0, within_ms=2, members=MEMBERS)
 WEB_2 = replace(WEB_1, node="2", name="web-2")
-REFUSED = Answer("refuses connections: nobody listens there", refused=True)
+REFUSED = Answer("refuses connections: nothing is listening there", refused=True)
 
 Capture = pytest.CaptureFixture[str]
 
@@ -42,7 +42,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def found(descriptors: int | None = 4096, versions: dict[str, str] | None = None, **given: Any) -> Found:
-    """What is found where all is well, but for what is given."""
+    """Return the observations of a healthy setup, with the given changes."""
     settings = given.pop("settings", {})
     chosen = resolve(**settings)
     site = Site(chosen, chosen.as_cluster(), (Place("/run/zhero", True),))
@@ -50,7 +50,7 @@ def found(descriptors: int | None = 4096, versions: dict[str, str] | None = None
 
 
 def line(what: str, of: Found) -> Finding:
-    """The one finding about that."""
+    """Return the only finding about the given subject."""
     (finding,) = [it for it in judge(of) if it.what == what]
     return finding
 
@@ -59,10 +59,10 @@ def entry(name: str, endpoint: str = ONE, *, pid: int = 42, boot: int = 1) -> En
     return Entry(NodeId(name.encode().ljust(16)), boot, name, endpoint, pid, "0.1.0", boot)
 
 
-# --- judgement ----------------------------------------------------------------------------------------------------
+# --- checks -----------------------------------------------------------------------------------------------------------
 
 
-def test_where_all_is_well_every_line_is_fine() -> None:
+def test_healthy_setup_has_only_ok_findings() -> None:
     shown = (Shown(entry("web-1"), ONE, True), Shown(entry("web-2", TWO), TWO, True))
     findings = judge(found(shown=shown, answers={ONE: WEB_1, TWO: WEB_2}))
     assert {(it.level, it.advice) for it in findings} == {("ok", "")}
@@ -70,20 +70,20 @@ def test_where_all_is_well_every_line_is_fine() -> None:
         *("versions", "settings", "descriptors", "runtime directory", "bind"),
         *("node web-1", "node web-2", "cluster"),
     ]
-    assert line("cluster", found(answers={ONE: WEB_1})).found == "2 members, seen alike by all that answer"
+    assert line("cluster", found(answers={ONE: WEB_1})).found == "2 members, and all responding nodes agree"
 
 
-def test_a_secret_that_others_can_read_is_a_warning() -> None:
+def test_readable_secret_file_is_a_warning() -> None:
     it = line("secret", found(secret_wrong="secret_file s can be read by others (mode 644)"))
     assert (it.level, "chmod 600" in it.advice) == ("warning", True)
 
 
-def test_the_worst_level_counts() -> None:
+def test_overall_level_is_the_most_severe() -> None:
     fine, odd, bad = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
     assert [worst(of) for of in ([], [fine], [fine, odd], [odd, bad, fine])] == ["ok", "ok", "warning", "problem"]
 
 
-def test_the_oldest_versions_are_those_that_the_package_asks_for() -> None:
+def test_minimum_versions_match_pyproject() -> None:
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = {"python": asked["requires-python"], **dict(re.split(">=|,", it)[:2] for it in asked["dependencies"])}
     for name, text in wanted.items():
@@ -101,13 +101,13 @@ def test_the_oldest_versions_are_those_that_the_package_asks_for() -> None:
         ("python", "3.13.0rc1", "ok"),
     ],
 )
-def test_a_library_that_is_too_old_is_named(name: str, version: str, level: str) -> None:
+def test_outdated_library_is_a_problem(name: str, version: str, level: str) -> None:
     told = line("versions", found(versions={**VERSIONS, name: version}))
     assert told.level == level
     assert (name in told.advice) is (level != "ok")
 
 
-def test_wrong_settings_are_a_problem_and_end_what_depends_on_them() -> None:
+def test_invalid_settings_skip_dependent_checks() -> None:
     findings = judge(Found(VERSIONS, 4096, "workers = 'x' (ZHERO_WORKERS): must be a whole number"))
     assert [(it.what, it.level) for it in findings] == [
         ("versions", "ok"),
@@ -117,10 +117,10 @@ def test_wrong_settings_are_a_problem_and_end_what_depends_on_them() -> None:
     assert "ZHERO_WORKERS" in findings[1].found
 
 
-def test_settings_are_told_with_their_origins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_are_listed_with_their_origins(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_WORKERS", "2")
     told = line("settings", found()).found
-    assert told.startswith("cluster garden; set: ")
+    assert told.startswith("cluster garden; non-default settings: ")
     assert "workers (ZHERO_WORKERS)" in told
     assert "zhero.toml" in told
 
@@ -129,14 +129,14 @@ def test_settings_are_told_with_their_origins(monkeypatch: pytest.MonkeyPatch) -
     ("limit", "members", "level"),
     [(None, 500, "ok"), (1024, 2, "ok"), (256, 2, "warning"), (64, 2, "problem"), (1024, 100, "warning")],
 )
-def test_few_descriptors(limit: int | None, members: int, level: str) -> None:
+def test_descriptor_limit_is_checked_against_cluster_size(limit: int | None, members: int, level: str) -> None:
     many = replace(WEB_1, members={str(number): f"web-{number}" for number in range(members)})
     told = line("descriptors", found(limit, answers={ONE: many}))
     assert told.level == level
     assert ("ulimit -n" in told.advice) is (level != "ok")
 
 
-def test_a_directory_that_a_node_would_refuse_is_a_problem() -> None:
+def test_unusable_runtime_directory_is_reported() -> None:
     good, bad = Place("/run/zhero", True), Place("/tmp/zhero-7", True, "open to others: chmod 700 it")
     for places, level in (((bad,), "problem"), ((good, bad), "warning"), ((good, good), "ok")):
         told = line("runtime directory", found(places=places))
@@ -146,14 +146,14 @@ def test_a_directory_that_a_node_would_refuse_is_a_problem() -> None:
 
 
 @pytest.mark.parametrize(("free_mib", "level"), [(5, "problem"), (100, "warning"), (10_000, "ok")])
-def test_a_disk_that_gets_full_is_told_before_jobs_are_refused(free_mib: int, level: str) -> None:
+def test_low_disk_space_is_reported(free_mib: int, level: str) -> None:
     told = line("journals", found(journals=Journals("/srv/.zhero/garden", free_mib * 1024 * 1024)))
     assert told.level == level
     assert f"{free_mib:,} MiB" in told.found
-    assert ("make room" in told.advice) is (level != "ok")
+    assert ("free some space" in told.advice) is (level != "ok")
 
 
-def test_journals_are_looked_for_where_a_node_keeps_them(project: Path) -> None:
+def test_journal_check_uses_the_data_directory(project: Path) -> None:
     assert journals_of(resolve()) is None
     (project / ".zhero" / "garden").mkdir(parents=True)
     there = journals_of(resolve())
@@ -165,7 +165,7 @@ def test_journals_are_looked_for_where_a_node_keeps_them(project: Path) -> None:
     assert own.path == str(project / "own")
 
 
-def test_what_a_killed_node_left_is_a_warning_and_its_node_is_no_other_line() -> None:
+def test_stale_entry_is_reported_once_as_a_warning() -> None:
     shown = Shown(entry("web-9"), ONE, runs=False)
     gone = found(shown=(shown,), answers={ONE: REFUSED})
     assert isinstance(gone.site, Site)
@@ -179,24 +179,24 @@ def test_what_a_killed_node_left_is_a_warning_and_its_node_is_no_other_line() ->
 @pytest.mark.parametrize(
     ("runs", "answers"),
     [
-        (True, {ONE: REFUSED}),  # it may be about to listen
-        (False, {ONE: WEB_1}),  # its process is in another namespace
-        (False, {}),  # one of too many: not tried
+        (True, {ONE: REFUSED}),  # The node may be about to listen.
+        (False, {ONE: WEB_1}),  # The process is in another namespace.
+        (False, {}),  # The endpoint was not probed.
     ],
 )
-def test_an_entry_that_may_be_of_use_is_not_left_behind(runs: bool, answers: dict[str, Answer]) -> None:
+def test_entry_of_a_possibly_live_node_is_not_stale(runs: bool, answers: dict[str, Answer]) -> None:
     of = found(shown=(Shown(entry("web-9"), ONE, runs),), answers=answers)
     assert isinstance(of.site, Site)
     assert left_behind(of.site) == []
 
 
-def test_a_file_that_is_no_entry_is_a_warning() -> None:
+def test_invalid_runtime_file_is_a_warning() -> None:
     told = line("runtime file", found(unreadable=("/run/zhero/garden/x.json",)))
     assert told.level == "warning"
     assert "x.json" in told.found
 
 
-def test_a_port_in_use_is_a_problem_unless_it_is_a_node_of_this_cluster() -> None:
+def test_busy_port_is_a_problem_unless_a_member_uses_it() -> None:
     taken = found(settings={"bind": ONE}, bind_wrong=f"{ONE}: Address already in use")
     assert line("bind", taken).level == "problem"
     assert isinstance(taken.site, Site)
@@ -217,31 +217,33 @@ def test_a_port_in_use_is_a_problem_unless_it_is_a_node_of_this_cluster() -> Non
         ({"bind": "tcp://0.0.0.0:0", "insecure": True}, True, "ok"),
     ],
 )
-def test_a_loopback_bind_can_not_be_answered_from_another_host(settings: dict[str, Any], far: bool, level: str) -> None:
+def test_loopback_bind_with_remote_seed_is_a_problem(settings: dict[str, Any], far: bool, level: str) -> None:
     assert line("bind", found(settings=settings, seeds=(Seed(FAR, (FAR,), far),))).level == level
 
 
 @pytest.mark.parametrize(
     ("seed", "answers", "level", "word"),
     [
-        (Seed(ONE, (ONE,)), {ONE: WEB_1}, "ok", "answers"),
+        (Seed(ONE, (ONE,)), {ONE: WEB_1}, "ok", "responds"),
         (Seed(ONE, (ONE,)), {ONE: REFUSED}, "problem", "refuses connections"),
         (Seed(ONE, (ONE,)), {ONE: Answer("a frame of another cluster")}, "problem", "another cluster"),
-        (Seed("tcp://web:7040", wrong="Name or service not known"), {}, "problem", "not known"),
-        (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: WEB_2}, "ok", "all of 2 addresses"),
+        (Seed("tcp://web:7040", wrong="Name or service not known"), {}, "problem", "cannot be resolved"),
+        (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: WEB_2}, "ok", "all 2 addresses"),
         (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: REFUSED}, "warning", f"{TWO} refuses"),
         (Seed("tcp://web:7040", (ONE, TWO)), {ONE: REFUSED, TWO: REFUSED}, "problem", f"{TWO} refuses"),
         (Seed("tcp://web:7040"), {}, "problem", "no address"),
     ],
 )
-def test_seeds(seed: Seed, answers: dict[str, Answer], level: str, word: str) -> None:
+def test_seed_level_depends_on_which_addresses_respond(
+    seed: Seed, answers: dict[str, Answer], level: str, word: str
+) -> None:
     told = line(f"seed {seed.name}", found(seeds=(seed,), answers=answers))
     assert told.level == level
     assert word in told.found
     assert bool(told.advice) is (level != "ok")
 
 
-def test_the_advice_for_a_seed_says_whether_a_node_is_missing_or_is_another() -> None:
+def test_seed_advice_distinguishes_refusal_from_timeout() -> None:
     for answer, word in ((REFUSED, "start a node"), (Answer("does not answer"), "cluster garden")):
         assert word in line(f"seed {ONE}", found(seeds=(Seed(ONE, (ONE,)),), answers={ONE: answer})).advice
 
@@ -250,27 +252,29 @@ def test_the_advice_for_a_seed_says_whether_a_node_is_missing_or_is_another() ->
     ("changes", "level", "words"),
     [
         ({"version": "0.2.0"}, "warning", ["zhero 0.2.0", "zhero 0.1.0"]),
-        ({"ahead_ms": 900}, "ok", ["900 ms ahead", "to within 2 ms"]),
+        ({"ahead_ms": 900}, "ok", ["900 ms ahead", "+/- 2 ms"]),
         ({"ahead_ms": -1_500}, "warning", ["1500 ms behind", "NTP"]),
         ({"ahead_ms": -1_500, "within_ms": 600}, "ok", ["1500 ms behind"]),
         ({"ahead_ms": 3_600_000}, "problem", ["3600000 ms ahead"]),
-        ({"ahead_ms": 1, "within_ms": 2}, "ok", ["its clock agrees"]),
+        ({"ahead_ms": 1, "within_ms": 2}, "ok", ["its clock is in sync"]),
         ({"ahead_ms": None}, "ok", []),
-        ({"members": None}, "problem", ["does not say who its members are"]),
+        ({"members": None}, "problem", ["does not report its member list"]),
     ],
 )
-def test_a_node_that_answers(changes: dict[str, Any], level: str, words: list[str]) -> None:
+def test_responding_node_is_checked_for_version_and_clock(
+    changes: dict[str, Any], level: str, words: list[str]
+) -> None:
     told = line("node web-1", found(answers={ONE: replace(WEB_1, **changes)}))
     assert told.level == level
     for word in words:
         assert word in f"{told.found} {told.advice}"
 
 
-def test_an_older_node_that_does_not_tell_its_clock_has_no_wrong_one() -> None:
+def test_node_that_reports_no_time_gets_no_clock_finding() -> None:
     assert "clock" not in line("node web-1", found(answers={ONE: replace(WEB_1, ahead_ms=None)})).found
 
 
-def test_a_node_that_is_met_at_two_endpoints_is_one() -> None:
+def test_node_with_two_endpoints_is_reported_once() -> None:
     of = found(seeds=(Seed(TWO, (TWO,)),), answers={ONE: WEB_1, TWO: WEB_1})
     assert line("node web-1", of).level == "ok"
 
@@ -283,9 +287,7 @@ def test_a_node_that_is_met_at_two_endpoints_is_one() -> None:
         (Answer("does not answer"), ("web-2",), "event loop is blocked"),
     ],
 )
-def test_a_member_that_others_know_and_that_does_not_answer_is_a_problem(
-    answer: Answer, late: tuple[str, ...], word: str
-) -> None:
+def test_known_member_that_does_not_respond_is_a_problem(answer: Answer, late: tuple[str, ...], word: str) -> None:
     told = line("node web-2", found(known={TWO: "web-2"}, answers={ONE: replace(WEB_1, late=late), TWO: answer}))
     assert told.level == "problem"
     assert TWO in told.found
@@ -295,14 +297,14 @@ def test_a_member_that_others_know_and_that_does_not_answer_is_a_problem(
 @pytest.mark.parametrize(
     ("first", "second", "level", "word"),
     [
-        ({}, {"members": {"2": "web-2"}}, "problem", "web-2 counts web-2"),
-        ({"suspects": ("web-2",)}, {}, "warning", "not heard at the moment: web-2"),
-        ({"silent": ("web-2",)}, {}, "warning", "web-2 gave no answer"),
-        ({"late": ("web-2",)}, {}, "warning", "late at web-2"),
+        ({}, {"members": {"2": "web-2"}}, "problem", "web-2 sees web-2"),
+        ({"suspects": ("web-2",)}, {}, "warning", "no recent heartbeat from web-2"),
+        ({"silent": ("web-2",)}, {}, "warning", "web-2 did not reply"),
+        ({"late": ("web-2",)}, {}, "warning", "lagging on web-2"),
         ({"members": None}, {}, "ok", "2 members"),
     ],
 )
-def test_the_cluster_as_its_members_see_it(
+def test_cluster_finding_reports_disagreement_and_unhealthy_members(
     first: dict[str, Any], second: dict[str, Any], level: str, word: str
 ) -> None:
     told = line("cluster", found(answers={ONE: replace(WEB_1, **first), TWO: replace(WEB_2, **second)}))
@@ -314,7 +316,7 @@ def test_the_cluster_as_its_members_see_it(
 
 
 def doctor(capsys: Capture, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
-    """Exit code, and what was found by what was looked at."""
+    """Run `zhero doctor`. Return its exit code and its findings by subject."""
     code = main(["doctor", "--json", *options])
     told = json.loads(capsys.readouterr().out)
     return code, {it["what"]: it for it in told["checks"]}
@@ -322,7 +324,7 @@ def doctor(capsys: Capture, *options: str) -> tuple[int, dict[str, dict[str, str
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """One that somebody listens at."""
+    """Yield a port that is already in use."""
     with socket.socket() as listening:
         listening.bind(("127.0.0.1", 0))
         listening.listen(1)
@@ -330,7 +332,7 @@ def port() -> Iterator[int]:
         yield number
 
 
-def test_nothing_is_made_where_there_is_nothing(
+def test_doctor_does_not_create_the_runtime_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setenv("ZHERO_RUNTIME_DIR", str(tmp_path / "some" / "where"))
@@ -338,18 +340,16 @@ def test_nothing_is_made_where_there_is_nothing(
     told = capsys.readouterr().out.splitlines()
     assert told[-1] == "problems: 0, warnings: 0"
     assert all(line.startswith("ok ") for line in told[:-1])
-    assert "is made by the first node" in "".join(told)
+    assert "will be created by the first node" in "".join(told)
     assert not (tmp_path / "some").exists()
 
 
-def test_what_is_typed_wrong_is_wrong_usage(capsys: Capture) -> None:
+def test_invalid_option_is_a_usage_error(capsys: Capture) -> None:
     assert main(["doctor", "--join", "bogus"]) == 2
     assert "join = ['bogus']" in capsys.readouterr().err
 
 
-def test_a_wrong_variable_and_a_wrong_file_are_problems_and_named(
-    project: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
+def test_invalid_variable_or_file_is_a_problem(project: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     monkeypatch.setenv("ZHERO_WORKRES", "3")
     code, told = doctor(capsys)
     assert (code, told["settings"]["level"]) == (1, "problem")
@@ -361,8 +361,8 @@ def test_a_wrong_variable_and_a_wrong_file_are_problems_and_named(
     assert "zhero.toml" in told["settings"]["found"]
 
 
-@pytest.mark.skipif(os.name == "nt", reason="modes are of POSIX")
-def test_a_directory_that_is_open_to_others_is_a_problem(own_runtime_dir: Path, capsys: Capture) -> None:
+@pytest.mark.skipif(os.name == "nt", reason="needs POSIX file modes")
+def test_shared_runtime_directory_is_a_problem(own_runtime_dir: Path, capsys: Capture) -> None:
     own_runtime_dir.chmod(0o755)
     code, told = doctor(capsys)
     assert (code, told["runtime directory"]["level"]) == (1, "problem")
@@ -373,7 +373,7 @@ def test_a_directory_that_is_open_to_others_is_a_problem(own_runtime_dir: Path, 
     assert doctor(capsys)[0] == 1
 
 
-def test_a_file_in_the_place_of_the_directory_is_a_problem(
+def test_file_in_place_of_runtime_directory_is_a_problem(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     (tmp_path / "file").touch()
@@ -384,7 +384,7 @@ def test_a_file_in_the_place_of_the_directory_is_a_problem(
 
 
 @pytest.mark.parametrize("above", [0, 1])
-def test_a_port_that_is_taken_is_a_problem_also_that_of_beats(
+def test_busy_main_or_heartbeat_port_is_a_problem(
     above: int, port: int, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.setenv("ZHERO_BIND", f"tcp://127.0.0.1:{port - above}")
@@ -393,17 +393,17 @@ def test_a_port_that_is_taken_is_a_problem_also_that_of_beats(
     assert "in use" in told["bind"]["found"]
 
 
-def test_an_address_of_another_host_can_not_be_bound(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_binding_another_hosts_address_is_a_problem(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     monkeypatch.setenv("ZHERO_BIND", "tcp://192.0.2.1:7040")
     monkeypatch.setenv("ZHERO_INSECURE", "1")
     code, told = doctor(capsys)
     assert (code, told["bind"]["level"]) == (1, "problem")
 
 
-def test_an_entry_of_a_process_that_is_gone_is_removed_when_asked_for(own_runtime_dir: Path, capsys: Capture) -> None:
+def test_fix_removes_a_stale_entry(own_runtime_dir: Path, capsys: Capture) -> None:
     directory = Directory(runtime_dir(), "garden")
     with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))  # bound, and not listened at: refuses
+        free.bind(("127.0.0.1", 0))  # A bound socket that does not listen refuses connections.
         directory.announce(entry("web-9", f"tcp://127.0.0.1:{free.getsockname()[1]}", pid=2**31 - 1))
         code, told = doctor(capsys)
         assert (code, told["entry web-9"]["level"]) == (0, "warning")
@@ -413,11 +413,11 @@ def test_an_entry_of_a_process_that_is_gone_is_removed_when_asked_for(own_runtim
     assert directory.entries() == []
 
 
-def test_a_seed_without_a_node_and_a_name_without_an_address_are_problems(capsys: Capture) -> None:
+def test_refused_and_unresolvable_seeds_are_problems(capsys: Capture) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         seed = f"tcp://localhost:{free.getsockname()[1]}"
         code, told = doctor(capsys, "--join", seed, "--join", "tcp://zhero.invalid:7040")
     assert code == 1
     assert "refuses connections" in told[f"seed {seed}"]["found"]
-    assert "not known" in told["seed tcp://zhero.invalid:7040"]["found"]
+    assert "cannot be resolved" in told["seed tcp://zhero.invalid:7040"]["found"]

@@ -1,4 +1,4 @@
-"""Events: what becomes one, and who loses what."""
+"""Tests of public events, their log lines, and the event stream."""
 
 from __future__ import annotations
 
@@ -77,11 +77,11 @@ async def read(events: Events, count: int) -> list[Event]:
         return [await anext(events) for _ in range(count)]
 
 
-# --- facts --------------------------------------------------------------------------------------------------------
+# --- conversion of engine events --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_fact_has_a_line_and_all_but_three_are_an_event(kind: type[Any]) -> None:
+def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> None:
     said = line(fact(kind))
     assert said is not None
     assert said[1].startswith(("· ", "! "))
@@ -119,36 +119,44 @@ def test_every_fact_has_a_line_and_all_but_three_are_an_event(kind: type[Any]) -
     ],
     ids=str,
 )
-def test_an_event_says_what_happened(told: Any, expected: Event) -> None:
+def test_engine_event_converts_to_the_expected_public_event(told: Any, expected: Event) -> None:
     assert event_of(told) == expected
 
 
 @pytest.mark.parametrize(
     ("told", "level", "text"),
     [
-        (fact(facts.OwnerChanged), logging.INFO, "· owner web-1 node=00010203 epoch=3"),
-        (fact(facts.OwnerChanged, mine=True), logging.INFO, "· owner web-1 node=00010203 epoch=3: this node"),
-        (fact(facts.TookOver), logging.INFO, "· took over web-2 jobs=6: they are answered for here now"),
-        (fact(facts.Degraded), logging.WARNING, "! degraded jobs=6: they have fewer copies than was asked for"),
-        (fact(facts.Degraded, jobs=0), logging.INFO, "· degraded jobs=0: all have their copies again"),
+        (fact(facts.OwnerChanged), logging.INFO, "· owner elected node=web-1 node_id=00010203 term=3"),
+        (
+            fact(facts.OwnerChanged, mine=True),
+            logging.INFO,
+            "· owner elected node=web-1 node_id=00010203 term=3: this node",
+        ),
+        (fact(facts.TookOver), logging.INFO, "· failover complete from=web-2 jobs=6"),
+        (
+            fact(facts.Degraded),
+            logging.WARNING,
+            "! jobs under-replicated jobs=6: they have fewer backups than configured",
+        ),
+        (fact(facts.Degraded, jobs=0), logging.INFO, "· replication restored: no job is under-replicated"),
     ],
     ids=str,
 )
-def test_what_becomes_of_copies_and_owner_is_a_line(told: Any, level: int, text: str) -> None:
+def test_owner_failover_and_replication_log_lines(told: Any, level: int, text: str) -> None:
     assert line(told) == (level, text)
 
 
 @pytest.mark.parametrize("status", Status)
-def test_every_end_of_a_job_is_a_kind_of_event(status: Status) -> None:
+def test_every_job_status_is_an_event_kind(status: Status) -> None:
     found = event_of(fact(facts.JobEnded, status=status))
     assert isinstance(found, JobEvent)
     assert found.kind in get_args(module.JobEventKind)
 
 
-# --- the buffer ---------------------------------------------------------------------------------------------------
+# --- the event stream -------------------------------------------------------------------------------------------------
 
 
-def test_events_come_in_order_and_end_with_the_node() -> None:
+def test_stream_yields_events_in_order_until_it_ends() -> None:
     async def main() -> None:
         events = Events()
         for number in range(3):
@@ -159,7 +167,7 @@ def test_events_come_in_order_and_end_with_the_node() -> None:
     asyncio.run(main())
 
 
-def test_a_reader_that_waits_is_woken() -> None:
+def test_waiting_reader_is_woken() -> None:
     async def main() -> None:
         events = Events()
         waiting = asyncio.ensure_future(read(events, 2))
@@ -179,7 +187,7 @@ def test_a_reader_that_waits_is_woken() -> None:
     asyncio.run(main())
 
 
-def test_what_is_not_read_in_time_is_dropped_the_oldest_first_and_counted() -> None:
+def test_full_buffer_drops_oldest_events_and_counts_them() -> None:
     async def main() -> None:
         events = Events(buffer=3)
         for number in range(10):
@@ -191,7 +199,7 @@ def test_what_is_not_read_in_time_is_dropped_the_oldest_first_and_counted() -> N
     asyncio.run(main())
 
 
-def test_what_is_unread_can_be_taken_without_waiting() -> None:
+def test_take_returns_unread_events_without_waiting() -> None:
     events = Events(buffer=2)
     assert events.take() == []
     for number in range(3):
@@ -200,12 +208,12 @@ def test_what_is_unread_can_be_taken_without_waiting() -> None:
     assert events.take() == []
 
 
-def test_a_buffer_of_none_is_refused() -> None:
+def test_zero_buffer_size_is_rejected() -> None:
     with pytest.raises(ValueError, match="buffer"):
         Events(0)
 
 
-def test_a_reader_on_another_loop_misses_nothing() -> None:
+def test_reader_in_another_thread_misses_no_event() -> None:
     async def main() -> None:
         events = Events()
         count = 5_000

@@ -1,4 +1,4 @@
-"""Sensitive params: what is found in a text, and what must not be."""
+"""Tests of the redaction of sensitive arguments."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Veil, veiled
         ("tokenized", "the token of tokenized", f"the token of {HIDDEN}"),
     ],
 )
-def test_each_place_where_a_text_has_the_value_is_hidden(value: object, text: str, covered: str) -> None:
+def test_every_occurrence_of_a_sensitive_value_is_redacted(value: object, text: str, covered: str) -> None:
     assert Veil({"token": value, "other": "user here"}, ["token", "missing"]).over(text) == covered
 
 
-def test_the_longest_value_goes_first_so_that_nothing_of_it_is_left() -> None:
+def test_longest_overlapping_value_is_redacted_completely() -> None:
     assert Veil({"a": "secret", "b": "secret-and-more"}, ["a", "b"]).over("secret-and-more") == HIDDEN
 
 
-def test_of_a_value_that_was_cut_the_rest_is_hidden_too() -> None:
+def test_partial_value_at_a_truncated_end_is_redacted() -> None:
     veil = Veil({"token": "abcdefgh"}, ["token"])
     assert veil.over("it was abcde", "end") == f"it was {HIDDEN}"
     assert veil.over("fgh it was", "begin") == f"{HIDDEN} it was"
@@ -53,18 +53,18 @@ def test_of_a_value_that_was_cut_the_rest_is_hidden_too() -> None:
     assert again.over("b, abcab, abca", "end") == f"b, {HIDDEN}, {HIDDEN}"
 
 
-def test_of_a_value_with_too_many_leaves_all_of_the_text_is_hidden() -> None:
+def test_too_many_sensitive_values_hide_the_whole_text() -> None:
     assert Veil({"token": list(range(LEAVES_MAX_COUNT + 1))}, ["token"]).over("whatever") == HIDDEN
 
 
-def test_params_are_shown_with_names_and_without_values() -> None:
+def test_redacted_arguments_keep_their_names() -> None:
     assert veiled({"token": "s3cr3t", "to": "ann"}, ("token",)) == {"token": HIDDEN, "to": "ann"}
 
 
-# --- at the definition --------------------------------------------------------------------------------------------
+# --- the `sensitive` option -------------------------------------------------------------------------------------------
 
 
-def test_an_unknown_name_is_refused_with_the_nearest_one() -> None:
+def test_unknown_sensitive_name_gets_a_suggestion() -> None:
     with pytest.raises(TaskInvalid, match=r"task send: sensitive=\('tokn',\): .*'tokn'; did you mean 'token'\?"):
 
         @zhero.task(sensitive=("tokn",))
@@ -72,14 +72,14 @@ def test_an_unknown_name_is_refused_with_the_nearest_one() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["token", 3, ("",), (None,), {"token": 1}, [f"t{n}" for n in range(101)]])
-def test_what_is_no_tuple_of_names_is_refused(wrong: Any) -> None:
+def test_invalid_sensitive_option_is_rejected(wrong: Any) -> None:
     with pytest.raises(TaskInvalid, match="sensitive"):
 
         @zhero.task(sensitive=wrong)
         def send(**values: str) -> None: ...
 
 
-def test_all_forms_of_a_task_know_it_and_other_members_are_told() -> None:
+def test_every_task_form_publishes_its_sensitive_names() -> None:
     class Send(zhero.Task):
         name = "send"
         sensitive = ("token",)
@@ -116,7 +116,7 @@ def failed(error: str, token: str) -> Failure:
     return finished.outcome.failure
 
 
-def test_what_a_run_raised_tells_nothing_of_the_value() -> None:
+def test_exception_message_and_traceback_are_redacted() -> None:
     failure = failed("no such token: s3cr3t", "s3cr3t")
     assert failure.message == f"no such token: {HIDDEN}"
     assert "s3cr3t" not in failure.traceback
@@ -124,23 +124,23 @@ def test_what_a_run_raised_tells_nothing_of_the_value() -> None:
 
 
 @pytest.mark.parametrize("before", range(MESSAGE_MAX_LENGTH - 12, MESSAGE_MAX_LENGTH + 1))
-def test_nor_does_a_message_that_was_cut_within_it(before: int) -> None:
+def test_message_truncated_inside_a_secret_is_redacted(before: int) -> None:
     failure = failed("." * before + "s3cr3t-t0k3n", "s3cr3t-t0k3n")
     assert not set("s3crt0kn") & set(failure.message.replace(HIDDEN, ""))
 
 
 @pytest.mark.parametrize("after", range(TRACEBACK_MAX_BYTES - 14, TRACEBACK_MAX_BYTES))
-def test_nor_does_a_traceback_that_was_cut_within_it(after: int) -> None:
+def test_traceback_truncated_inside_a_secret_is_redacted(after: int) -> None:
     failure = failed("QXZJVKWYQXZJ" + "." * after, "QXZJVKWYQXZJ")
     assert not set("QXZJKWY") & set(failure.traceback.replace(HIDDEN, ""))
 
 
-def test_a_number_that_python_writes_no_text_of_hides_nothing_else() -> None:
+def test_huge_integer_does_not_break_redaction() -> None:
     veil = Veil({"pin": 10**5_000, "token": "s3cr3t"}, ("pin", "token"))
     assert veil.over(f"s3cr3t is wrong, as is {hex(10**5_000)}") == f"{HIDDEN} is wrong, as is {HIDDEN}"
 
 
-def test_why_params_can_not_be_sent_tells_only_the_name() -> None:
+def test_encoding_error_names_the_argument_but_hides_its_value() -> None:
     @zhero.task(sensitive=("token",))
     def send(token: object) -> None: ...
 
@@ -153,9 +153,9 @@ def test_why_params_can_not_be_sent_tells_only_the_name() -> None:
 
 
 class Nobody:
-    """A hub, as far as it is asked here."""
+    """A stub hub that provides only the payload limit."""
 
     payload_max_bytes = 1_000
 
     def __getattr__(self, name: str) -> Any:
-        raise AssertionError(f"{name} is not asked for")
+        raise AssertionError(f"unexpected access to {name}")

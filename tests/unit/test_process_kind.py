@@ -1,4 +1,4 @@
-"""Test runs, and the parents of debug reloaders: they have an application's code, and are no members of it."""
+"""Tests of the detection and isolation of test runners and debug reloaders."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def no_marks(monkeypatch: pytest.MonkeyPatch) -> None:
         ("/srv/shop/run.py runserver", {}, False),
     ],
 )
-def test_who_only_watches_files(
+def test_reloader_is_detected_from_command_and_environment(
     command: str, variables: dict[str, str], expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "argv", command.split())
@@ -49,8 +49,8 @@ def test_who_only_watches_files(
     assert is_reloader() is expected
 
 
-def test_a_reloader_is_alone_whatever_the_application_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its child needs the port and the journal."""
+def test_reloader_is_isolated_despite_explicit_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reloader's child process needs the port and the journal."""
     monkeypatch.chdir(tmp_path)
     said = {
         "cluster": "shop",
@@ -72,7 +72,7 @@ def test_a_reloader_is_alone_whatever_the_application_says(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize("command", [("-m", "unittest", "test_it"), ("manage.py", "test")])
-def test_other_runners_of_tests_are_known(command: tuple[str, ...], tmp_path: Path) -> None:
+def test_unittest_and_django_test_runners_are_detected(command: tuple[str, ...], tmp_path: Path) -> None:
     tell = "from zhero.settings.process_kind import is_test; print(is_test())\n"
     for name in ("test_it.py", "manage.py"):
         (tmp_path / name).write_text(tell)
@@ -81,7 +81,7 @@ def test_other_runners_of_tests_are_known(command: tuple[str, ...], tmp_path: Pa
     assert not is_test()
 
 
-def test_a_process_becomes_a_reloader_where_it_serves_with_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_becomes_a_reloader_when_werkzeug_reloader_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["app.py"])
     monkeypatch.delitem(sys.modules, RELOADER, raising=False)
     monkeypatch.delitem(sys.modules, "werkzeug", raising=False)

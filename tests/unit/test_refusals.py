@@ -1,4 +1,4 @@
-"""Refusals become errors that say what to do, and of which job they are."""
+"""Tests of the conversion of refusals to exceptions."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def hub() -> FakeHub:
         (Refusal.NOT_HOME, NotReached),
     ],
 )
-def test_each_refusal_is_an_error_that_has_its_detail(why: Refusal, kind: type[ZheroError], hub: FakeHub) -> None:
+def test_refusal_maps_to_its_exception_and_keeps_the_detail(why: Refusal, kind: type[ZheroError], hub: FakeHub) -> None:
     error = error_of(Refused(why, "the {detail}"))
     assert type(error) is kind
     assert "the {detail}" in str(error)
@@ -55,12 +55,12 @@ def test_each_refusal_is_an_error_that_has_its_detail(why: Refusal, kind: type[Z
         asyncio.run(enqueue_all(hub, "tick", [{}]))
 
 
-def test_every_refusal_has_an_error() -> None:
+def test_every_refusal_has_an_exception() -> None:
     for why in Refusal:
         assert isinstance(error_of(Refused(why, "x")), ZheroError)
 
 
-def test_what_is_not_accepted_may_run_and_has_its_id(hub: FakeHub) -> None:
+def test_not_accepted_error_has_the_job_id(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, "")
     with pytest.raises(NotAccepted, match="may still run") as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))
@@ -70,7 +70,7 @@ def test_what_is_not_accepted_may_run_and_has_its_id(hub: FakeHub) -> None:
     assert caught.value.job_id in str(caught.value)
 
 
-def test_a_batch_that_is_not_accepted_has_the_ids_of_all_its_jobs(hub: FakeHub) -> None:
+def test_not_accepted_batch_has_all_job_ids(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, job_text(JobId(1)))
     with pytest.raises(NotAccepted, match=f"3 jobs, of which the first is {1:032x}") as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}, {}, {}]))
@@ -78,7 +78,7 @@ def test_a_batch_that_is_not_accepted_has_the_ids_of_all_its_jobs(hub: FakeHub) 
     assert caught.value.job_id == caught.value.job_ids[0]
 
 
-def test_a_round_that_is_not_accepted_has_the_id_that_its_owner_gave_it(hub: FakeHub) -> None:
+def test_not_accepted_periodic_run_has_the_id_from_the_owner(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, job_text(JobId(99)))
     with pytest.raises(NotAccepted) as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))

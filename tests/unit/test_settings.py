@@ -1,4 +1,4 @@
-"""Settings: which place wins, what is right, and how people are told that something is not."""
+"""Tests of settings: precedence of sources, validation and error messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zhero.settings.resolve import Settings, resolve
 
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty project as the working directory, and no settings in the environment."""
+    """Use an empty project as the working directory, with no settings in the environment."""
     for name in [it for it in os.environ if it.startswith("ZHERO_")]:
         monkeypatch.delenv(name)
     folder = tmp_path / "shop"
@@ -41,7 +41,7 @@ def problem(**given: object) -> str:
 # --- defaults -----------------------------------------------------------------------------------------------------
 
 
-def test_the_defaults_need_no_setting(project: Path) -> None:
+def test_default_values_apply_without_configuration(project: Path) -> None:
     settings = resolve()
     assert settings.name.endswith(f"-{os.getpid()}")
     assert settings.bind == "tcp://127.0.0.1:0"
@@ -67,7 +67,7 @@ def test_the_defaults_need_no_setting(project: Path) -> None:
     assert {origin for _, _, origin in settings.explain()} == {"default"}
 
 
-def test_every_setting_is_explained() -> None:
+def test_explain_lists_every_setting() -> None:
     settings = resolve()
     assert {name for name, _, _ in settings.explain()} == {*Settings.__dataclass_fields__} - {
         *("origins", "identity", "takes_a_slot", "is_journal_optional", "project", "title")
@@ -83,13 +83,13 @@ def test_every_default_number_is_within_its_bounds() -> None:
 # --- the cluster of a project -------------------------------------------------------------------------------------
 
 
-def test_the_cluster_is_named_after_the_project_and_its_place(project: Path) -> None:
+def test_default_cluster_name_comes_from_project_name_and_path(project: Path) -> None:
     assert re.fullmatch("shop-[0-9a-f]{8}", resolve().cluster)
     (project / "pyproject.toml").write_text('[project]\nname = "web shop"\n')
     assert re.fullmatch("web-shop-[0-9a-f]{8}", resolve().cluster)
 
 
-def test_every_folder_of_a_project_is_of_its_cluster(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subfolders_share_the_cluster_of_their_project(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "pyproject.toml").touch()
     above = resolve().cluster
     (project / "a" / "b").mkdir(parents=True)
@@ -97,7 +97,9 @@ def test_every_folder_of_a_project_is_of_its_cluster(project: Path, monkeypatch:
     assert resolve().cluster == above
 
 
-def test_projects_of_one_name_in_two_places_are_two_clusters(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_named_projects_in_different_folders_get_different_clusters(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     names: set[str] = set()
     for place in ("a", "b"):
         folder = project / place / "same"
@@ -108,18 +110,16 @@ def test_projects_of_one_name_in_two_places_are_two_clusters(project: Path, monk
 
 
 @pytest.mark.parametrize("title", ["x" * 500, "Ünï çödé", "...", "", "a/../b", "日本"])
-def test_any_title_of_a_project_makes_a_cluster_that_can_be_asked_for(title: str, project: Path) -> None:
+def test_any_project_name_gives_a_valid_cluster_name(title: str, project: Path) -> None:
     (project / "pyproject.toml").write_text(f'[project]\nname = "{title}"\n', encoding="utf-8")
     cluster = resolve().cluster
     assert resolve(cluster=cluster).cluster == cluster
 
 
-# --- which place wins ---------------------------------------------------------------------------------------------
+# --- precedence -------------------------------------------------------------------------------------------------------
 
 
-def test_arguments_win_over_the_environment_over_the_file_over_defaults(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_precedence_is_argument_environment_file_default(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert (resolve().workers, origin_of(resolve(), "workers")) == (8, "default")
     (project / "pyproject.toml").write_text("[tool.zhero]\nworkers = 2\n")
     assert resolve().workers == 2
@@ -130,34 +130,32 @@ def test_arguments_win_over_the_environment_over_the_file_over_defaults(
     assert (settings.workers, origin_of(settings, "workers")) == (4, "argument")
 
 
-def test_an_argument_equal_to_the_default_is_still_an_argument(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_argument_equal_to_the_default_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_WORKERS", "3")
     settings = resolve(workers=8)
     assert (settings.workers, origin_of(settings, "workers")) == (8, "argument")
 
 
 @pytest.mark.parametrize(("setting", "value"), [("workers", 0), ("insecure", False), ("join", ()), ("tasks", [])])
-def test_an_argument_that_is_empty_is_still_given(setting: str, value: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_falsy_argument_overrides_the_environment(setting: str, value: object, monkeypatch: pytest.MonkeyPatch) -> None:
     for variable, text in {"WORKERS": "3", "INSECURE": "1", "JOIN": "tcp://a:1", "TASKS": "jobs"}.items():
         monkeypatch.setenv(f"ZHERO_{variable}", text)
     assert origin_of(resolve(**{setting: value}), setting) == "argument"
     assert not getattr(resolve(**{setting: value}), setting)
 
 
-def test_none_and_an_empty_variable_are_as_good_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_none_and_empty_variable_count_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_WORKERS", "")
     assert origin_of(resolve(workers=None), "workers") == "default"
 
 
-def test_a_zhero_toml_has_the_settings_at_its_top(project: Path) -> None:
+def test_zhero_toml_has_top_level_settings(project: Path) -> None:
     (project / "zhero.toml").write_text('workers = 5\nname = "a"\n')
     assert resolve().workers == 5
     assert origin_of(resolve(), "name") == str(project / "zhero.toml")
 
 
-def test_settings_are_found_from_below_and_the_nearest_project_counts(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nearest_project_file_is_used(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "zhero.toml").write_text("workers = 5\n")
     inner = project / "packages" / "inner"
     inner.mkdir(parents=True)
@@ -167,7 +165,7 @@ def test_settings_are_found_from_below_and_the_nearest_project_counts(
     assert resolve().workers == 8
 
 
-def test_two_files_with_settings_are_refused(project: Path) -> None:
+def test_settings_in_both_files_are_rejected(project: Path) -> None:
     (project / "zhero.toml").write_text("workers = 5\n")
     (project / "pyproject.toml").write_text("[tool.zhero]\nworkers = 5\n")
     assert "keep one of the two" in problem()
@@ -176,7 +174,7 @@ def test_two_files_with_settings_are_refused(project: Path) -> None:
 # --- values -------------------------------------------------------------------------------------------------------
 
 
-def test_the_environment_can_say_everything(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told = {
         "NAME": "web 1",
         "TASKS": f"jobs{os.pathsep}/srv/more",
@@ -240,14 +238,12 @@ def test_the_environment_can_say_everything(project: Path, monkeypatch: pytest.M
         ("key_file", None),
         ("allow", ()),
     ]
-    others = ("secret_file", "insecure", "key_file", "allow")  # one way of protection excludes the others
+    others = ("secret_file", "insecure", "key_file", "allow")  # The security settings exclude each other.
     origins = [origin for name, _, origin in settings.explain() if name not in others]
     assert origins == [f"ZHERO_{variable}" for variable in told if variable.lower() not in others]
 
 
-def test_a_file_can_say_everything_and_its_paths_are_relative_to_it(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_sets_settings_with_paths_relative_to_it(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "zhero.toml").write_text(
         """
         name = "web 1"
@@ -296,20 +292,20 @@ def test_a_file_can_say_everything_and_its_paths_are_relative_to_it(
     assert origins == {str(project / "zhero.toml")}
 
 
-def test_one_value_is_as_good_as_a_list_of_it(project: Path) -> None:
+def test_single_value_is_accepted_for_a_list_setting(project: Path) -> None:
     settings = resolve(tasks="jobs", join="tcp://127.0.0.1:7040")
     assert settings.tasks == (project / "jobs",)
     assert settings.join == ("tcp://127.0.0.1:7040",)
 
 
-def test_spans_may_be_timedeltas_and_paths_may_be_paths(project: Path) -> None:
+def test_timedelta_and_path_objects_are_accepted(project: Path) -> None:
     settings = resolve(drain_timeout=timedelta(minutes=1), tasks=[Path("jobs")], runtime_dir=Path("/run/x"))
     assert settings.drain_timeout == 60.0
     assert settings.tasks == (project / "jobs",)
     assert settings.runtime_dir == Path("/run/x")
 
 
-def test_what_an_engine_has_to_keep_to_is_as_it_was_set() -> None:
+def test_engine_limits_follow_the_settings() -> None:
     spans = {"accept_timeout": 0.2501, "solo_after": timedelta(seconds=7)}
     limits = resolve(max_jobs=10, max_bytes=1000, max_payload=100, id_ttl=1.5, backups=2, **spans).limits
     assert (limits.jobs_max, limits.jobs_max_bytes, limits.payload_max_bytes) == (10, 1000, 100)
@@ -323,7 +319,7 @@ def test_any_loopback_address_can_be_bound(bind: str) -> None:
 
 
 @pytest.mark.parametrize("bind", ["tcp://0.0.0.0:7040", "tcp://*:0", "tcp://10.0.0.7:7040", "tcp://[::]:7040"])
-def test_an_address_that_others_reach_needs_a_secret_or_insecure_and_says_so(bind: str) -> None:
+def test_public_address_requires_a_secret_or_insecure(bind: str) -> None:
     told = problem(bind=bind)
     assert bind in told
     assert "(argument)" in told
@@ -334,7 +330,7 @@ def test_an_address_that_others_reach_needs_a_secret_or_insecure_and_says_so(bin
     assert "advertise" in problem(advertise="tcp://203.0.113.5:0")
 
 
-def test_of_a_secret_nothing_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secret_appears_in_no_repr_or_error(monkeypatch: pytest.MonkeyPatch) -> None:
     key = generate()
     monkeypatch.setenv("ZHERO_SECRET", key)
     settings = resolve()
@@ -343,9 +339,7 @@ def test_of_a_secret_nothing_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
         assert bad[:7] not in problem(secret=[key, bad + "\n"])
 
 
-def test_the_first_place_that_says_how_strangers_are_kept_out_decides(
-    project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_first_source_with_a_security_setting_wins(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_SECRET", generate())
     (project / "zhero.toml").write_text("insecure = true\n")
     assert (resolve().insecure, resolve().secret is not None) == (False, True)
@@ -356,7 +350,7 @@ def test_the_first_place_that_says_how_strangers_are_kept_out_decides(
 
 
 @pytest.mark.parametrize("begin", [PREFIX, SECRET_PREFIX])
-def test_a_key_where_a_path_belongs_is_not_shown(begin: str, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_passed_as_a_path_is_redacted(begin: str, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     key = begin + generate().removeprefix(PREFIX)
     own, listed = project / "own", project / "allow.txt"
     public = make_key_file(own)
@@ -376,7 +370,7 @@ def test_a_key_where_a_path_belongs_is_not_shown(begin: str, project: Path, monk
     assert key[-20:] not in problem()
 
 
-def test_a_secret_file_is_read_whole_or_refused(project: Path) -> None:
+def test_secret_file_is_read_completely_or_rejected(project: Path) -> None:
     file = project / "keys"
     first, second = generate(), generate()
     file.write_text(f"# two\n{first}\n\n{second}\n")
@@ -392,7 +386,7 @@ def test_a_secret_file_is_read_whole_or_refused(project: Path) -> None:
     assert "can't be read" in problem(secret_file=project / "none")
 
 
-def test_a_port_can_be_advertised_only_where_one_is_bound() -> None:
+def test_advertised_port_requires_a_fixed_bind_port() -> None:
     key = generate()
     told = problem(advertise="tcp://203.0.113.5:9000", secret=key)
     assert "advertise = 'tcp://203.0.113.5:9000' (argument)" in told
@@ -402,16 +396,16 @@ def test_a_port_can_be_advertised_only_where_one_is_bound() -> None:
     assert resolve(advertise="tcp://web-1:0", secret=key).advertise == "tcp://web-1:0"
 
 
-# --- what is wrong ------------------------------------------------------------------------------------------------
+# --- errors -----------------------------------------------------------------------------------------------------------
 
 WRONG: list[tuple[str, object, str]] = [
     ("name", "", "1 to 200 printable characters"),
     ("name", "a\nb", "printable"),
-    ("name", " a", "no space at its ends"),
+    ("name", " a", "without leading or trailing spaces"),
     ("name", "x" * 201, "1 to 200"),
-    ("name", 7, "a text"),
-    ("cluster", "a/b", "the first a letter or digit"),
-    ("cluster", "..", "the first a letter or digit"),
+    ("name", 7, "a string"),
+    ("cluster", "a/b", "starting with a letter or digit"),
+    ("cluster", "..", "starting with a letter or digit"),
     ("cluster", "x" * 201, "1 to 200"),
     ("tasks", 7, "a path, or a list of paths"),
     ("tasks", ["a", 7], "a path, or a list of paths"),
@@ -424,12 +418,12 @@ WRONG: list[tuple[str, object, str]] = [
     ("join", ["tcp://10.0.0.7:0"], "endpoints such as"),
     ("join", ["tcp://*:7040"], "endpoints such as"),
     ("join", [7040], "endpoints such as"),
-    ("join", ["tcp://a:1"] * 101, "100 at most"),
+    ("join", ["tcp://a:1"] * 101, "at most 100"),
     ("advertise", "web-1:7040", "tcp://203.0.113.5:7040"),
-    ("advertise", "tcp://0.0.0.0:7040", "where others reach this node"),
-    ("advertise", "tcp://*:7040", "where others reach this node"),
-    ("advertise", "tcp://10.0.0.7:65535", "where others reach this node"),  # its beats would have no port
-    ("advertise", ["tcp://10.0.0.7:7040"], "where others reach this node"),
+    ("advertise", "tcp://0.0.0.0:7040", "peers can reach this node"),
+    ("advertise", "tcp://*:7040", "peers can reach this node"),
+    ("advertise", "tcp://10.0.0.7:65535", "peers can reach this node"),  # No port is left for heartbeats.
+    ("advertise", ["tcp://10.0.0.7:7040"], "peers can reach this node"),
     ("profile", "slow", "one of lan, fast, wan"),
     ("profile", 1, "one of lan, fast, wan"),
     ("solo_after", -0.5, "a number of seconds from 0 to 3600"),
@@ -465,7 +459,7 @@ WRONG: list[tuple[str, object, str]] = [
 
 
 @pytest.mark.parametrize(("setting", "value", "right"), WRONG)
-def test_a_value_that_cannot_be_is_refused_with_what_would_be_right(setting: str, value: object, right: str) -> None:
+def test_invalid_value_error_describes_valid_values(setting: str, value: object, right: str) -> None:
     told = problem(**{setting: value})
     assert told.startswith(f"{setting} = {value!r} (argument): must be ")
     assert right in told
@@ -475,29 +469,27 @@ def test_a_value_that_cannot_be_is_refused_with_what_would_be_right(setting: str
     ("variable", "text"),
     [("WORKERS", "many"), ("WORKERS", "1.5"), ("INSECURE", "maybe"), ("DRAIN_TIMEOUT", "1m"), ("JOIN", "a,b")],
 )
-def test_a_text_that_makes_no_value_is_refused_by_the_name_of_its_variable(
-    variable: str, text: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invalid_variable_error_names_the_variable(variable: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)
     assert f"(ZHERO_{variable}): must be " in problem()
 
 
-def test_a_value_of_the_wrong_type_in_a_file_is_refused_by_the_name_of_the_file(project: Path) -> None:
+def test_invalid_value_in_a_file_names_the_file(project: Path) -> None:
     (project / "pyproject.toml").write_text('[tool.zhero]\nworkers = "8"\n')
     told = problem()
     assert told.startswith(f"workers = '8' ([tool.zhero] in {project / 'pyproject.toml'}): must be a whole number")
 
 
-def test_an_unknown_argument_is_refused_with_the_nearest() -> None:
+def test_unknown_argument_gets_a_suggestion() -> None:
     assert problem(worker=3) == "unknown argument worker: did you mean workers?"
 
 
-def test_an_unknown_variable_is_refused_with_the_nearest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_variable_gets_a_suggestion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_WORKRES", "3")
     assert problem() == "unknown environment variable ZHERO_WORKRES: did you mean ZHERO_WORKERS?"
 
 
-def test_what_kubernetes_says_of_a_service_called_zhero_is_no_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kubernetes_service_links_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     for service in ("ZHERO", "ZHERO_WEB"):
         for variable, text in {
             "SERVICE_HOST": "10.0.0.11",
@@ -517,21 +509,21 @@ def test_what_kubernetes_says_of_a_service_called_zhero_is_no_setting(monkeypatc
 @pytest.mark.parametrize(
     ("variable", "text"), [("PORT", "7040"), ("SERVICE", "x"), ("BIND_PORT", "7040"), ("SERVICE_HOSTS", "x")]
 )
-def test_what_only_looks_like_that_is_still_an_unknown_variable(
+def test_variable_resembling_a_service_link_is_rejected(
     variable: str, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)
     assert f"unknown environment variable ZHERO_{variable}: " in problem()
 
 
-def test_an_unknown_setting_in_a_file_is_refused_with_the_nearest(project: Path) -> None:
+def test_unknown_setting_in_a_file_gets_a_suggestion(project: Path) -> None:
     (project / "zhero.toml").write_text("max_job = 3\n")
     assert problem() == f"unknown setting max_job ({project / 'zhero.toml'}): did you mean max_jobs?"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_files_of_windows_are_read_as_they_are_meant(encoding: str, line_end: str, project: Path) -> None:
+def test_windows_encodings_and_line_endings_are_accepted(encoding: str, line_end: str, project: Path) -> None:
     first, second, other = generate(), "ein Geheimnis für alle", project / "other"
     for file, lines in {
         project / "zhero.toml": ["# für den Laden", 'name = "büro"', "workers = 5", ""],
@@ -550,7 +542,7 @@ def test_files_of_windows_are_read_as_they_are_meant(encoding: str, line_end: st
     assert resolve(key_file=other, allow=["allowed"]).identity is not None
 
 
-def test_a_file_in_another_encoding_is_refused_with_the_line_and_the_cure(project: Path) -> None:
+def test_unsupported_encoding_error_names_line_and_fix(project: Path) -> None:
     cure = "line 2 is not UTF-8: save the file in that encoding"
     secret = project / "keys"
     secret.write_bytes("# one\nein Geheimnis für alle\n".encode("cp1252"))
@@ -558,21 +550,21 @@ def test_a_file_in_another_encoding_is_refused_with_the_line_and_the_cure(projec
     assert problem(secret_file=secret) == f"secret_file {secret} can't be read: {cure}"
     file = project / "zhero.toml"
     file.write_bytes('workers = 5\nname = "büro"\n'.encode("cp1252"))
-    assert problem() == f"can't read settings from {file}: {cure}"
+    assert problem() == f"cannot read settings from {file}: {cure}"
 
 
-def test_an_unknown_setting_like_no_other_is_refused_with_all_that_exist(project: Path) -> None:
+def test_unknown_setting_without_close_match_lists_valid_names(project: Path) -> None:
     (project / "zhero.toml").write_text("qqq = 3\n")
-    assert "there are name, tasks, bind" in problem()
+    assert "valid names are name, tasks, bind" in problem()
 
 
 @pytest.mark.parametrize("text", ["workers = ", "\udcff"])
-def test_a_file_that_is_no_toml_is_refused_by_its_name(text: str, project: Path) -> None:
+def test_invalid_toml_error_names_the_file(text: str, project: Path) -> None:
     (project / "pyproject.toml").write_bytes(text.encode(errors="surrogateescape"))
-    assert f"can't read settings from {project / 'pyproject.toml'}: " in problem()
+    assert f"cannot read settings from {project / 'pyproject.toml'}: " in problem()
 
 
 @pytest.mark.parametrize("text", ["tool = 1", "[tool]\nzhero = 1"])
-def test_a_table_that_is_none_is_refused(text: str, project: Path) -> None:
+def test_non_table_section_is_rejected(text: str, project: Path) -> None:
     (project / "pyproject.toml").write_text(text)
     assert "must be a table" in problem()

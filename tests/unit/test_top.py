@@ -1,4 +1,4 @@
-"""`zhero top` without a node: what a picture of the cluster shows."""
+"""Tests of the screen that `zhero top` renders."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def look(at_s: float, silent: tuple[str, ...] = (), **succeeded: int) -> Look:
     return Look(at_s, status, StatsView({"started": total, "succeeded": total}, tasks, {}, silent))
 
 
-def test_a_picture_has_queues_members_and_tasks() -> None:
+def test_screen_shows_queues_members_and_tasks() -> None:
     said, queues, _, *rows = picture("shop", look(0.0, add=7), None)
     assert said.startswith("cluster shop, delayed queue owned by web-1, at ")
-    assert " ".join(queues.split()) == "queues global 5 local 0 delayed 1 processing 3 dead 4 degraded 2"
+    assert " ".join(queues.split()) == "queues global 5 local 0 delayed 1 processing 3 dead 4 under-replicated 2"
     assert [row.split() for row in rows] == [
-        ["MEMBER", "STANDING", "OWNER", "BUSY", "DEGRADED", "HEARD"],
+        ["MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST", "SEEN"],
         ["web-1", "alive", "yes", "3/8", "0", "0ms", "ago"],
         ["web-2", "lagging", "no", "0/8", "2", "1.5s", "ago"],
         [],
@@ -33,15 +33,15 @@ def test_a_picture_has_queues_members_and_tasks() -> None:
     ]
 
 
-def test_rates_are_those_since_the_look_before_and_the_highest_comes_first() -> None:
+def test_tasks_are_sorted_by_rate_since_previous_sample() -> None:
     lines = list(picture("shop", look(12.0, add=7, mail=50, new=3, old=2), look(10.0, add=7, mail=30, old=9)))
     assert [line.split() for line in lines[-4:]] == [
         ["mail", "10.0", "50", "50"],
         ["new", "1.5", "3", "3"],
         ["add", "0.0", "7", "7"],
-        ["old", "-", "2", "2"],  # whoever had counted the rest is gone
+        ["old", "-", "2", "2"],  # The count fell because a member left.
     ]
 
 
-def test_a_picture_names_who_did_not_answer() -> None:
-    assert "no answer from web-2: what they hold is not counted" in picture("shop", look(0.0, ("web-2",)), None)
+def test_screen_names_unreachable_members() -> None:
+    assert "no reply from web-2: their jobs are not counted" in picture("shop", look(0.0, ("web-2",)), None)

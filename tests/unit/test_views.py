@@ -1,4 +1,4 @@
-"""Views: what people see of what the core tells."""
+"""Tests of the public views of jobs, members, schedules and the cluster."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def info(**changes: Any) -> JobInfo:
     )
 
 
-def test_a_job_that_waits_has_only_what_it_has_by_then() -> None:
+def test_waiting_job_has_no_run_details() -> None:
     view = JobView.of(info())
     assert view == JobView(
         id="00000000000000000000000000000abc",
@@ -91,11 +91,11 @@ def test_a_job_that_waits_has_only_what_it_has_by_then() -> None:
         (State.SPREAD, None),
     ],
 )
-def test_each_state_shows_the_queue_that_it_belongs_to(state: State, queue: str | None) -> None:
+def test_each_job_state_maps_to_its_queue(state: State, queue: str | None) -> None:
     assert JobView.of(info(state=state)).queue == queue
 
 
-def test_instants_are_exact_to_the_millisecond() -> None:
+def test_timestamps_are_exact_to_the_millisecond() -> None:
     at_ms = 1_893_456_000_001
     view = JobView.of(info(run_at_ms=at_ms, started_at_ms=at_ms))
     assert view.run_at is not None
@@ -103,36 +103,36 @@ def test_instants_are_exact_to_the_millisecond() -> None:
     assert view.started_at == view.run_at
 
 
-def test_a_node_is_shown_by_its_name_or_else_by_its_first_digits() -> None:
+def test_node_is_shown_by_name_or_id_prefix() -> None:
     assert JobView.of(info(node=LIFE), {LIFE: "web-1"}).node == "web-1"
     assert JobView.of(info(node=LIFE)).node == "00010203"
 
 
-def test_a_part_of_an_all_job_names_the_whole() -> None:
+def test_child_job_has_its_parent_id() -> None:
     assert JobView.of(info(parent=JobId(7))).parent == f"{7:032x}"
 
 
-def test_a_failure_is_told_with_its_kind_and_traceback() -> None:
+def test_failed_job_has_status_error_and_traceback() -> None:
     view = JobView.of(info(state=State.DEAD, outcome=Outcome(Status.FAILED, b"", Failure("ValueError", "no", "Trace"))))
     assert (view.status, view.error, view.traceback) == ("failed", "ValueError: no", "Trace")
 
 
-def test_an_end_without_a_failure_has_no_error() -> None:
+def test_outcome_without_failure_has_no_error() -> None:
     view = JobView.of(info(outcome=Outcome(Status.SKIPPED)))
     assert (view.status, view.error, view.traceback) == ("skipped", None, None)
 
 
 @pytest.mark.parametrize("params", [b"", b"\xc1", b"\x92\x01\x02", b"\xc0"])
-def test_params_that_can_not_be_read_do_not_hide_the_job(params: bytes) -> None:
+def test_undecodable_arguments_are_shown_as_empty(params: bytes) -> None:
     assert JobView.of(info(params=params)).params == {}
 
 
-def test_a_view_can_not_be_changed() -> None:
+def test_view_is_immutable() -> None:
     with pytest.raises(FrozenInstanceError):
         JobView.of(info()).name = "other"  # type: ignore[misc]
 
 
-def test_a_job_as_a_dict_is_fit_for_json() -> None:
+def test_job_dict_is_json_compatible() -> None:
     params = {"at": datetime(2030, 1, 1, tzinfo=UTC), "raw": b"\x00", "price": Decimal("1.50"), "pair": (1, 2), 3: {4}}
     shown = JobView.of(info(params=codec.encode(params, "params"), run_at_ms=1_893_456_000_000)).to_dict()
     assert json.loads(json.dumps(shown)) == shown
@@ -147,18 +147,18 @@ def test_a_job_as_a_dict_is_fit_for_json() -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), float("-inf")])
-def test_numbers_that_json_has_no_form_for_are_shown_as_text(number: float) -> None:
+def test_non_finite_floats_become_strings(number: float) -> None:
     assert plain([number, 1.5]) == [repr(number), 1.5]
 
 
-def test_a_very_deep_value_is_cut_off() -> None:
+def test_deeply_nested_value_is_truncated() -> None:
     deep: list[Any] = []
     for _ in range(900):
         deep = [deep]
     assert json.dumps(plain(deep)).count("[") < 200
 
 
-def test_the_cluster_shows_its_members_owner_queues_and_schedules() -> None:
+def test_cluster_view_has_members_owner_and_schedules() -> None:
     status = ClusterStatus(
         members=[MemberStatus(MEMBER, True, 8, 2, ["sayHello"])],
         queues={"global": 1, "local": 0, "delayed": 2, "processing": 2},
@@ -190,13 +190,13 @@ def test_the_cluster_shows_its_members_owner_queues_and_schedules() -> None:
 @pytest.mark.parametrize(
     ("zone", "next_at"), [("Asia/Tokyo", "2027-01-15T17:00:00+09:00"), ("Mars/Olympus", "2027-01-15T08:00:00+00:00")]
 )
-def test_a_schedule_by_the_calendar_shows_the_time_in_its_zone(zone: str, next_at: str) -> None:
+def test_cron_schedule_shows_next_run_in_its_time_zone(zone: str, next_at: str) -> None:
     info = PlanInfo("report", BY_CALENDAR_MS, 7, 5, False, f"0 17 * * * {zone}", 1_800_000_000_000)
     shown = PlanView.of(info).to_dict()
     assert (shown["frequency_ms"], shown["cron"], shown["tz"], shown["next_at"]) == (0, "0 17 * * *", zone, next_at)
 
 
-def test_the_cluster_counts_the_degraded_jobs_of_the_members_that_are_here() -> None:
+def test_under_replicated_total_excludes_dead_members() -> None:
     members = [
         MemberStatus(MEMBER, True, 8, 2, [], degraded=2),
         MemberStatus(MEMBER, False, 8, 2, [], Standing.SUSPECT, degraded=1),
@@ -209,7 +209,7 @@ def test_the_cluster_counts_the_degraded_jobs_of_the_members_that_are_here() -> 
     assert view.to_dict()["degraded"] == 3
 
 
-def test_stats_do_not_change_with_what_they_were_made_of() -> None:
+def test_stats_view_copies_the_counters() -> None:
     stats = Stats({"started": 1}, {"sayHello": {"started": 1}})
     view = StatsView.of(stats)
     stats.totals["started"] = 2

@@ -1,4 +1,4 @@
-"""The dashboard without a browser: who gets in, what is answered, what can be done, in ASGI, WSGI and over a socket."""
+"""Tests of the dashboard without a browser: access control, API and actions, over ASGI, WSGI and a socket."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def hub() -> Engine:
 
 
 class Got:
-    """An answer."""
+    """The status, headers and body of a response."""
 
     def __init__(self, status: int, headers: dict[str, str], body: bytes) -> None:
         self.status, self.headers, self.body = status, headers, body
@@ -91,7 +91,7 @@ def ask(
     client: str | None = "127.0.0.1",
     **scope: Any,
 ) -> Got:
-    """One request of ASGI."""
+    """Send one request to an ASGI application."""
     sent: list[Any] = []
 
     async def receive() -> dict[str, Any]:
@@ -119,7 +119,7 @@ def do(application: Any, action: str, **asked: Any) -> Got:
     return ask(application, f"/api/{action}", "POST", headers=JSON, body=json.dumps(asked).encode())
 
 
-# --- who gets in ------------------------------------------------------------------------------------------------------
+# --- access control ---------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -198,9 +198,7 @@ def test_series_start_at_zero(hub: Engine) -> None:
     assert 'zhero_job_duration_seconds_count{task="mail",node="n1"} 0' in lines
 
 
-def test_the_application_says_who_gets_in_and_who_may_change_anything(
-    hub: Engine, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_allow_and_read_only_functions_control_access(hub: Engine, caplog: pytest.LogCaptureFixture) -> None:
     async def allow(request: Any) -> str | None:
         return request.scope.get("user")
 
@@ -217,10 +215,10 @@ def test_the_application_says_who_gets_in_and_who_may_change_anything(
             got = ask(it, "/api/retry", "POST", headers=JSON, body=b'{"all": true}', user=user)
         assert got.status == status
     (line,) = [record.getMessage() for record in caplog.records]
-    assert line == '· dashboard: ann\\n did retry {"all": true}'
+    assert line == '· dashboard action user=ann\\n action=retry request={"all": true}'
 
 
-def test_a_password_opens_it_to_whoever_knows_it(hub: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_basic_auth_accepts_only_the_right_password(hub: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guard, "WRONG_S", 0.0)
     site = asgi(Site(hub, password="correct horse"))
 
@@ -254,14 +252,14 @@ def test_a_password_opens_it_to_whoever_knows_it(hub: Engine, monkeypatch: pytes
         ({"content-type": "application/x-www-form-urlencoded"}, 403),
     ],
 )
-def test_pages_of_other_origins_change_nothing(hub: Engine, headers: dict[str, str], status: int) -> None:
+def test_cross_origin_actions_are_refused(hub: Engine, headers: dict[str, str], status: int) -> None:
     hub.fail(hub.put({}))
     got = ask(app(hub), "/api/discard", "POST", headers={**JSON, **headers}, body=b'{"all": true}')
     assert got.status == status
     assert hub.node.status().dead == (0 if status == 200 else 1)
 
 
-def test_what_changes_something_is_never_a_mere_link(hub: Engine) -> None:
+def test_get_request_cannot_run_an_action(hub: Engine) -> None:
     assert ask(app(hub), "/api/discard", query="all=true").status == 404
     assert ask(app(hub), "/", "POST", headers=JSON).status == 405
     assert not hub.calls
@@ -270,7 +268,7 @@ def test_what_changes_something_is_never_a_mere_link(hub: Engine) -> None:
 # --- probes and metrics -----------------------------------------------------------------------------------------------
 
 
-def test_probes_are_for_everybody_and_the_first_one_asks_nobody(hub: Engine) -> None:
+def test_probes_need_no_token_and_send_no_queries(hub: Engine) -> None:
     for path in ("/live", "/ready"):
         assert ask(app(hub), path, client="10.0.0.7", headers={"host": "10.0.0.9"}).status == 200
     assert ask(app(), "/live").status == 200
@@ -281,7 +279,7 @@ def test_probes_are_for_everybody_and_the_first_one_asks_nobody(hub: Engine) -> 
 SAMPLE = re.compile(r'([a-z_]+)(\{(?:[a-z]+="(?:[^"\\\n]|\\.)*",?)*\})? (\S+)')
 
 
-def test_metrics_have_a_line_for_each_member_and_facts_of_the_cluster_once(hub: Engine) -> None:
+def test_metrics_are_valid_prometheus_text_without_duplicates(hub: Engine) -> None:
     hub.node.define(MAIL, TaskSpec('a"b\\c\n'))
     hub.node.enqueue('a"b\\c\n')
     hub.fail(hub.put({}))
@@ -312,7 +310,7 @@ def test_metrics_have_a_line_for_each_member_and_facts_of_the_cluster_once(hub: 
 # --- screens ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_list_is_a_page_of_what_was_asked_for(hub: Engine) -> None:
+def test_job_list_is_filtered_and_paginated(hub: Engine) -> None:
     for number in range(60):
         hub.put({"to": number})
     it = app(hub)
@@ -323,7 +321,7 @@ def test_a_list_is_a_page_of_what_was_asked_for(hub: Engine) -> None:
     assert ask(it, "/api/jobs", query="after=nonsense").status == 400
 
 
-def test_text_of_jobs_is_data_hidden_where_it_is_sensitive_and_cut_where_it_is_long(hub: Engine) -> None:
+def test_job_data_is_redacted_and_truncated(hub: Engine) -> None:
     job = hub.put({"to": EVIL, "token": "s3cret", "body": "x" * 1_000_000})
     hub.fail(job, EVIL)
     it = app(hub)
@@ -342,13 +340,13 @@ def test_text_of_jobs_is_data_hidden_where_it_is_sensitive_and_cut_where_it_is_l
         assert b"s3cret" not in got.body
 
 
-def test_a_value_is_cut_in_its_depth_and_its_width() -> None:
+def test_long_strings_lists_and_dicts_are_truncated() -> None:
     assert cut({"a": ["x" * 9, 1, None]}, 4) == {"a": ["xxxx… (9 characters)", 1, None]}
     assert cut([0] * (ITEMS_MAX + 3), 4)[ITEMS_MAX:] == ["… (3 more)"]
     assert cut({str(n): n for n in range(ITEMS_MAX + 3)}, 4)["…"] == "(3 more)"
 
 
-def test_each_screen_answers(hub: Engine) -> None:
+def test_each_screen_endpoint_returns_its_data(hub: Engine) -> None:
     it = app(hub)
     hub.node.engine.counts_spans_in({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
     assert ask(it, "/api/overview").json["queues"] == {"global": 0, "local": 0, "delayed": 1, "processing": 0}
@@ -367,19 +365,19 @@ def test_each_screen_answers(hub: Engine) -> None:
 # --- actions ----------------------------------------------------------------------------------------------------------
 
 
-def test_dead_letters_are_tried_again_and_discarded_one_marked_and_all(hub: Engine) -> None:
+def test_failed_jobs_are_retried_and_discarded_by_id_or_in_bulk(hub: Engine) -> None:
     jobs = [hub.put({}) for _ in range(5)]
     for job in jobs:
         hub.fail(job)
     it = app(hub)
-    assert do(it, "retry", ids=[f"{jobs[0]:032x}", "nobody's"]).json == {"done": 1}
+    assert do(it, "retry", ids=[f"{jobs[0]:032x}", "unknown"]).json == {"done": 1}
     assert do(it, "discard", ids=[f"{job:032x}" for job in jobs[1:3]]).json == {"done": 2}
     assert do(it, "retry", all=True, task="other").json == {"done": 0}
     assert do(it, "retry", all=True, task="mail").json == {"done": 2}
     assert hub.node.status().dead == 0
 
 
-def test_all_that_a_filter_has_left_are_all(hub: Engine) -> None:
+def test_bulk_action_respects_the_filter(hub: Engine) -> None:
     for why in ("no stamp", "no stamp", "no address"):
         hub.fail(hub.put({}), why)
     it = app(hub)
@@ -388,9 +386,9 @@ def test_all_that_a_filter_has_left_are_all(hub: Engine) -> None:
     assert hub.node.status().dead == 1
 
 
-def test_a_task_is_paused_and_resumed_and_its_jobs_are_enqueued_by_a_form(hub: Engine) -> None:
+def test_pause_enqueue_cancel_and_schedule_actions_work(hub: Engine) -> None:
     it = app(hub)
-    hub.node.enqueue("mail", 2)  # as many as run at once
+    hub.node.enqueue("mail", 2)  # Fill both worker slots.
     assert do(it, "pause", task="mail", minutes=5).json == {"done": []}
     assert len(hub.node.status().pauses) == 1
     assert do(it, "resume", task="mail").json == {"done": True}
@@ -412,20 +410,20 @@ def test_a_task_is_paused_and_resumed_and_its_jobs_are_enqueued_by_a_form(hub: E
         ("retry", b'{"ids": [7]}'),
         ("retry", b'{"ids": "all"}'),
         ("retry", json.dumps({"ids": ["x"] * 1001}).encode()),
-        ("enqueue", b'{"task": "nobody has it"}'),
+        ("enqueue", b'{"task": "unknown task"}'),
         ("enqueue", b'{"task": "mail", "params": {"a": 1}}'),
         ("pause", b'{"task": "mail", "minutes": -1}'),
         ("pause", b'{"task": "mail", "minutes": 1e300}'),
         ("pause", b'{"task": ""}'),
     ],
 )
-def test_what_makes_no_sense_is_refused_with_a_reason(hub: Engine, action: str, body: bytes) -> None:
+def test_invalid_action_request_gets_400_with_a_reason(hub: Engine, action: str, body: bytes) -> None:
     got = ask(app(hub), f"/api/{action}", "POST", headers=JSON, body=body)
     assert got.status == 400
     assert got.json["error"]
 
 
-def test_a_fault_is_told_without_its_details(hub: Engine, caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_logged_but_not_revealed(hub: Engine, caplog: pytest.LogCaptureFixture) -> None:
     def broken() -> Hub:
         raise RuntimeError("s3cret")
 
@@ -438,18 +436,18 @@ def test_a_fault_is_told_without_its_details(hub: Engine, caplog: pytest.LogCapt
 # --- servers ----------------------------------------------------------------------------------------------------------
 
 
-def test_where_it_is_mounted_is_not_part_of_its_paths(hub: Engine) -> None:
+def test_mount_prefix_is_stripped_from_paths(hub: Engine) -> None:
     for path in ("/jobs/live", "/live"):
         assert ask(app(hub), path, root_path="/jobs").status == 200
     got = ask(app(hub), "/jobs", root_path="/jobs")
     assert (got.status, got.headers["location"]) == (307, "jobs/")
 
 
-def test_too_large_a_request_is_refused(hub: Engine) -> None:
+def test_oversized_request_gets_413(hub: Engine) -> None:
     assert ask(app(hub), "/api/retry", "POST", headers=JSON, body=bytes(2_000_000)).status == 413
 
 
-def test_wsgi_answers_the_same(hub: Engine) -> None:
+def test_wsgi_application_serves_the_same_routes(hub: Engine) -> None:
     def call(path: str, **environ: Any) -> tuple[str, bytes]:
         told: dict[str, Any] = {"PATH_INFO": path, "REMOTE_ADDR": "127.0.0.1", "SERVER_PROTOCOL": "HTTP/1.1"}
         told["HTTP_AUTHORIZATION"] = LOCAL["authorization"]
@@ -466,7 +464,7 @@ def test_wsgi_answers_the_same(hub: Engine) -> None:
 
 
 async def _say(url: str, *requests: bytes) -> bytes:
-    """All that a server says to these bytes, until it closes or all is said."""
+    """Send raw bytes to the server, and return everything that it sends before it closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2].strip("/")))
     writer.writelines(requests)
     async with asyncio.timeout(10):
@@ -505,7 +503,7 @@ async def _end(writer: asyncio.StreamWriter) -> None:
         (b"GET / HTTP/1.1\r\nX: " + b"x" * 2 * HEAD_MAX_BYTES, b"431"),
     ],
 )
-def test_the_own_server_takes_plain_requests_and_no_others(hub: Engine, request_: bytes, status: bytes) -> None:
+def test_builtin_server_rejects_malformed_requests(hub: Engine, request_: bytes, status: bytes) -> None:
     async def main() -> bytes:
         async with Server(Site(hub), "127.0.0.1", 0) as server:
             return await _say(server.url, request_)
@@ -515,7 +513,7 @@ def test_the_own_server_takes_plain_requests_and_no_others(hub: Engine, request_
     assert said.endswith(b"\r\n\r\n") == request_.startswith(b"HEAD")
 
 
-def test_the_own_server_keeps_connections_ends_them_with_itself_and_has_a_limit(hub: Engine) -> None:
+def test_builtin_server_reuses_limits_and_closes_connections(hub: Engine) -> None:
     live = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
     async def main() -> None:
@@ -527,7 +525,7 @@ def test_the_own_server_keeps_connections_ends_them_with_itself_and_has_a_limit(
                 await Server(Site(hub), "127.0.0.1", port).__aenter__()
             idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
             assert b"alive" in await _say(server.url, last)
-            assert await asyncio.wait_for(idle[0][0].read(), 10) == b""  # evicted to make room
+            assert await asyncio.wait_for(idle[0][0].read(), 10) == b""  # Evicted to admit the new connection.
         async with asyncio.timeout(10):
             with contextlib.suppress(ConnectionError):
                 assert await idle[-1][0].read() == b""
@@ -537,6 +535,6 @@ def test_the_own_server_keeps_connections_ends_them_with_itself_and_has_a_limit(
     asyncio.run(main())
 
 
-def test_an_unknown_job_is_an_error_of_its_own(hub: Engine) -> None:
+def test_unknown_job_raises_job_not_found(hub: Engine) -> None:
     with pytest.raises(JobNotFound):
         asyncio.run(hub.job("nothing"))

@@ -1,6 +1,6 @@
-"""The dashboard in a real browser, beside three nodes at work, one of which is killed meanwhile.
+"""Tests of the dashboard in a real browser, against a cluster of three nodes.
 
-It needs Chromium on the PATH; where there is none, these tests say that they are skipped.
+They need Chromium on the PATH, and are skipped without it.
 """
 
 from __future__ import annotations
@@ -54,9 +54,7 @@ pytestmark = [
     pytest.mark.anyio,
     pytest.mark.slow,
     pytest.mark.timeout(300),
-    pytest.mark.skipif(
-        CHROMIUM is None, reason="there is no Chromium on the PATH, so no browser looks at the dashboard"
-    ),
+    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not on the PATH"),
 ]
 
 
@@ -112,7 +110,7 @@ async def browser() -> AsyncIterator[Browser]:
 
 @dataclass
 class Window:
-    """A page, and all that it should not have done."""
+    """A browser page, with a record of its errors, alerts and requests to other origins."""
 
     page: Page
     url: str
@@ -152,7 +150,7 @@ def patience() -> None:
     expect.set_options(timeout=PATIENCE_S * 1000)
 
 
-async def test_each_screen_shows_a_cluster_at_work_while_a_node_is_killed(cluster: Cluster, browser: Browser) -> None:
+async def test_screens_and_actions_work_while_a_node_is_killed(cluster: Cluster, browser: Browser) -> None:
     it = await window(browser, cluster.urls[0])
     page, rows = it.page, it.page.locator("tbody tr")
     async with zhero.Client() as client:
@@ -166,7 +164,7 @@ async def test_each_screen_shows_a_cluster_at_work_while_a_node_is_killed(cluste
 
         await it.go("overview")
         await client.enqueue_many("tick", [{}] * 1000)
-        await expect(page.locator(".tile", has_text="Done per second")).to_contain_text("in all")
+        await expect(page.locator(".tile", has_text="Jobs per second")).to_contain_text("succeeded")
         await expect(page.locator(".tile", has_text="Failed")).to_contain_text("4")
 
         await it.go("running")
@@ -176,20 +174,20 @@ async def test_each_screen_shows_a_cluster_at_work_while_a_node_is_killed(cluste
 
         await it.go("failed")
         await expect(rows).to_have_count(4)
-        await page.get_by_role("searchbox", name="Only jobs with this text").fill("reason 0")
+        await page.get_by_role("searchbox", name="Filter by text").fill("reason 0")
         await page.keyboard.press("Enter")
         await expect(rows).to_have_count(1)
-        await it.press("Discard all 1 found")
+        await it.press("Discard all 1 matching")
         await it.answer("Discard")
         await expect(page.locator(".empty")).to_be_visible()
         await it.go("failed")
         await expect(rows).to_have_count(3)
-        await page.get_by_role("checkbox", name="Mark fail").first.check()
-        await it.press("Discard 1 marked")
+        await page.get_by_role("checkbox", name="Select fail").first.check()
+        await it.press("Discard 1 selected")
         await it.answer("Discard")
         await expect(rows).to_have_count(2)
         await it.press("Retry", "reason")
-        await expect(page.locator("#said")).to_contain_text("1 job will run again")
+        await expect(page.locator("#notifications")).to_contain_text("1 job will run again")
 
         cluster.nodes[1].send_signal(signal.SIGKILL)
         await it.go("overview")
@@ -198,7 +196,7 @@ async def test_each_screen_shows_a_cluster_at_work_while_a_node_is_killed(cluste
         await it.go("failed")
         await it.press("Discard all")
         await it.answer("Discard")
-        await expect(page.locator(".empty")).to_contain_text("Nothing has failed")
+        await expect(page.locator(".empty")).to_contain_text("No failed jobs")
 
         await it.go("tasks")
         await it.press("Pause", "tick")
@@ -214,21 +212,21 @@ async def test_each_screen_shows_a_cluster_at_work_while_a_node_is_killed(cluste
         await page.get_by_role("link", name="tick", exact=True).click()
         await expect(page.locator("h1")).to_have_text("tick")
         await it.press("Resume")
-        await expect(page.locator("figcaption")).to_have_text(re.compile("[1-9][^ ]* done"))
+        await expect(page.locator("figcaption")).to_have_text(re.compile("[1-9][^ ]* succeeded"))
         await it.go("jobs")
-        await expect(page.locator(".empty")).to_contain_text("No job waits")
+        await expect(page.locator(".empty")).to_contain_text("No waiting jobs")
 
         await it.go("schedules")
         await expect(rows.filter(has_text="hourly")).to_contain_text("at the start of every hour")
         await it.press("Run now", "hourly")
-        await expect(page.locator("#said")).to_contain_text("A run was enqueued")
+        await expect(page.locator("#notifications")).to_contain_text("A run was enqueued")
         await it.press("Remove", "hourly")
         await it.answer("Remove")
         await expect(rows.filter(has_text="hourly")).to_have_count(0)
     assert it.faults == []
 
 
-async def test_what_jobs_bring_is_text_on_any_screen_and_fits_a_phone(cluster: Cluster, browser: Browser) -> None:
+async def test_job_data_is_escaped_and_screens_fit_a_phone(cluster: Cluster, browser: Browser) -> None:
     async with zhero.Client() as client:
         job = await client.enqueue("fail", {"why": EVIL, "token": "s3cret"}, id=MARKUP)
         await client.enqueue("fail", {"why": "x" * 900_000})
@@ -256,13 +254,11 @@ async def test_what_jobs_bring_is_text_on_any_screen_and_fits_a_phone(cluster: C
         assert it.faults == []
 
 
-async def test_the_page_says_that_nobody_answers_and_goes_on_when_somebody_does(
-    cluster: Cluster, browser: Browser
-) -> None:
+async def test_connection_error_is_shown_until_the_node_responds(cluster: Cluster, browser: Browser) -> None:
     it = await window(browser, cluster.urls[0])
     await it.go("overview")
     os.kill(cluster.nodes[0].pid, signal.SIGSTOP)
-    await expect(it.page.locator("#trouble")).to_be_visible()
+    await expect(it.page.locator("#connection-error")).to_be_visible()
     os.kill(cluster.nodes[0].pid, signal.SIGCONT)
-    await expect(it.page.locator("#trouble")).to_be_hidden()
+    await expect(it.page.locator("#connection-error")).to_be_hidden()
     await expect(it.page.locator("tbody tr")).to_have_count(3)
