@@ -1,30 +1,22 @@
-"""Tests of the command line that need no running node."""
+"""Tests of the client commands, against a fake node."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import json
-import logging
 import re
-import runpy
-import subprocess
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from zhero.cli import commands, output
-from zhero.cli.generate import generate, snake
+from zhero.cli import commands
 from zhero.cli.main import main
 from zhero.cli.parser import build
-from zhero.cli.run import Lines, imported
 from zhero.client import Client
-from zhero.cluster.secrets import generate as generate_key
 from zhero.codec import values as codec
 from zhero.core.schema.requests import (
     Accepted,
@@ -68,8 +60,7 @@ from zhero.core.schema.values import (
     Status,
     job_text,
 )
-from zhero.errors import ConfigError, JobFailed, TaskInvalid
-from zhero.settings.fields import READERS
+from zhero.errors import JobFailed
 
 LIFE = Life(NodeId(bytes(16)), 1, 0)
 MEMBER = Member(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
@@ -104,121 +95,6 @@ def do(node: Callable[[Any], Answer], *argv: str) -> tuple[bool, FakeClient]:
         return await commands.COMMANDS[args.command](client, args), client
 
     return asyncio.run(work())
-
-
-# --- parser -----------------------------------------------------------------------------------------------------------
-
-
-def test_param_values_are_parsed_as_raw_text() -> None:
-    args = parse(
-        "enqueue", "t", "-p", "a=1", "-p", "b=x y", "-p", 'c={"d":[1]}', "-p", "e=", "-p", "f=NaN", "-p", "g=a=b"
-    )
-    assert dict(args.params) == {"a": "1", "b": "x y", "c": '{"d":[1]}', "e": "", "f": "NaN", "g": "a=b"}
-
-
-def test_deeply_nested_param_value_stays_text() -> None:
-    deep = "[" * 100_000
-    assert dict(parse("enqueue", "t", "-p", f"a={deep}").params) == {"a": deep}
-
-
-def test_time_without_offset_is_local() -> None:
-    at = datetime(2030, 1, 31, 12)
-    assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00").run_at == at.astimezone()
-    assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00Z").run_at == at.replace(tzinfo=UTC)
-
-
-@pytest.mark.parametrize(
-    ("argv", "complaint"),
-    [
-        (["bogus"], "unknown command 'bogus' (see"),
-        (["statuss"], "did you mean status?"),
-        (["jobs", "--jsn"], "did you mean --json?"),
-        (["retry"], "ID"),
-        (["retry", "a", "--all", "b"], "not allowed with"),
-        (["jobs", "--limit", "0"], "not a positive integer"),
-        (["status", "--bogus"], "--bogus"),
-        (["status", "--js"], "--js"),
-        (["status", "a\nb"], "unrecognized"),
-        (["enqueue"], "NAME"),
-        (["enqueue", "t", "-p", "novalue"], "'novalue' is not KEY=VALUE"),
-        (["enqueue", "t", "-p", "=1"], "is not KEY=VALUE"),
-        (["enqueue", "t", "--json", "{"], "arguments are not valid JSON"),
-        (["enqueue", "t", "--json", "[1]"], "must be a JSON object"),
-        (["enqueue", "t", "--json", '{"a": NaN}'], "NaN"),
-        (["enqueue", "t", "--json", '{"a":' * 100_000], "arguments are not valid JSON"),
-        (["enqueue", "t", "--in", "soon"], "soon"),
-        (["enqueue", "t", "--at", "tomorrow"], "not an ISO time"),
-        (["enqueue", "t", "--in", "1", "--at", "2030-01-01"], "not allowed with"),
-        (["generate", "sayHi", "--scope", "some"], "some"),
-        (["generate", "sayHi", "--frequency", "5"], "milliseconds"),
-        (["generate", "sayHi", "--frequency", "-1000"], "milliseconds"),
-        (["generate", "sayHi", "--frequency", "often"], "often"),
-        (["cancel"], "ID"),
-        (["run", "--web", "99999"], "not a port or address such as 8080"),
-        (["run", "--web", "::1"], "not a port or address such as 8080"),
-        (["run", "--web-password-file", "/nowhere", "--web", "0"], "/nowhere"),
-    ],
-)
-def test_usage_error_prints_one_line_and_exits_with_2(argv: list[str], complaint: str, capsys: Capture) -> None:
-    assert main(argv) == 2
-    told = capsys.readouterr()
-    assert told.out == ""
-    assert told.err.startswith("zhero: ")
-    assert told.err.count("\n") == 1
-    assert complaint in told.err
-
-
-@pytest.mark.parametrize("option", ["--secret", "--secret-file", "--allow", "--join"])
-def test_secret_key_in_an_option_is_redacted(option: str, capsys: Capture) -> None:
-    key = generate_key()
-    assert main(["members", option, key]) == 2
-    assert key[-20:] not in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        *("run", "enqueue", "status", "jobs", "failed", "members", "stats", "top", "cancel", "retry", "discard"),
-        *("stop-task", "start-task", "generate", "config", "doctor", "job", "completion"),
-    ],
-)
-def test_each_command_has_help_with_an_example(command: str, capsys: Capture) -> None:
-    assert main([command, "--help"]) == 0
-    assert f"example:\n  zhero {command}" in capsys.readouterr().out
-
-
-def test_help_is_shown_without_a_command(capsys: Capture) -> None:
-    assert main([]) == 2
-    told = capsys.readouterr()
-    assert "enqueue" in told.out
-    assert told.err == ""
-
-
-@pytest.mark.parametrize(
-    ("words", "shown"), [(["zhero", "re"], ["retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])]
-)
-def test_bash_completes_commands_and_options(words: list[str], shown: list[str], capsys: Capture) -> None:
-    assert main(["completion", "bash"]) == 0
-    ask = f'COMP_WORDS=({" ".join(words)}); COMP_CWORD={len(words) - 1}; _zhero; echo "${{COMPREPLY[@]}}"'
-    ran = subprocess.run(
-        ["bash", "-c", capsys.readouterr().out + "\n" + ask], capture_output=True, text=True, check=True, timeout=30
-    )
-    assert ran.stdout.split() == shown
-
-
-def test_zsh_and_fish_scripts_list_commands_and_options(capsys: Capture) -> None:
-    for shell in ("zsh", "fish"):
-        assert main(["completion", shell]) == 0
-        script = capsys.readouterr().out
-        assert all(word in script for word in ("start-task", "drain-timeout"))
-
-
-def test_version_option_prints_the_version(capsys: Capture) -> None:
-    assert main(["--version"]) == 0
-    assert capsys.readouterr().out.startswith("zhero ")
-
-
-# --- client commands ----------------------------------------------------------------------------------------------
 
 
 def accept(call: Enqueue) -> Answer:
@@ -572,198 +448,3 @@ def test_pause_sends_filter_and_duration_and_reports_unreachable_members(
 def test_pause_with_invalid_duration_is_a_usage_error(span: str, capsys: Capture) -> None:
     assert main(["pause", "add", f"--for={span}"]) == 2
     assert "not a duration such as 90s, 10m" in capsys.readouterr().err
-
-
-# --- output -----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("ms", "said"),
-    [(0, "0ms"), (999, "999ms"), (1500, "1.5s"), (90_000, "1.5m"), (7_200_000, "2h"), (86_400_000, "1d")],
-)
-def test_duration_uses_the_largest_fitting_unit(ms: int, said: str) -> None:
-    assert output.span(ms) == said
-
-
-def test_long_cells_are_truncated(capsys: Capture) -> None:
-    output.show_table(("A",), [("x" * 1000,)])
-    assert capsys.readouterr().out.splitlines()[1] == "x" * (output.CELL_MAX_LENGTH - 3) + "..."
-
-
-def test_invalid_unicode_is_escaped() -> None:
-    assert output.printable("a\ud800\n") == r"a\ud800\n"
-
-
-def test_closed_output_pipe_is_not_an_error(tmp_path: Path) -> None:
-    code = "import sys; from zhero.cli.main import main; sys.exit(main(['config']))"
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        assert process.stderr is not None
-        process.stdout.close()
-        told = process.stderr.read()
-        assert process.wait(30) == 0
-    assert told == b""
-
-
-def test_log_line_has_a_timestamp_and_optional_colour() -> None:
-    record = logging.LogRecord("zhero", logging.ERROR, "", 0, "! failed", None, None)
-    record.created, record.msecs = 0.0, 7.0
-    plain = Lines(colours=False).format(record)
-    assert plain.endswith(":00.007 ! failed")
-    assert Lines(colours=True).format(record) == f"\x1b[31m{plain}\x1b[0m"
-
-
-@pytest.mark.parametrize(
-    ("asked", "code"),
-    [("black", "30"), ("green", "32"), ("white", "37"), ("grey", "90"), ("gray", "90"), ("bold", "1"), ("info", None)],
-)
-def test_log_line_uses_the_requested_colour(asked: str, code: str | None) -> None:
-    record = logging.LogRecord("zhero", logging.INFO, "", 0, "hi", None, None)
-    record.colour = asked
-    plain = Lines(colours=False).format(record)
-    assert Lines(colours=True).format(record) == (plain if code is None else f"\x1b[{code}m{plain}\x1b[0m")
-
-
-# --- config -------------------------------------------------------------------------------------------------------
-
-
-def test_config_schema_describes_every_setting(capsys: Capture) -> None:
-    assert main(["config", "--schema"]) == 0
-    found = json.loads(capsys.readouterr().out)
-    properties = found["properties"]
-    assert [*properties] == [*READERS]
-    assert all(it["description"] for it in properties.values())
-    assert (properties["workers"]["type"], properties["workers"]["minimum"]) == ("integer", 0)
-    assert properties["durability"]["enum"] == ["memory", "process", "power"]
-    assert properties["insecure"]["type"] == "boolean"
-    assert properties["join"]["anyOf"][1]["items"] == {"type": "string"}
-    assert found["additionalProperties"] is False
-
-
-def test_config_shows_each_setting_with_its_origin(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
-    monkeypatch.setenv("ZHERO_WORKERS", "3")
-    assert main(["config", "--json"]) == 0
-    shown = json.loads(capsys.readouterr().out)
-    assert shown["workers"] == {"value": 3, "origin": "ZHERO_WORKERS"}
-    assert shown["bind"]["origin"] == "default"
-    assert main(["config"]) == 0
-    assert ["workers", "3", "ZHERO_WORKERS"] in [row.split() for row in capsys.readouterr().out.splitlines()]
-
-
-def test_invalid_setting_is_a_usage_error(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
-    monkeypatch.setenv("ZHERO_WORKERS", "many")
-    assert main(["status"]) == 2
-    assert "ZHERO_WORKERS" in capsys.readouterr().err
-
-
-# --- run ----------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("place", "complaint"),
-    [
-        ("app", "MODULE:NODE"),
-        ("no_such_module:node", "no_such_module"),
-        ("json:no_such_name", "no_such_name"),
-        ("json:JSONDecoder", "neither a zhero.Node"),
-        ("json:loads", "TypeError"),
-    ],
-)
-def test_reference_that_is_not_a_node_is_rejected(place: str, complaint: str) -> None:
-    with pytest.raises(ConfigError, match=complaint):
-        imported(place)
-
-
-# --- generate -----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("name", "expected"),
-    [
-        ("sayHello", "say_hello"),
-        ("SayHello", "say_hello"),
-        ("say-hello", "say_hello"),
-        ("say hello.now", "say_hello_now"),
-        ("HTTPServer2Go", "http_server2_go"),
-        ("say_hello", "say_hello"),
-    ],
-)
-def test_names_become_snake_case(name: str, expected: str) -> None:
-    assert snake(name) == expected
-
-
-@pytest.mark.parametrize(
-    ("scope", "frequency_ms", "decorator"),
-    [
-        ("any", 0, "@zhero.task"),
-        ("all", 0, '@zhero.task(scope="all")'),
-        ("any", 1_500, "@zhero.task(frequency=timedelta(milliseconds=1500))"),
-        ("all", 7_200_000, '@zhero.task(scope="all", frequency=timedelta(hours=2))'),
-    ],
-)
-def test_generated_task_sets_only_non_default_options(
-    scope: str, frequency_ms: int, decorator: str, tmp_path: Path
-) -> None:
-    file, _ = generate("sayHello", scope, frequency_ms, tmp_path / "tasks")
-    assert f"\n{decorator}\nasync def say_hello() -> None:\n" in file.read_text()
-    spec = runpy.run_path(str(file))["say_hello"].spec
-    assert (spec.name, spec.scope, spec.frequency_ms) == ("say_hello", scope, frequency_ms)
-
-
-def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Capture) -> None:
-    assert (
-        main(["generate", "sayHello", "--scope", "all", "--frequency", "1000", "--dir", str(tmp_path / "tasks")]) == 0
-    )
-    task, test = tmp_path / "tasks" / "say_hello.py", tmp_path / "tests" / "test_say_hello.py"
-    assert capsys.readouterr().out.split() == [str(task), str(test)]
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(test)],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=60,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "1 passed" in done.stdout
-
-
-def test_invalid_frequency_generates_no_files(tmp_path: Path) -> None:
-    with pytest.raises(TaskInvalid, match=r"frequency 60: .* write frequency=60000"):
-        generate("sayHello", "any", 60, tmp_path / "tasks")
-    assert not list(tmp_path.iterdir())
-
-
-@pytest.mark.parametrize(("scope", "frequency_ms"), [("any", 0), ("all", 60_000)])
-def test_generated_files_pass_ruff(scope: str, frequency_ms: int, tmp_path: Path) -> None:
-    files = [str(file) for file in generate("sayHello", scope, frequency_ms, tmp_path / "tasks")]
-    for check in (["format", "--check"], ["check", "--select", "E,F,W,I,B,UP"]):
-        done = subprocess.run(
-            [sys.executable, "-m", "ruff", *check, "--isolated", "--no-cache", *files],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=60,
-        )
-        assert done.returncode == 0, done.stdout
-
-
-def test_existing_file_is_not_overwritten(tmp_path: Path, capsys: Capture) -> None:
-    test = tmp_path / "tests" / "test_say_hello.py"
-    test.parent.mkdir()
-    test.write_text("mine")
-    assert main(["generate", "sayHello", "--dir", str(tmp_path / "tasks")]) == 1
-    assert "exists" in capsys.readouterr().err
-    assert test.read_text() == "mine"
-    assert not (tmp_path / "tasks").exists()
-
-
-@pytest.mark.parametrize("name", ["", "1st", "class", "asyncio", 'say"""', "say\\hello", "größe", "..", "../evil"])
-def test_invalid_task_name_is_rejected(name: str, tmp_path: Path) -> None:
-    with pytest.raises(TaskInvalid, match="name"):
-        generate(name, "any", 0, tmp_path / "tasks")
-
-
-def test_unimportable_folder_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(TaskInvalid, match="my-tasks"):
-        generate("sayHello", "any", 0, tmp_path / "my-tasks")

@@ -25,7 +25,7 @@ from zhero.web.gateways import asgi
 from zhero.web.server import CONNECTIONS_MAX, HEAD_MAX_BYTES, Server
 from zhero.web.site import Site
 
-from ..conversations.harness import Node
+from ...conversations.harness import Node
 
 MAIL = TaskSpec("mail", sensitive=("token",))
 EVIL = "<img src=x onerror=alert(1)>\u202e"

@@ -23,7 +23,7 @@ from zhero.errors import (
 from zhero.tasks.job import enqueue_all
 from zhero.views.refusals import error_of
 
-from .hub import FakeHub
+from ..hub import FakeHub
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from zhero.cluster.directory import Directory, Entry, runtime_dir
 from zhero.core.schema.values import NodeId
 from zhero.settings.resolve import resolve
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 VERSIONS = {"python": "3.11.7", "zhero": "0.1.0", "pyzmq": "26.0.0", "libzmq": "4.3.5", "msgpack": "1.2.4"}
 ONE, TWO = "tcp://127.0.0.1:7040", "tcp://127.0.0.1:7050"
 FAR = "tcp://10.0.0.7:7040"

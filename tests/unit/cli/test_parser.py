@@ -1,0 +1,128 @@
+"""Tests of argument parsing, usage errors, help and shell completion."""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+from datetime import UTC, datetime
+
+import pytest
+
+from zhero.cli.main import main
+from zhero.cli.parser import build
+from zhero.cluster.secrets import generate as generate_key
+
+Capture = pytest.CaptureFixture[str]
+
+
+def parse(*argv: str) -> argparse.Namespace:
+    return build("0").parse_args(argv)
+
+
+def test_param_values_are_parsed_as_raw_text() -> None:
+    args = parse(
+        "enqueue", "t", "-p", "a=1", "-p", "b=x y", "-p", 'c={"d":[1]}', "-p", "e=", "-p", "f=NaN", "-p", "g=a=b"
+    )
+    assert dict(args.params) == {"a": "1", "b": "x y", "c": '{"d":[1]}', "e": "", "f": "NaN", "g": "a=b"}
+
+
+def test_deeply_nested_param_value_stays_text() -> None:
+    deep = "[" * 100_000
+    assert dict(parse("enqueue", "t", "-p", f"a={deep}").params) == {"a": deep}
+
+
+def test_time_without_offset_is_local() -> None:
+    at = datetime(2030, 1, 31, 12)
+    assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00").run_at == at.astimezone()
+    assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00Z").run_at == at.replace(tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("argv", "complaint"),
+    [
+        (["bogus"], "unknown command 'bogus' (see"),
+        (["statuss"], "did you mean status?"),
+        (["jobs", "--jsn"], "did you mean --json?"),
+        (["retry"], "ID"),
+        (["retry", "a", "--all", "b"], "not allowed with"),
+        (["jobs", "--limit", "0"], "not a positive integer"),
+        (["status", "--bogus"], "--bogus"),
+        (["status", "--js"], "--js"),
+        (["status", "a\nb"], "unrecognized"),
+        (["enqueue"], "NAME"),
+        (["enqueue", "t", "-p", "novalue"], "'novalue' is not KEY=VALUE"),
+        (["enqueue", "t", "-p", "=1"], "is not KEY=VALUE"),
+        (["enqueue", "t", "--json", "{"], "arguments are not valid JSON"),
+        (["enqueue", "t", "--json", "[1]"], "must be a JSON object"),
+        (["enqueue", "t", "--json", '{"a": NaN}'], "NaN"),
+        (["enqueue", "t", "--json", '{"a":' * 100_000], "arguments are not valid JSON"),
+        (["enqueue", "t", "--in", "soon"], "soon"),
+        (["enqueue", "t", "--at", "tomorrow"], "not an ISO time"),
+        (["enqueue", "t", "--in", "1", "--at", "2030-01-01"], "not allowed with"),
+        (["generate", "sayHi", "--scope", "some"], "some"),
+        (["generate", "sayHi", "--frequency", "5"], "milliseconds"),
+        (["generate", "sayHi", "--frequency", "-1000"], "milliseconds"),
+        (["generate", "sayHi", "--frequency", "often"], "often"),
+        (["cancel"], "ID"),
+        (["run", "--web", "99999"], "not a port or address such as 8080"),
+        (["run", "--web", "::1"], "not a port or address such as 8080"),
+        (["run", "--web-password-file", "/nowhere", "--web", "0"], "/nowhere"),
+    ],
+)
+def test_usage_error_prints_one_line_and_exits_with_2(argv: list[str], complaint: str, capsys: Capture) -> None:
+    assert main(argv) == 2
+    told = capsys.readouterr()
+    assert told.out == ""
+    assert told.err.startswith("zhero: ")
+    assert told.err.count("\n") == 1
+    assert complaint in told.err
+
+
+@pytest.mark.parametrize("option", ["--secret", "--secret-file", "--allow", "--join"])
+def test_secret_key_in_an_option_is_redacted(option: str, capsys: Capture) -> None:
+    key = generate_key()
+    assert main(["members", option, key]) == 2
+    assert key[-20:] not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("run", "enqueue", "status", "jobs", "failed", "members", "stats", "top", "cancel", "retry", "discard"),
+        *("stop-task", "start-task", "generate", "config", "doctor", "job", "completion"),
+    ],
+)
+def test_each_command_has_help_with_an_example(command: str, capsys: Capture) -> None:
+    assert main([command, "--help"]) == 0
+    assert f"example:\n  zhero {command}" in capsys.readouterr().out
+
+
+def test_help_is_shown_without_a_command(capsys: Capture) -> None:
+    assert main([]) == 2
+    told = capsys.readouterr()
+    assert "enqueue" in told.out
+    assert told.err == ""
+
+
+@pytest.mark.parametrize(
+    ("words", "shown"), [(["zhero", "re"], ["retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])]
+)
+def test_bash_completes_commands_and_options(words: list[str], shown: list[str], capsys: Capture) -> None:
+    assert main(["completion", "bash"]) == 0
+    ask = f'COMP_WORDS=({" ".join(words)}); COMP_CWORD={len(words) - 1}; _zhero; echo "${{COMPREPLY[@]}}"'
+    ran = subprocess.run(
+        ["bash", "-c", capsys.readouterr().out + "\n" + ask], capture_output=True, text=True, check=True, timeout=30
+    )
+    assert ran.stdout.split() == shown
+
+
+def test_zsh_and_fish_scripts_list_commands_and_options(capsys: Capture) -> None:
+    for shell in ("zsh", "fish"):
+        assert main(["completion", shell]) == 0
+        script = capsys.readouterr().out
+        assert all(word in script for word in ("start-task", "drain-timeout"))
+
+
+def test_version_option_prints_the_version(capsys: Capture) -> None:
+    assert main(["--version"]) == 0
+    assert capsys.readouterr().out.startswith("zhero ")

@@ -1,0 +1,44 @@
+"""Tests of the log format of `zhero run`, and of how it imports a node."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from zhero.cli.run import Lines, imported
+from zhero.errors import ConfigError
+
+
+def test_log_line_has_a_timestamp_and_optional_colour() -> None:
+    record = logging.LogRecord("zhero", logging.ERROR, "", 0, "! failed", None, None)
+    record.created, record.msecs = 0.0, 7.0
+    plain = Lines(colours=False).format(record)
+    assert plain.endswith(":00.007 ! failed")
+    assert Lines(colours=True).format(record) == f"\x1b[31m{plain}\x1b[0m"
+
+
+@pytest.mark.parametrize(
+    ("asked", "code"),
+    [("black", "30"), ("green", "32"), ("white", "37"), ("grey", "90"), ("gray", "90"), ("bold", "1"), ("info", None)],
+)
+def test_log_line_uses_the_requested_colour(asked: str, code: str | None) -> None:
+    record = logging.LogRecord("zhero", logging.INFO, "", 0, "hi", None, None)
+    record.colour = asked
+    plain = Lines(colours=False).format(record)
+    assert Lines(colours=True).format(record) == (plain if code is None else f"\x1b[{code}m{plain}\x1b[0m")
+
+
+@pytest.mark.parametrize(
+    ("place", "complaint"),
+    [
+        ("app", "MODULE:NODE"),
+        ("no_such_module:node", "no_such_module"),
+        ("json:no_such_name", "no_such_name"),
+        ("json:JSONDecoder", "neither a zhero.Node"),
+        ("json:loads", "TypeError"),
+    ],
+)
+def test_reference_that_is_not_a_node_is_rejected(place: str, complaint: str) -> None:
+    with pytest.raises(ConfigError, match=complaint):
+        imported(place)
