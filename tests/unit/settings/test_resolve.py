@@ -543,7 +543,7 @@ def test_windows_encodings_and_line_endings_are_accepted(encoding: str, line_end
 
 
 def test_unsupported_encoding_error_names_line_and_fix(project: Path) -> None:
-    cure = "line 2 is not UTF-8: save the file in that encoding"
+    cure = "line 2 is not UTF-8: save the file as UTF-8"
     secret = project / "keys"
     secret.write_bytes("# one\nein Geheimnis für alle\n".encode("cp1252"))
     secret.chmod(0o600)
