@@ -52,4 +52,4 @@ def test_json_string_stays_a_string_where_one_is_allowed(text):
 def test_unreadable_json_string_is_refused():
     done = enqueue("--json", '{"price": "cheap"}')
     assert done.returncode == 2
-    assert "param 'price': 'cheap' can't be read as Decimal" in done.stderr
+    assert "argument 'price': 'cheap' cannot be parsed as Decimal" in done.stderr

@@ -226,7 +226,7 @@ def test_loopback_bind_with_remote_seed_is_a_problem(settings: dict[str, Any], f
     [
         (Seed(ONE, (ONE,)), {ONE: WEB_1}, "ok", "responds"),
         (Seed(ONE, (ONE,)), {ONE: REFUSED}, "problem", "refuses connections"),
-        (Seed(ONE, (ONE,)), {ONE: Answer("a frame of another cluster")}, "problem", "another cluster"),
+        (Seed(ONE, (ONE,)), {ONE: Answer("belongs to another cluster")}, "problem", "another cluster"),
         (Seed("tcp://web:7040", wrong="Name or service not known"), {}, "problem", "cannot be resolved"),
         (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: WEB_2}, "ok", "all 2 addresses"),
         (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: REFUSED}, "warning", f"{TWO} refuses"),
