@@ -85,7 +85,7 @@ def run_command(*argv: str) -> str:
 def test_periodic_dict_task_succeeds_by_returning_true(folder: Path) -> None:
     (folder / "any_name.py").write_text(HELLO)
     with running_node(folder) as read_output:
-        wait_until(lambda: read_output().count("succeeded sayHello") >= 2, "sayHello did not run twice")
+        wait_until(lambda: read_output().count("job succeeded task=sayHello") >= 2, "sayHello did not run twice")
     assert read_output().count("----- Hi There! ----") >= 2
     assert "failed" not in read_output()
 
@@ -95,7 +95,7 @@ def test_two_tasks_in_one_file_succeed_by_returning_none(folder: Path) -> None:
     with running_node(folder) as read_output:
         assert run_command("enqueue", "sayGoodbye", "--wait") == "null\n"
         assert read_output().count("----- Goodbye! ----") == 1
-        wait_until(lambda: "succeeded sayHello" in read_output(), "sayHello did not run")
+        wait_until(lambda: "job succeeded task=sayHello" in read_output(), "sayHello did not run")
         assert "----- Hi There! ----" in read_output()
         counters = json.loads(run_command("stats", "--json"))["tasks"]
         assert counters["sayGoodbye"]["succeeded"] == 1

@@ -25,7 +25,7 @@ EXPECTED_OUTPUT = {
     ],
     "delayed": ["cancelled: True", "run_in: not early", "run_at: not early", "at once: not early", "delayed: 0"],
     "periodic": [
-        "rejected: task tick runs by itself, and its next round is queued already",
+        "rejected: task tick is periodic, and its next run is already queued",
         "run 1: not early",
         "run 2: not early",
         "run 3: not early",
@@ -81,7 +81,7 @@ EXPECTED_OUTPUT = {
         "primes: 1229 counted in a child process",
         "primes: 2262 counted in a child process",
         "JobTimedOut: loop_forever ran longer than its timeout",
-        "JobCrashed: crash ended with the child process that ran it",
+        "JobCrashed: crash crashed: the process that ran it died",
         "the node still works: 25",
     ],
     "sync_program": [
@@ -134,12 +134,12 @@ EXPECTED_OUTPUT = {
 """For each example, the prefixes of lines that it must print."""
 
 EXPECTED_LOG = {
-    "hello": ["! failed divide "],
-    "broadcast": ["! failed check_disk "],
-    "retries": ["! retry of call_shop ", "! failed buy ", "! discarded buy "],
-    "workflow": ["! failed read_page ", "! failed runFlow "],
-    "processes": ["! crashed crash ", "! timed_out loop_forever "],
-    "dict_tasks": ["! failed runAction "],
+    "hello": ["! job failed task=divide "],
+    "broadcast": ["! job failed task=check_disk "],
+    "retries": ["! job will retry task=call_shop ", "! job failed task=buy ", "! job discarded task=buy "],
+    "workflow": ["! job failed task=read_page ", "! job failed task=runFlow "],
+    "processes": ["! job crashed task=crash ", "! job timed_out task=loop_forever "],
+    "dict_tasks": ["! job failed task=runAction "],
 }
 """For each example with deliberate failures, the prefixes of its warnings. All other examples must log nothing."""
 
