@@ -253,7 +253,7 @@ async def test_unusable_result_fails_the_flow_with_a_reason() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("no list")
         flow.map(upper, flow.add(upper, "a"))
-        with pytest.raises(zhero.JobFailed, match="word is no list"):
+        with pytest.raises(zhero.JobFailed, match="word is not a list"):
             await result_of(flow)
         big = "x" * (node.payload_max_bytes - 100)
         flow = zhero.Flow("too large")

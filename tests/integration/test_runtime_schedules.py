@@ -207,7 +207,7 @@ async def test_client_and_command_line_manage_schedules() -> None:
         async with zhero.Client("plans-test") as client:
             await client.plan("by-client", "sync", {"customer": 1}, frequency=timedelta(days=1))
         said = await asyncio.to_thread(zhero_does, "plan", "by-shell", "sync", "-p", "customer=2", "--cron", "@yearly")
-        assert "by-shell runs next " in said
+        assert "next run of by-shell: " in said
         assert [(plan.name, plan.params) for plan in await node.plans()] == [
             ("by-client", {"customer": 1}),
             ("by-shell", {"customer": 2}),
@@ -216,7 +216,7 @@ async def test_client_and_command_line_manage_schedules() -> None:
         await node.result(job.strip(), timeout=10)
         await asyncio.to_thread(zhero_does, "plan", "by-shell", "--pause")
         shown = await asyncio.to_thread(zhero_does, "schedules")
-        assert [line.split()[0] for line in shown.splitlines()] == ["PLAN", "by-client", "by-shell"]
+        assert [line.split()[0] for line in shown.splitlines()] == ["SCHEDULE", "by-client", "by-shell"]
         assert "paused" in shown
         assert "no runtime schedule named 'gone'" in await asyncio.to_thread(zhero_does, "plan", "gone", "--remove")
 

@@ -200,7 +200,7 @@ async def test_unannotated_value_arrives_equal_or_is_rejected(kind: str) -> None
             )
             for way in ways:
                 if kind in REFUSED:
-                    with pytest.raises(zhero.ParamsInvalid, match=r"params\['value'\]\[0\].* annotated with"):
+                    with pytest.raises(zhero.ParamsInvalid, match=r"params\['value'\]\[0\].* annotations name them"):
                         await way()
                 else:
                     got = await way()

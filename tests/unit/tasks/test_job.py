@@ -139,7 +139,7 @@ def test_run_at_in_wrong_unit_is_rejected_with_correction(
 ) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(
-        ParamsInvalid, match=rf"^run_at={run_at if run_at != NOW_S + 0.5 else NOW_S + 1}: .*{unit}.* {intended},"
+        ParamsInvalid, match=rf"^run_at={run_at if run_at != NOW_S + 0.5 else NOW_S + 1}: .*{unit}.* {intended} or"
     ):
         build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=run_at))
     assert hub.calls == []
@@ -287,7 +287,7 @@ def test_cancelled_job_error_has_no_traceback(hub: FakeHub) -> None:
 
 def test_lost_job_error_explains_at_most_once(hub: FakeHub) -> None:
     hub.answers[AwaitResult] = ended(Outcome(Status.LOST))
-    with pytest.raises(JobLost, match=r"tick is lost: .* may not begin twice .*at_most_once"):
+    with pytest.raises(JobLost, match=r"tick is lost: .* must not start twice .*at_most_once"):
         asyncio.run(job_of(hub).result())
 
 
@@ -295,7 +295,7 @@ def test_lost_child_job_error_names_its_member() -> None:
     outcomes = Outcomes.of([part("a", 1, SUCCEEDED), part("b", 2, Outcome(Status.LOST))], "17", "tick")
     error = outcomes.failed["b"]
     assert type(error) is JobLost
-    assert str(error) == "tick is lost at b, which was gone before it had ended (job 17)"
+    assert str(error) == "tick is lost: b died or left before it finished (job 17)"
     assert (error.job_id, outcomes.ok) == ("17", False)
 
 

@@ -176,7 +176,7 @@ def test_delivery_sets_the_at_most_once_flag(given: str, once: bool) -> None:
 
 
 def test_at_most_once_conflicts_with_retries() -> None:
-    with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once': .* retries=3:"):
+    with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once' .* retries=3:"):
         options.define({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
     assert options.define({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
 
@@ -268,9 +268,9 @@ def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
     ("given", "hint"),
     [
         ({"cron": "0 9 * * * Europe/Berlin"}, "tz='Europe/Berlin'"),
-        ({"cron": "*/5 * * * * *"}, "for less than a minute there is frequency"),
+        ({"cron": "*/5 * * * * *"}, "for intervals under a minute, use frequency"),
         ({"cron": "0 9 * * sat-sun"}, "write sat,sun"),
-        ({"cron": "0 0 30 feb *"}, "no month has that day"),
+        ({"cron": "0 0 30 feb *"}, "a day that exists in the given months"),
         ({"cron": "@daily", "tz": "europe/berlin"}, "did you mean 'Europe/Berlin'"),
         ({"cron": "@daily", "frequency": 1000}, "frequency cannot be combined with cron"),
         ({"cron": "@daily", "run_on_start": True}, "run_on_start cannot be combined with cron"),

@@ -173,7 +173,7 @@ def test_dict_passed_by_the_caller_is_copied() -> None:
         (as_dict, (5,), {}, "or one dict"),
         (as_dict, (), {"params": 5}, "must be a dict"),
         (as_options, (), {"params": {}, "verbose": True}, "'verbose' cannot be passed separately"),
-        (only_others, (), {"others": "ann"}, r"params\['others'\]: give a list"),
+        (only_others, (), {"others": "ann"}, r"params\['others'\]: expected a list"),
     ],
 )
 def test_call_that_does_not_match_is_rejected(
