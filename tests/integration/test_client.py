@@ -456,7 +456,7 @@ def test_enqueue_timeout_includes_accept_timeout(own_runtime_dir: Path, monkeypa
 
 
 def test_lost_result_is_requested_again(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "REPEAT_SLOW_S", 0.1)
+    monkeypatch.setattr(client_module, "LONG_CALL_RESEND_S", 0.1)
 
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
@@ -483,8 +483,8 @@ def test_missing_reply_raises_not_reached(own_runtime_dir: Path) -> None:
 
 
 def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "GREETING_S", 0.05)
-    monkeypatch.setattr(client_module, "RECONNECT_SLOW_S", 0.5)
+    monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
+    monkeypatch.setattr(client_module, "LONG_CALL_RECONNECT_S", 0.5)
 
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
@@ -499,7 +499,7 @@ def test_result_wait_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch
 
 
 def test_result_wait_continues_while_the_node_replies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "GREETING_S", 0.02)
+    monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.02)
 
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:
@@ -528,7 +528,7 @@ def test_closing_the_client_fails_result_waits(own_runtime_dir: Path) -> None:
 
 
 def test_restart_at_the_same_endpoint_is_a_new_node(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "GREETING_S", 0.05)
+    monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
 
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER) as client:

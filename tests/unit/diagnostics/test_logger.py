@@ -45,10 +45,10 @@ def test_level_and_filters_of_the_registered_logger_apply(zhero_logger: logging.
 
 PROGRAM = """
 import logging, logging.config, sys
-from zhero.logger import LOG
+from zhero.diagnostics.logger import LOG
 {setup}
-LOG.say(logging.INFO, "swept", "green")
-LOG.say(logging.DEBUG, "a detail")
+LOG.log_task_message(logging.INFO, "swept", "green")
+LOG.log_task_message(logging.DEBUG, "a detail")
 LOG.info("joined")
 LOG.warning("died")
 """
