@@ -19,7 +19,7 @@ Call = Callable[[dict[str, Any]], Any]
 
 
 def judged(call: Call, definition: Definition) -> Call:
-    """Wrap `call` so that it raises `Final` for exceptions after which the job must not run again."""
+    """Wrap `call` so that it raises `NonRetryable` for exceptions after which the job must not be retried."""
     retry_on, discard_on = definition.retry_on, definition.discard_on
     if retry_on is None and not discard_on:
         return call
