@@ -89,9 +89,9 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
         ("send", {"customr": 7}, None, ParamsInvalid, "did you mean 'customer'"),
         ("send", {"customer": object()}, None, ParamsInvalid, "customer"),
         ("log_in", {"token": "x"}, None, ParamsInvalid, "token is sensitive"),
-        ("send", None, datetime(2020, 1, 1, tzinfo=UTC), ParamsInvalid, "over already"),
+        ("send", None, datetime(2020, 1, 1, tzinfo=UTC), ParamsInvalid, "has already passed"),
         ("send", None, datetime(2040, 1, 1), ParamsInvalid, "no time zone"),
-        ("send", None, timedelta(0), ParamsInvalid, "over already"),
+        ("send", None, timedelta(0), ParamsInvalid, "has already passed"),
         ("send", None, "1h", ParamsInvalid, "until='1h'"),
     ],
 )

@@ -335,7 +335,7 @@ def test_failures_are_logged_at_warning_level_and_above(caplog: pytest.LogCaptur
     asyncio.run(main())
     retried, failed = caplog.records
     assert (retried.levelno, failed.levelno) == (logging.WARNING, logging.ERROR)
-    assert "retry of fail" in retried.getMessage()
+    assert "job will retry task=fail" in retried.getMessage()
     assert "ValueError: no luck" in failed.getMessage()
 
 
@@ -391,7 +391,7 @@ def test_task_can_log_with_severity_or_colour(caplog: pytest.LogCaptureFixture) 
     async def main() -> None:
         async with zhero.Node([say], drain_timeout=5) as node:
             await (await node.enqueue(say, {"how": [*severities, *colours]})).result(PATIENCE_S)
-            with pytest.raises(zhero.JobFailed, match="no severity or colour 'purple'"):
+            with pytest.raises(zhero.JobFailed, match="unknown severity or colour 'purple'"):
                 await (await node.enqueue(say, {"how": ["purple"]})).result(PATIENCE_S)
 
     asyncio.run(main())
@@ -500,7 +500,7 @@ def test_job_that_blocks_the_loop_is_named_in_log(caplog: pytest.LogCaptureFixtu
     assert "blocked" in first
     assert "spin" in first
     assert job in first
-    assert "turns again" in second
+    assert "event loop resumed" in second
 
 
 # --- row 31 and T1 ------------------------------------------------------------------------------------------------

@@ -447,8 +447,8 @@ def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
     cluster.run(1_000)
     assert isinstance(a.answer, Accepted)  # the primary itself is below its limits
     a.put("t")
-    why = "b keeps the copies, no other member has room for them, and it is more than 95 % full"
-    assert a.answer == Refused(Refusal.QUEUE_FULL, f"{why} (max_jobs, max_bytes, or the disk under its journal)")
+    why = "the backup b is more than 95 % full and no other member can replace it"
+    assert a.answer == Refused(Refusal.QUEUE_FULL, f"{why} (max_jobs, max_bytes, or its journal disk)")
     for job in jobs[:20]:
         b.ask(Cancel(job))
     cluster.run(1_000)

@@ -216,7 +216,7 @@ def test_restart_delay_requested_during_a_run_is_respected(fixed_rate: bool) -> 
 def test_stopping_a_task_twice_emits_one_event() -> None:
     node = Node(TICK, capacity=1)
     assert node.ask(StopTask("tick")) == Did(True)
-    assert node.facts == [TaskUnscheduled("tick", "somebody stopped it")]
+    assert node.facts == [TaskUnscheduled("tick", "stopped on request")]
     assert node.ask(StopTask("tick")) == Did(False)
     assert node.facts == []
 
