@@ -1,18 +1,20 @@
-"""Seeds, kills and partitions in turn, for as long as is asked for: `make soak MINUTES=n`.
+"""The soak test, `make soak MINUTES=n`: alternates simulations, kills and network partitions until time is up.
 
     python -m tests.soak [--minutes m] [--seed n] [--jobs p]
 
-A round is 60 worlds of the simulator, then one round of real processes that are killed and otherwise troubled
-(`tests.chaos`), then real processes in a network that falls apart (`tests.partitions`), then some minutes of steady
-work with kills, in which nothing may grow (`tests.chaos.steady`). One line per trial:
+Each round has four trials: 60 simulator seeds, real processes that are killed and disturbed (`tests.chaos`), real
+processes on a partitioned network (`tests.partitions`), and several minutes of steady load with kills, during which
+resource usage must not grow (`tests.chaos.steady`). One line is printed per trial, ending with the trial's last line of
+output:
 
-    round 1  seeds       ok     61.2 s   60 seeds, 0 broken: ...
+    round 1  seeds       ok     61.2 s   60 seeds, 0 failed: ...
     round 1  chaos       ok     48.0 s   ...
 
-The first broken promise ends it with exit code 1, all that the trial has said, the place of what its nodes wrote, and
-the command that repeats it, with the commit if this is a checkout. Each trial is such a command, in a process group of
-its own, which is ended with this one. What this machine can't do is said once, and left out. The line that matters of a
-trial is its last.
+The first failure ends the test with exit code 1. It prints the trial's full output, including the location of the
+nodes' logs, and the command that repeats the trial, with the commit if this is a git checkout.
+
+Each trial runs in its own process group and is stopped when this program stops. Trials that this machine cannot run are
+reported once and skipped.
 """
 
 from __future__ import annotations
@@ -37,14 +39,14 @@ ROUND_SEEDS = 60
 STEADY_MINUTES = 6
 SEED_MAX = 10**9
 TRIAL_S = 1_800.0
-"""A trial that takes longer has failed."""
+"""The timeout of one trial."""
 END_S = 15.0
-"""What a trial that is told to end gets for it."""
+"""How long a trial may take to exit after a signal."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A command. `environment`: besides what is there."""
+    """The command of one trial, with the variables to add to its environment."""
 
     command: list[str]
     environment: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -78,24 +80,24 @@ TRIALS: dict[str, Callable[[int, int], Trial]] = {
     "partitions": partitions,
     "steady": steady,
 }
-"""Name -> the command for a seed and so many processes."""
+"""For each trial, a function that builds its command from a seed and a process count."""
 
 
 def unable() -> dict[str, str]:
-    """Which trials this machine can't do, and why."""
+    """Return the trials that this machine cannot run, each with the reason."""
     found: dict[str, str] = {}
     if importlib.util.find_spec("tests.chaos") is None:
-        found["chaos"] = "there is no tests/chaos"
+        found["chaos"] = "tests/chaos is missing"
     why = why_not()
     if why:
         found["partitions"] = why
     if sys.platform != "linux":
-        found["steady"] = "only Linux tells how large another process is"
+        found["steady"] = "measuring the memory of another process needs Linux"
     return found
 
 
 def run(trial: Trial) -> tuple[bool, str]:
-    """Whether it went well, and all that it said."""
+    """Run a trial, and return whether it passed and its output."""
     process = subprocess.Popen(
         trial.command,
         cwd=ROOT,
@@ -110,14 +112,14 @@ def run(trial: Trial) -> tuple[bool, str]:
         said, _ = process.communicate(timeout=TRIAL_S)
         return process.returncode == 0, said
     except subprocess.TimeoutExpired:
-        return False, f"it took longer than {TRIAL_S:.0f} s\n{_end(process)}"
+        return False, f"timed out after {TRIAL_S:.0f} s\n{_end(process)}"
     except BaseException:
         _end(process)
         raise
 
 
 def _end(process: subprocess.Popen[str]) -> str:
-    """Have it tidy up, as with Ctrl-C; then it is killed. Returns what it said."""
+    """Stop a trial with SIGINT so that it can clean up, then with SIGKILL. Return its output."""
     for how in (signal.SIGINT, signal.SIGKILL):
         try:
             os.killpg(process.pid, how)
@@ -131,7 +133,7 @@ def _end(process: subprocess.Popen[str]) -> str:
 
 
 def commit() -> str:
-    """Of what is tried, and whether files differ from it; empty: this is no checkout."""
+    """Describe the current commit and whether files are modified. Return an empty string outside a git checkout."""
     if not (ROOT / ".git").exists():
         return ""
     try:
@@ -148,7 +150,7 @@ def commit() -> str:
 
 
 def soak(minutes: float, seed: int, jobs: int, trials: Mapping[str, Callable[[int, int], Trial]]) -> int:
-    """Go on until the time is over or a promise is broken; returns the exit code."""
+    """Run trials until the time is up or one fails, and return the exit code."""
     ends_s = time.monotonic() + minutes * 60
     number = 0
     while True:
@@ -171,14 +173,18 @@ def soak(minutes: float, seed: int, jobs: int, trials: Mapping[str, Callable[[in
 def main(arguments: Sequence[str] | None = None) -> int:
     assert __doc__ is not None
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=10, metavar="M", help="a trial that has begun ends (10)")
-    parser.add_argument("--seed", type=int, metavar="N", help="of the first round; default: any")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, metavar="P", help="for seeds; all cores")
+    parser.add_argument(
+        "--minutes", type=float, default=10, metavar="M", help="duration; a running trial is completed (default: 10)"
+    )
+    parser.add_argument("--seed", type=int, metavar="N", help="seed of the first round (default: random)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, metavar="P", help="simulator processes (default: one per core)"
+    )
     options = parser.parse_args(arguments)
     seed = random.randrange(SEED_MAX) if options.seed is None else options.seed
     cannot = unable()
     for name, why in cannot.items():
-        print(f"! no {name}: {why}")
+        print(f"! skipping {name}: {why}")
     print(f"from seed {seed}", flush=True)
     able = {name: make for name, make in TRIALS.items() if name not in cannot}
     try:

@@ -1,4 +1,4 @@
-"""The applications in examples/, each under its real server: a worker that took a job is killed, and the job ends."""
+"""The example applications under their real servers: a job finishes even if its worker is killed."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ SERVERS = {
 }
 ORDER = {"number": 17, "items": [{"name": "lamp", "cents": 1999}, {"name": "chair", "cents": 4500}]}
 LINES_MAX = 8
-"""Of an application's own that zhero needs."""
+"""The maximum number of lines that an application may need in order to use zhero."""
 WORKERS = 3
 ORDERS = 10
-"""Each is run by whichever worker has its turn, so among so many some are those of the one that is killed."""
+"""The number of orders. Jobs rotate among the workers, so some of them run on the worker that is killed."""
 TRIES = 5
-"""On a busy machine a job may have ended before its worker is killed."""
+"""The number of attempts, because on a busy machine all jobs may finish before the worker is killed."""
 
 
 def members_count(folder: Path) -> int:
@@ -49,7 +49,7 @@ def members_count(folder: Path) -> int:
 
 
 def post_order(ask: Callable[..., Any]) -> Any:
-    """None: the worker was killed that was to answer, or there is none for a moment."""
+    """Post an order and return the reply, or None if the worker was killed or none is available."""
     try:
         return ask("orders", post=ORDER)
     except (urllib.error.URLError, http.client.HTTPException, ConnectionError):
@@ -58,13 +58,13 @@ def post_order(ask: Callable[..., Any]) -> Any:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", SERVERS)
-def test_a_job_outlives_the_worker_that_took_it(name: str, tmp_path: Path) -> None:
+def test_job_finishes_after_its_web_worker_is_killed(name: str, tmp_path: Path) -> None:
     folder = tmp_path / name
     shutil.copytree(EXAMPLES / name, folder, ignore=shutil.ignore_patterns("__pycache__", ".zhero"))
     (folder / "zhero.toml").touch()
     with served(folder, *SERVERS[name]) as ask, ThreadPoolExecutor(2 * WORKERS) as users:
 
-        def all_work() -> bool:  # a worker of Flask has a node from its first request on
+        def all_work() -> bool:  # a Flask worker starts its node on its first request
             list(users.map(post_order, [ask] * 2 * WORKERS))
             return members_count(folder) == WORKERS
 
@@ -74,9 +74,10 @@ def test_a_job_outlives_the_worker_that_took_it(name: str, tmp_path: Path) -> No
             os.kill(taken[-1]["worker"], signal.SIGKILL)
             receipts = [until(lambda job=job: receipt_of(ask, job["id"])) for job in taken]
             assert {(receipt["order"], receipt["cents"]) for receipt in receipts} == {(17, 6499)}
-            if max(receipt["attempt"] for receipt in receipts) > 1:  # the killed one ran it, and then another
+            # the job started on the killed worker and ran again
+            if max(receipt["attempt"] for receipt in receipts) > 1:
                 return
-        raise AssertionError("each job had ended before its worker was killed")
+        raise AssertionError("all jobs finished before its worker was killed")
 
 
 def receipt_of(ask: Callable[..., Any], job: str) -> Any:
@@ -89,7 +90,7 @@ def receipt_of(ask: Callable[..., Any], job: str) -> Any:
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_it_takes_few_lines(name: str) -> None:
+def test_example_needs_few_lines_to_use_zhero(name: str) -> None:
     files = (EXAMPLES / name).rglob("*.py")
     lines = [line for file in files for line in file.read_text().partition('"""\n\n')[2].splitlines()]
     words = ("zhero", "Zhero(", "node.", "import node", "Node,", "send_receipt.enqueue", "lifespan(")

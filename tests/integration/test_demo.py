@@ -1,4 +1,4 @@
-"""The demo as people start it: three nodes, two of them killed; and every way in which it may end."""
+"""The demo as users run it, with three nodes and two kills, and every way in which it can end."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ COUNTS = r"jobs=(\d+) done=(\d+) repeated=(\d+) running=(\d+) untold=(\d+)"
 
 
 def until(condition: Callable[[], object], what: str) -> None:
-    """Wait until something is so, for a bounded time."""
+    """Wait until a condition is true, and fail with `message` on timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, what
@@ -44,7 +44,7 @@ def until(condition: Callable[[], object], what: str) -> None:
 
 
 class Demo:
-    """A running demo and what it has said so far."""
+    """A running demo process and its output so far."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
@@ -60,7 +60,7 @@ class Demo:
         return any(line.startswith(start) for line in self.said)
 
     def below(self) -> set[int]:
-        """The processes that it started, and those that these started."""
+        """Return the ids of all descendant processes of the demo."""
         found: set[int] = set()
         new = {self.process.pid}
         while new:
@@ -69,7 +69,7 @@ class Demo:
         return found
 
     def end(self) -> tuple[int, list[str], str]:
-        """Its exit code, its lines, and what it said on stderr."""
+        """Wait for the demo to exit, and return its exit code, its output lines and its stderr."""
         assert self.process.stderr is not None
         errors = self.process.stderr.read()
         code = self.process.wait(PATIENCE_S)
@@ -85,9 +85,9 @@ class Demo:
 
 @contextmanager
 def demo(folder: Path, *argv: str) -> Generator[Demo]:
-    """The demo in a process of its own, with a folder for its temporary files; killed in the end if it still runs."""
+    """Start the demo with `folder` as its temporary directory, and kill it at the end if it is still running."""
     folder.mkdir(exist_ok=True)
-    # Where tests run in the background Ctrl-C may be ignored, and a new process would inherit that.
+    # Tests that run in the background may ignore SIGINT, and the new process would inherit that.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         process = subprocess.Popen(
@@ -120,7 +120,7 @@ def children_of(pid: int) -> set[int]:
 
 
 def is_gone(pid: int) -> bool:
-    """Whether it has ended; one that nobody has waited for has."""
+    """Return whether a process has exited. A zombie counts as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
@@ -130,10 +130,10 @@ def is_gone(pid: int) -> bool:
 needs_proc = pytest.mark.skipif(not Path("/proc").exists(), reason="looks for children in /proc")
 
 
-# --- from its start to its end ------------------------------------------------------------------------------------
+# --- complete runs ----------------------------------------------------------------------------------------------------
 
 
-def test_a_small_run_loses_nothing_though_two_nodes_are_killed(tmp_path: Path) -> None:
+def test_demo_loses_no_job_when_two_nodes_are_killed(tmp_path: Path) -> None:
     report = tmp_path / "report.md"
     with demo(tmp_path / "tmp", "--limit", "60", "--report", str(report)) as running:
         code, lines, errors = running.end()
@@ -149,24 +149,24 @@ def test_a_small_run_loses_nothing_though_two_nodes_are_killed(tmp_path: Path) -
 
 
 def assert_story(lines: Sequence[str]) -> None:
-    """It is told in this order: the one that enqueues is killed, then, when all is well again, the owner."""
+    """Assert the order of events: the enqueuing node is killed, the cluster recovers, and then the owner is killed."""
     story = (
-        r"· web-1, web-2, web-3 are a cluster; web-\d owns the delayed queue",
-        r"· web-1 has enqueued 40 jobs, and they are accepted",
-        r"! web-1 is killed, after \d+ files",
-        r"· web-4 is started",
-        r"· whole again after .* s: 3 members, nothing degraded, (?P<owner>web-[234]) owns",
-        r"· (?P=owner) has enqueued 20 jobs, and they are accepted",
-        r"· a delayed job is accepted, due in 4 s",
-        r"! (?P=owner) is killed, after \d+ files",
-        r"· web-5 is started",
-        r"· whole again after .* s: 3 members, nothing degraded, web-[2345] owns",
+        r"· web-1, web-2, web-3 formed a cluster; web-\d owns the delayed queue",
+        r"· web-1 enqueued 40 jobs",
+        r"! killed web-1 after \d+ files",
+        r"· starting web-4",
+        r"· recovered in .* s: 3 members, fully replicated, owner (?P<owner>web-[234])",
+        r"· (?P=owner) enqueued 20 jobs",
+        r"· enqueued a delayed job, due in 4 s",
+        r"! killed (?P=owner) after \d+ files",
+        r"· starting web-5",
+        r"· recovered in .* s: 3 members, fully replicated, owner web-[2345]",
     )
     told = "\n".join(line for line in lines if line.startswith(("·", "!")))
     assert re.fullmatch("\n".join(story), told), told
 
 
-def test_on_a_terminal_the_cluster_is_shown_live(tmp_path: Path) -> None:
+def test_terminal_shows_the_cluster_live(tmp_path: Path) -> None:
     ours, theirs = pty.openpty()
     try:
         process = subprocess.Popen(
@@ -184,7 +184,7 @@ def test_on_a_terminal_the_cluster_is_shown_live(tmp_path: Path) -> None:
         while select.select([ours], [], [], max(0, deadline - time.monotonic()))[0]:
             try:
                 data = os.read(ours, 65536)
-            except OSError:  # on Linux the end of a terminal is an error
+            except OSError:  # on Linux, reading from a closed terminal raises an error
                 break
             if not data:
                 break
@@ -203,7 +203,7 @@ def test_on_a_terminal_the_cluster_is_shown_live(tmp_path: Path) -> None:
     assert text.rstrip().endswith("lost=0 equal=yes nodes=3 killed=2")
 
 
-# --- other ends ---------------------------------------------------------------------------------------------------
+# --- interruptions and failures ---------------------------------------------------------------------------------------
 
 
 @needs_proc
@@ -212,11 +212,13 @@ def test_on_a_terminal_the_cluster_is_shown_live(tmp_path: Path) -> None:
     [(signal.SIGINT, 130, "demo: interrupted\n"), (signal.SIGTERM, 143, "demo: terminated\n")],
     ids=["ctrl-c", "sigterm"],
 )
-def test_told_to_end_it_ends_all_children_and_takes_its_files_away(
+def test_signal_stops_all_children_and_removes_temporary_files(
     tmp_path: Path, number: signal.Signals, code: int, said: str
 ) -> None:
     with demo(tmp_path / "tmp") as running:
-        until(lambda: running.has_said("· web-1 has enqueued") or running.process.poll() is not None, "no work")
+        until(
+            lambda: running.has_said("· web-1 enqueued") or running.process.poll() is not None, "nothing was enqueued"
+        )
         below = running.below()
         assert len(below) >= 3
         running.process.send_signal(number)
@@ -224,31 +226,36 @@ def test_told_to_end_it_ends_all_children_and_takes_its_files_away(
         assert (ended, errors) == (code, said), lines
         assert not any(re.fullmatch(LAST_LINE, line) for line in lines)
         assert not any("Traceback" in line for line in lines)
-        until(lambda: all(map(is_gone, below)), "a child is left")
+        until(lambda: all(map(is_gone, below)), "a child process is still running")
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
 @needs_proc
-def test_when_it_is_killed_its_nodes_end_by_themselves(tmp_path: Path) -> None:
+def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp") as running:
-        until(lambda: running.has_said("· web-1 has enqueued") or running.process.poll() is not None, "no work")
+        until(
+            lambda: running.has_said("· web-1 enqueued") or running.process.poll() is not None, "nothing was enqueued"
+        )
         below = running.below()
         assert len(below) >= 3
         running.process.kill()
         running.process.wait()
-        until(lambda: all(map(is_gone, below)), "a child is left")
+        until(lambda: all(map(is_gone, below)), "a child process is still running")
 
 
-def test_an_interrupt_of_the_plain_loop_ends_it_too(tmp_path: Path) -> None:
+def test_ctrl_c_interrupts_the_plain_loop(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp", "--limit", "200") as running:
-        until(lambda: running.has_said("analysed in a plain loop") or running.process.poll() is not None, "no loop")
+        until(
+            lambda: running.has_said("analyzing in a plain loop") or running.process.poll() is not None,
+            "the plain loop never started",
+        )
         running.process.send_signal(signal.SIGINT)
         code, _, errors = running.end()
     assert (code, errors) == (130, "demo: interrupted\n")
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
-def test_wrong_usage_is_said_before_anything_is_done(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_rejected_before_any_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for argv in (["--limit", "2"], ["--limit", "1801"], ["--report", str(tmp_path / "none" / "report.md")]):
         with pytest.raises(SystemExit) as stop:
             program.main(argv)
@@ -256,7 +263,7 @@ def test_wrong_usage_is_said_before_anything_is_done(tmp_path: Path, capsys: pyt
         assert capsys.readouterr().out == ""
 
 
-def test_a_demo_whose_loop_finds_something_else_fails(
+def test_demo_fails_if_the_plain_loop_disagrees(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def finds_one_line_more(root: Path, paths: list[str], done: Callable[[], object]) -> object:
@@ -268,13 +275,13 @@ def test_a_demo_whose_loop_finds_something_else_fails(
     assert program.main(["--limit", "12"]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert lines[-1] == "lost=0 equal=no nodes=3 killed=2"
-    assert lines[-3].startswith("! 1 files have other figures than in the plain loop: ")
+    assert lines[-3].startswith("! 1 files have results that differ from the plain loop: ")
 
 
-# --- nodes, from outside ------------------------------------------------------------------------------------------
+# --- node processes ---------------------------------------------------------------------------------------------------
 
 
-def test_a_node_is_a_process_that_is_asked_through_a_client(tmp_path: Path) -> None:
+def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
     root = standard_library()
     paths = list_sources(root, 3)
     record = Record(tmp_path / "record")
@@ -300,7 +307,7 @@ def test_a_node_is_a_process_that_is_asked_through_a_client(tmp_path: Path) -> N
     )
 
 
-def test_a_node_that_ends_by_itself_is_a_trouble_and_holds_up_nobody(tmp_path: Path) -> None:
+def test_unexpected_node_exit_is_reported_and_fails_pending_calls(tmp_path: Path) -> None:
     async def scenario() -> None:
         said: list[str] = []
         cluster = f"test-demo-{os.getpid()}"
@@ -308,16 +315,16 @@ def test_a_node_that_ends_by_itself_is_a_trouble_and_holds_up_nobody(tmp_path: P
             node = await nodes.start("web-1")
             await node.endpoint
             os.kill(node.process.pid, signal.SIGKILL)
-            with pytest.raises(ChildProcessError, match="node web-1 has ended by itself, with exit code -9"):
+            with pytest.raises(ChildProcessError, match="node web-1 exited unexpectedly with exit code -9"):
                 await node.enqueue(standard_library(), ["ast.py"])
             assert nodes.living == {}
-            assert nodes.troubles == ["node web-1 has ended by itself, with exit code -9"]
-            assert said == ["! node web-1 has ended by itself, with exit code -9"]
+            assert nodes.troubles == ["node web-1 exited unexpectedly with exit code -9"]
+            assert said == ["! node web-1 exited unexpectedly with exit code -9"]
 
     asyncio.run(scenario())
 
 
-def test_a_node_whose_stdin_ends_ends_too(tmp_path: Path) -> None:
+def test_node_exits_when_its_stdin_closes(tmp_path: Path) -> None:
     arguments = ("web-1", f"test-demo-{os.getpid()}", str(tmp_path / "runtime"), "1")
     (tmp_path / "runtime").mkdir(mode=0o700)
     process = subprocess.Popen(

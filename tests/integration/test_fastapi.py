@@ -1,4 +1,4 @@
-"""FastAPI under its real server: a node in each worker, background tasks that last, routes for jobs."""
+"""FastAPI under uvicorn: one node per worker, durable background tasks, and the job routes."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ async def enqueue(request: Request, node: Node, seconds: float):
 
 
 def is_whole(get: Callable[[str], Any]) -> bool:
-    """Whether all workers serve, and have met."""
+    """Return whether the server responds and all three workers have joined the cluster."""
     try:
         return bool(get("slow?seconds=0")["members"] == 3)
     except urllib.error.URLError:
@@ -109,14 +109,14 @@ def is_whole(get: Callable[[str], Any]) -> bool:
 
 @pytest.fixture
 def ask(tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """The application under uvicorn with three workers."""
+    """Run the application under uvicorn with three workers, and yield a function that sends requests."""
     (tmp_path / "app.py").write_text(APP)
     with served(tmp_path, "uvicorn", "--port", "0", "--workers", "3", "app:app") as ask:
         until(lambda: is_whole(ask))
         yield ask
 
 
-def test_background_tasks_survive_the_worker_that_answered(ask: Callable[..., Any], tmp_path: Path) -> None:
+def test_background_task_survives_a_killed_worker(ask: Callable[..., Any], tmp_path: Path) -> None:
     def notes() -> list[str]:
         return (tmp_path / "notes").read_text().splitlines() if (tmp_path / "notes").exists() else []
 
@@ -128,7 +128,7 @@ def test_background_tasks_survive_the_worker_that_answered(ask: Callable[..., An
     assert "ann 7" in notes()
 
 
-def test_only_functions_of_the_application_run_in_the_background(ask: Callable[..., Any], tmp_path: Path) -> None:
+def test_only_application_functions_can_run_in_the_background(ask: Callable[..., Any], tmp_path: Path) -> None:
     first, *others = ask("refused")
     assert "can't be found by other processes" in first
     assert ["own modules" in it for it in others] == [True] * 3
@@ -138,7 +138,7 @@ def test_only_functions_of_the_application_run_in_the_background(ask: Callable[.
     assert (tmp_path / "kept").exists()
 
 
-def test_routes_tell_of_a_job_to_those_who_may_see_it(ask: Callable[..., Any]) -> None:
+def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> None:
     job = ask("slow?seconds=1")
     assert job["db"] == "open"
     with pytest.raises(urllib.error.HTTPError, match="404"):

@@ -1,4 +1,4 @@
-"""The extension for Flask: its node starts with the first request, and jobs have the application around them."""
+"""The Flask extension starts its node on the first request, and runs jobs in the application context."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def make() -> tuple[Flask, Zhero]:
     return app, extension
 
 
-def test_a_job_runs_in_the_context_of_the_application() -> None:
+def test_job_runs_in_the_application_context() -> None:
     app, extension = make()
     assert extension.node.state == "new"
     assert extension.node.settings.workers == 2
@@ -40,7 +40,7 @@ def test_a_job_runs_in_the_context_of_the_application() -> None:
         extension.node.stop()
 
 
-def test_of_requests_that_come_at_once_none_finds_a_node_that_has_not_started() -> None:
+def test_concurrent_first_requests_all_find_a_started_node() -> None:
     app, extension = make()
     try:
         with ThreadPoolExecutor(8) as threads:
@@ -50,6 +50,6 @@ def test_of_requests_that_come_at_once_none_finds_a_node_that_has_not_started() 
         extension.node.stop()
 
 
-def test_without_an_application_it_says_what_is_missing() -> None:
+def test_missing_init_app_raises_a_helpful_error() -> None:
     with pytest.raises(zhero.NotRunning, match="init_app"):
         _ = Zhero(tasks=[shop]).node

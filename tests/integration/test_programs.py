@@ -1,4 +1,4 @@
-"""Programs as people write them, each run by an interpreter of its own."""
+"""Typical user programs with process jobs, each run in its own interpreter."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def run(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     ],
     ids=["asyncio", "exit", "threads"],
 )
-def test_a_program_without_a_guard_runs_jobs_in_child_processes(tmp_path: Path, end: str) -> None:
+def test_program_without_main_guard_runs_process_jobs(tmp_path: Path, end: str) -> None:
     (tmp_path / "program.py").write_text(f"{TASK}{MAIN}{end}")
     ran = run(tmp_path, "program.py")
     assert (ran.returncode, ran.stdout) == (0, "12\n"), ran.stderr
@@ -67,13 +67,13 @@ GUARDED = f'{TASK}{MAIN}\nif __name__ == "__main__":\n    asyncio.run(main())\n'
 
 
 @pytest.mark.parametrize("method", ["spawn", "fork"])
-def test_a_job_in_a_process_may_have_a_pool_of_processes(tmp_path: Path, method: str) -> None:
+def test_process_job_can_use_a_process_pool(tmp_path: Path, method: str) -> None:
     (tmp_path / "program.py").write_text(GUARDED)
     ran = run(tmp_path, "program.py", method)
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "12\n", "")
 
 
-def test_a_program_that_is_a_module_of_a_package_is_found_by_its_children(tmp_path: Path) -> None:
+def test_child_processes_find_a_program_run_as_a_package(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "__init__.py").touch()
     (tmp_path / "app" / "numbers_.py").write_text("def double(n):\n    return 2 * n\n")
@@ -84,7 +84,7 @@ def test_a_program_that_is_a_module_of_a_package_is_found_by_its_children(tmp_pa
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "12\n", "")
 
 
-def test_a_pool_that_imports_a_program_without_a_guard_is_told_what_is_missing(tmp_path: Path) -> None:
+def test_multiprocessing_without_main_guard_raises_a_helpful_error(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(
         "import multiprocessing\nimport zhero\n\n"
         "node = zhero.Node()\nnode.start()\n"

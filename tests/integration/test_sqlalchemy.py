@@ -1,4 +1,4 @@
-"""Jobs that wait for the commit of a session of SQLAlchemy."""
+"""`enqueue_after_commit` enqueues a job only when its SQLAlchemy session commits."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def numbers(node: TestNode) -> list[Any]:
     return [params["order"] for params in node.enqueued()]
 
 
-def test_a_job_is_enqueued_with_the_commit_and_none_with_a_rollback(node: TestNode, session: Session) -> None:
+def test_commit_enqueues_the_job_and_rollback_drops_it(node: TestNode, session: Session) -> None:
     enqueue_after_commit(session, send, 1)
     session.execute(text("INSERT INTO orders VALUES (1)"))
     assert numbers(node) == []
@@ -50,7 +50,7 @@ def test_a_job_is_enqueued_with_the_commit_and_none_with_a_rollback(node: TestNo
     assert numbers(node) == [1]
 
 
-def test_a_savepoint_is_no_commit(node: TestNode, session: Session) -> None:
+def test_releasing_a_savepoint_enqueues_nothing(node: TestNode, session: Session) -> None:
     enqueue_after_commit(session, send, 1)
     with session.begin_nested():
         enqueue_after_commit(session, send, 2)
@@ -62,14 +62,14 @@ def test_a_savepoint_is_no_commit(node: TestNode, session: Session) -> None:
     assert numbers(node) == [1, 2]
 
 
-def test_params_are_refused_while_all_can_be_rolled_back(node: TestNode, session: Session) -> None:
+def test_invalid_arguments_are_rejected_before_the_commit(node: TestNode, session: Session) -> None:
     with pytest.raises(zhero.ParamsInvalid):
         enqueue_after_commit(session, send, object())
     with pytest.raises(zhero.ParamsInvalid):
         enqueue_after_commit(session, send)
 
 
-def test_a_scoped_session_is_one_too(node: TestNode) -> None:
+def test_scoped_session_is_supported(node: TestNode) -> None:
     sessions = scoped_session(sessionmaker(create_engine("sqlite://")))
     enqueue_after_commit(sessions, send, 5)
     sessions.commit()

@@ -1,4 +1,4 @@
-"""An application under its real web server, for the tests of frameworks."""
+"""Helpers that run an application under a real web server, for the framework tests."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from typing import Any
 
 PATIENCE_S = 60
 LISTENS = re.compile(r"http://127\.0\.0\.1:(\d+)")
-"""What servers say when they listen."""
+"""The pattern of the line that a server logs when it is listening."""
 
 
 def until(condition: Callable[[], Any]) -> Any:
-    """What the condition gives as soon as it holds."""
+    """Poll a condition and return its first true value. Fail after `TIMEOUT_S`."""
     deadline = time.monotonic() + PATIENCE_S
     while not (found := condition()):
         assert time.monotonic() < deadline
@@ -29,7 +29,7 @@ def until(condition: Callable[[], Any]) -> Any:
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Of processes that are no test, and find only those of this folder."""
+    """Return the environment for a non-test process that discovers only the nodes started in this folder."""
     (folder / "run").mkdir(mode=0o700, exist_ok=True)
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST")}
     return {**variables, "ZHERO_RUNTIME_DIR": str(folder / "run")}
@@ -37,7 +37,10 @@ def environment(folder: Path) -> dict[str, str]:
 
 @contextmanager
 def served(folder: Path, *command: str) -> Iterator[Callable[..., Any]]:
-    """`python -m` that command runs in a folder. What this yields asks it: a path, and a method or what to post."""
+    """Run `python -m COMMAND` in a folder, and yield a function that sends it an HTTP request.
+
+    The function takes a path, and optionally a method or a JSON value to post.
+    """
     log = folder / "log"
     with log.open("w") as output:
         server = subprocess.Popen(

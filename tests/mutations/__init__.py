@@ -1,7 +1,9 @@
-"""The code, broken in one line each: does the simulator notice?
+"""Mutation tests: each breaks the core in one place, and the simulator must detect the bug.
 
-A checker that can't fail is none. So each promise has lines here that break it, and the world of some seed has to
-tell. `methods` wraps one method, `lines` changes one line of the text. Each is tried in a process of its own (`trial`),
-in the worlds (`scenes`) in which it can show; and the seed that notices is also run with the code as it is, which has
-to get through: else that seed shows nothing, and the next ones are tried. `python -m tests.mutations` tries all.
+A checker that cannot fail is useless, so every guarantee has mutations that violate it. `methods` wraps one method, and
+`lines` changes one line of source code. Each mutation runs in its own process (`trial`), in a scenario in which the bug
+can appear (`scenarios`).
+
+A seed that detects the bug is run again on the unmodified code. If it fails there too, it proves nothing, and the
+search continues. `python -m tests.mutations` tries all mutations.
 """

@@ -1,12 +1,12 @@
-"""Try every mutation, and say which seed has caught it.
+"""Try each mutation, and print the seed that caught it.
 
-    python -m tests.mutations [--seeds n] [--jobs p] [what]...
+    python -m tests.mutations [--seeds n] [--jobs p] [name]...
 
-    caught by seed 3     4.1 s   P1: a receipt counts for more than it says
-        P1: an accepted job is lost ...
+    caught by seed 3     4.1 s   P1: an ack counts for later entries too
+        P1: a job accepted by web-1 is lost ...
     survived 200 seeds  90.2 s   P6: ...
 
-Exit code 1 if any has survived, or made the simulator itself fall over: that shows nothing. `make mutations` runs it.
+The exit code is 1 if a mutation survived or crashed the simulator itself. `make mutations` runs this command.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from .methods import METHODS, scene_of
 
 SEEDS = 200
 TRIAL_S = 1_200.0
-"""A trial that takes longer has failed: a world that does not end shows nothing."""
+"""The timeout of one trial. A simulation that never ends does not count as catching the mutation."""
 
 MUTATIONS = [*METHODS, *LINES]
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What one trial has found: the first seed whose world noticed, if any, and what that said; CPU time in seconds."""
+    """The output of one trial process: the first failing seed or None, its violation, and the CPU time."""
 
     seed: int | None
-    broke: str
+    violation: str
     cpu_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Tried:
-    """What became of one. `seed`: that caught it."""
+    """The result for one mutation. `seed` is the seed that caught it, or None if it survived."""
 
     what: str
     seed: int | None
@@ -58,11 +58,11 @@ class Tried:
 
 
 def look(what: str, scene: str, first: int, last: int) -> Found:
-    """Look for a seed in a process of its own, with that broken or, if `what` is empty, with nothing.
+    """Search for a failing seed in a subprocess, with the named mutation applied. An empty name applies none.
 
     Raises:
-        ChildProcessError: it fell over.
-        subprocess.TimeoutExpired: it took longer than `TRIAL_S`.
+        ChildProcessError: The subprocess crashed.
+        subprocess.TimeoutExpired: The subprocess took longer than `TRIAL_S`.
     """
     command = [sys.executable, "-m", "tests.mutations.trial", what, scene, str(first), str(last)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TRIAL_S)
@@ -72,7 +72,7 @@ def look(what: str, scene: str, first: int, last: int) -> Found:
 
 
 def tried(what: str, seeds_count: int) -> Tried:
-    """Try one, up to the first seed that catches it and gets through without it."""
+    """Search for the first seed that fails with the mutation and passes without it."""
     scene = LINES[what].scene if what in LINES else scene_of(what)
     first, cpu_s = 0, 0.0
     while True:
@@ -82,25 +82,25 @@ def tried(what: str, seeds_count: int) -> Tried:
             if found.seed is None:
                 return Tried(what, None, "", cpu_s)
             if look("", scene, found.seed, found.seed + 1).seed is None:
-                return Tried(what, found.seed, found.broke, cpu_s)
+                return Tried(what, found.seed, found.violation, cpu_s)
         except (ChildProcessError, subprocess.TimeoutExpired) as error:
             return Tried(what, None, f"broke the simulator: {error}", cpu_s)
         first = found.seed + 1
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Try them; returns the exit code."""
+    """Try the selected mutations and return the exit code."""
     assert __doc__ is not None
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=SEEDS, metavar="N", help=f"at most, of each ({SEEDS})")
+    parser.add_argument("--seeds", type=int, default=SEEDS, metavar="N", help=f"seeds per mutation (default: {SEEDS})")
     parser.add_argument(
-        "--jobs", type=int, default=os.cpu_count() or 1, metavar="P", help="at once; default: all cores"
+        "--jobs", type=int, default=os.cpu_count() or 1, metavar="P", help="parallel trials (default: one per core)"
     )
-    parser.add_argument("what", nargs="*", help="of these only; default: all")
+    parser.add_argument("what", nargs="*", metavar="name", help="mutations to try (default: all)")
     options = parser.parse_args(arguments)
     unknown = [what for what in options.what if what not in MUTATIONS]
     if unknown or options.seeds < 1 or options.jobs < 1:
-        parser.error(f"there is no {unknown[0]!r}" if unknown else "--seeds and --jobs are at least 1")
+        parser.error(f"unknown mutation {unknown[0]!r}" if unknown else "--seeds and --jobs must be at least 1")
     chosen: list[str] = options.what or MUTATIONS
     for what in LINES.keys() & chosen:
         changed(LINES[what])

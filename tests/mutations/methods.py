@@ -1,7 +1,7 @@
-"""Single methods, wrapped: what is wrong then stands here in the words of the code that it breaks.
+"""Mutations that wrap a single method of the core, each named for the bug that it introduces.
 
-One of members is tried in worlds where members have a hard time, one of an engine in worlds of one node, of which a
-model knows all.
+Membership mutations run in clusters with many faults. Engine mutations run on a single node, where the model predicts
+every step.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 
 def wrap(where: type, name: str, change: Callable[..., Any]) -> Patch:
-    """`change(original, self, *arguments)` takes the place of a method."""
+    """Return a patch that replaces a method with `change(original, self, *arguments)`."""
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
         original = getattr(where, name)
@@ -174,63 +174,63 @@ def know_only_refusals(probed: Any, probing: FailureDetector, life: Any, found: 
 
 
 BROKEN: dict[str, Patch] = {
-    "a verdict is dropped": wrap(ShardLog, "append", drop_what_ended),
+    "a completion entry is dropped": wrap(ShardLog, "append", drop_what_ended),
     "the last job of a batch is lost": wrap(Shard, "_put", lose_the_last_of_a_batch),
     "jobs start early": wrap(Shard, "due", lambda due, kept, now_ms, most: due(kept, now_ms + 3, most)),
-    "params are changed": wrap(Loans, "take", spoil_params),
+    "arguments are changed": wrap(Loans, "take", spoil_params),
     "attempts are not counted": wrap(Shard, "_lend", forget_to_number),
-    "an id that is known makes a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
-    "what is refused is accepted": wrap(Admission, "put", accept_without_keeping),
-    "nobody is told of an end": wrap(Waiters, "on_ended", lambda tell, query, job, outcome, parts: None),
-    "a wrong outcome is told": wrap(
+    "a known id creates a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
+    "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
+    "waiters get no reply": wrap(Waiters, "on_ended", lambda tell, query, job, outcome, parts: None),
+    "waiters get the wrong outcome": wrap(
         Waiters, "_ended", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
     ),
     "results are forgotten at once": wrap(History, "keep", lambda keep, memory, *args: None),
-    "a run that goes on counts as cancelled": wrap(Calls, "_cancel", cancel_what_runs),
+    "a running job is reported as cancelled": wrap(Calls, "_cancel", cancel_what_runs),
     "a dead letter is lost": wrap(Shard, "_die", lose_a_dead_letter),
-    "a plan forgets its rest": wrap(Schedules, "ended", forget_the_rest_of_a_plan),
-    "a plan is lost": wrap(Schedules, "ended", lose_a_plan),
-    "a round is made twice": wrap(Schedule, "_advance", double_a_round),
-    "a missed period is made up for": wrap(Schedule, "_advance", count_every_missed_period),
-    "a stopped task goes on": wrap(Schedule, "stop", stop_nothing),
-    "the last come first": wrap(ReadyQueue, "push", last_in_first_out),
-    "the highest priority is all that counts": wrap(ReadyQueue, "_claim_order", never_claim_the_lower),
-    "more is lent than asked for": wrap(Dispatcher, "_room", lend_one_too_many),
-    'an "all" job does not end with its parts': wrap(FanOut, "on_ended", lambda ended, *args: None),
-    "a copy misses an entry": wrap(ShardLog, "append", tell_a_copy_less),
-    "time passes, and nothing becomes due": wrap(Shard, "due", lambda due, kept, now_ms, most: []),
-    "a ready job is never lent": wrap(Dispatcher, "settle", lambda settle, dispatcher, now_ms: None),
+    "a schedule skips its delay after a run": wrap(Schedules, "ended", forget_the_rest_of_a_plan),
+    "a schedule is lost": wrap(Schedules, "ended", lose_a_plan),
+    "an occurrence is created twice": wrap(Schedule, "_advance", double_a_round),
+    "every missed period gets an occurrence": wrap(Schedule, "_advance", count_every_missed_period),
+    "a stopped task keeps running": wrap(Schedule, "stop", stop_nothing),
+    "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
+    "lower priorities starve": wrap(ReadyQueue, "_claim_order", never_claim_the_lower),
+    "assignments exceed the capacity": wrap(Dispatcher, "_room", lend_one_too_many),
+    "a broadcast never finishes": wrap(FanOut, "on_ended", lambda ended, *args: None),
+    "a replica misses an entry": wrap(ShardLog, "append", tell_a_copy_less),
+    "delayed jobs never become due": wrap(Shard, "due", lambda due, kept, now_ms, most: []),
+    "a ready job is never assigned": wrap(Dispatcher, "settle", lambda settle, dispatcher, now_ms: None),
 }
 
 
 MEMBERS_BROKEN: dict[str, Patch] = {
     "a suspicion is not refuted": wrap(Swim, "_hear_of_me", refute_nothing),
-    "a life that is over is accepted again": wrap(Swim, "_hear_of", accept_an_old_life),
-    "every death that is told is believed": wrap(Swim, "_hear_dead", believe_every_death),
-    "nobody is given up for silence": wrap(Swim, "_dead_at_ms", lambda dead_at_ms, swim, life: 1 << 60),
-    "a numbered message is taken twice": wrap(Link, "receive", take_it_twice),
-    "what has no receipt is not said again": wrap(Link, "_pack_session", say_it_once),
-    "a voice is no sign of life": wrap(FailureDetector, "heard", lambda heard, probing, row, now_ms: None),
-    "an own pause is the silence of others": wrap(FailureDetector, "notice", count_an_own_pause),
-    "a connect that is taken counts as refused": wrap(FailureDetector, "on_probed", know_only_refusals),
-    "a doubt never ends": wrap(FailureDetector, "_confirm", lambda confirm, probing: None),
-    "views that differ are not compared": wrap(Joining, "on_view", lambda on_view, joining, row, now_ms: None),
-    "nobody is tried again": wrap(Joining, "_retry", lambda retry, joining, now_ms: None),
-    "the ghost of a member is told nothing": wrap(Joining, "on_ghost", lambda on_ghost, joining, gone, now_ms: None),
+    "a dead incarnation is accepted again": wrap(Swim, "_hear_of", accept_an_old_life),
+    "every rumored death is believed": wrap(Swim, "_hear_dead", believe_every_death),
+    "silent members are never declared dead": wrap(Swim, "_dead_at_ms", lambda dead_at_ms, swim, life: 1 << 60),
+    "a sequenced message is delivered twice": wrap(Link, "receive", take_it_twice),
+    "unacknowledged messages are not resent": wrap(Link, "_pack_session", say_it_once),
+    "messages do not count as liveness": wrap(FailureDetector, "heard", lambda heard, probing, row, now_ms: None),
+    "a local pause counts as peer silence": wrap(FailureDetector, "notice", count_an_own_pause),
+    "an accepted probe counts as refused": wrap(FailureDetector, "on_probed", know_only_refusals),
+    "membership is never confirmed": wrap(FailureDetector, "_confirm", lambda confirm, probing: None),
+    "differing member lists are not compared": wrap(Joining, "on_view", lambda on_view, joining, row, now_ms: None),
+    "join requests are not retried": wrap(Joining, "_retry", lambda retry, joining, now_ms: None),
+    "a node declared dead is not notified": wrap(Joining, "on_ghost", lambda on_ghost, joining, gone, now_ms: None),
 }
 METHODS: dict[str, Patch] = {**MEMBERS_BROKEN, **BROKEN}
-"""All of them, by what is wrong then."""
+"""All method mutations, keyed by the bug that they introduce."""
 
-OF_LINKS = ("a numbered message is taken twice", "what has no receipt is not said again")
-"""What only shows where there is much to say."""
-OF_PAUSES = "an own pause is the silence of others"
-"""What hardly shows where anything else is wrong, too."""
-OF_VIEWS = "views that differ are not compared"
-"""What only shows where news of members misses some: there, in one of six worlds."""
+OF_LINKS = ("a sequenced message is delivered twice", "unacknowledged messages are not resent")
+"""Mutations that show only under heavy traffic."""
+OF_PAUSES = "a local pause counts as peer silence"
+"""A mutation that other faults would hide."""
+OF_VIEWS = "differing member lists are not compared"
+"""A mutation that shows only when gossip misses some members, and then in one seed of six."""
 
 
 def scene_of(what: str) -> str:
-    """The name of the worlds in which it is tried."""
+    """Return the name of the scenario in which a method mutation is tried."""
     if what in BROKEN:
         return "alone"
     if what == OF_PAUSES:

@@ -1,4 +1,4 @@
-"""The worlds in which what is broken has to show, by name."""
+"""The named scenarios in which mutations are tried."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from zhero.sim.surroundings.wires import Weather
 from zhero.sim.workload import More
 
 ALONE = Scene(faults={"pause": 6_000, "block": 10_000})
-"""One node, of which a model says what each step has to be."""
+"""A single node, whose every step the model predicts."""
 ROUGH = Scene(
     nodes=4,
     hosts=2,
@@ -21,13 +21,13 @@ ROUGH = Scene(
         **{"cut": 4_000, "one-way cut": 4_000, "split": 6_000, "bridge": 8_000, "loss": 3_000},
     },
 )
-"""Nobody asks for anything, and everything that may happen to members does."""
+"""An idle cluster with most kinds of process and network faults."""
 STILL = replace(ROUGH, faults={"pause": 1_200})
-"""The same, where members stand still again and again, and nothing else is wrong."""
+"""An idle cluster whose only faults are frequent pauses."""
 COMING = replace(
     ROUGH, nodes=6, hosts=6, returns=1.0, faults={"leave": 1_500, "cut": 1_000, "one-way cut": 1_000, "loss": 800}
 )
-"""Members leave and come back while ways are cut: who was told of them, and who was not, differs for long."""
+"""Members leave and return while routes are cut, so that member lists differ for a long time."""
 ASKING = replace(ROUGH, idle=False)
 HARD = Scene(
     nodes=4,
@@ -41,25 +41,25 @@ HARD = Scene(
         **{"cut": 6_000, "split": 6_000, "bridge": 12_000, "loss": 4_000},
     },
 )
-"""Everything that may happen to nodes with much to do does."""
+"""A busy cluster with most kinds of process and network faults."""
 CALM = Scene(nodes=3, hosts=3, profile="fast", calm=True, faults={"leave": 12_000, "block": 9_000, "loss": 4_000})
 DEATHS = Scene(nodes=3, hosts=3, profile="fast", faults={"crash": 10_000}, returns=1.0)
-"""Few deaths, and long after the start: each has to be survived, and excuses nothing that comes later."""
+"""Rare crashes, long after startup. The cluster must survive each one, and none exempts a later violation."""
 FAR = replace(DEATHS, weather=Weather((100_000, 300_000), 0.0))
-"""The same where a frame is long on its way: who dies takes along what was said too early."""
+"""Rare crashes on a slow network, where a dying node loses whatever it confirmed before replicating it."""
 LATE = Scene(
     nodes=4, hosts=4, profile="fast", calm=True, faults={"block": 1_500}, weather=Weather((20_000, 100_000), 0.1)
 )
-"""Loops that do not turn, all of them again and again, and nothing else is wrong."""
+"""Every event loop is blocked repeatedly, with no other fault."""
 
 CALENDAR = replace(DEATHS, drift_ppm=100)
-"""The same with tasks that run by the calendar."""
+"""Rare crashes, with cron tasks."""
 
 LIMITED = DEATHS
-"""The same with tasks that have limits."""
+"""Rare crashes, with concurrency limits and rate limits."""
 
 FLOWING = DEATHS
-"""The same with flows."""
+"""Rare crashes, with workflows."""
 
 SCENES = {
     "alone": ALONE,
@@ -77,4 +77,4 @@ SCENES = {
     "flowing": FLOWING,
 }
 MORE: dict[str, tuple[More, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
-"""What worlds of a scene have besides."""
+"""The optional features that each scenario enables."""

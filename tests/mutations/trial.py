@@ -1,9 +1,9 @@
-"""One process, with one thing broken in it, that looks for a seed whose world notices.
+"""A process that applies one mutation and searches for a seed that detects it.
 
-    python -m tests.mutations.trial WHAT SCENE FIRST LAST
+    python -m tests.mutations.trial MUTATION SCENARIO FIRST LAST
 
-It prints one line of JSON: `seed` (None: none of FIRST to LAST - 1), `broke` (what that world said), `cpu_s`. An empty
-WHAT breaks nothing.
+The seeds from FIRST to LAST - 1 are tried. The output is one line of JSON with `seed` (the first failing seed, or
+null), `violation` (its message) and `cpu_s`. An empty MUTATION leaves the code unchanged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .lines import LINES, NoLonger, break_it
 
 
 def refuse_misfit(broken: Exception) -> None:
-    """A mutation that no longer fits the code falls over in any world, and shows nothing of the checkers."""
+    """Raise if a failure was caused by an outdated mutation, which crashes every seed and says nothing of checkers."""
     cause = broken.__cause__ or broken.__context__
     while cause is not None:
         if isinstance(cause, (NameError, TypeError, AttributeError)):
@@ -26,7 +26,7 @@ def refuse_misfit(broken: Exception) -> None:
 
 
 def main(what: str, scene: str, first: int, last: int) -> None:
-    """Break it, look, and print what was found."""
+    """Apply the mutation, run the seeds and print the result."""
     if what in LINES:
         break_it(LINES[what])
     elif what:
@@ -35,21 +35,21 @@ def main(what: str, scene: str, first: int, last: int) -> None:
         from .methods import METHODS
 
         METHODS[what](pytest.MonkeyPatch())
-    # Not before: whatever has been read already can't be broken any more.
+    # Import zhero only now, because a line mutation cannot change a module that is already imported.
     from zhero.errors import Bug
     from zhero.sim.story import BrokenPromise
     from zhero.sim.world import World
 
     from .scenes import MORE, SCENES
 
-    found: dict[str, object] = {"seed": None, "broke": ""}
+    found: dict[str, object] = {"seed": None, "violation": ""}
     for seed in range(first, last):
-        gc.disable()  # what a world holds grows until its end
+        gc.disable()  # a simulation keeps almost every object until it ends
         try:
             World(seed, scene=SCENES[scene], more=MORE.get(scene, ())).run()
         except (BrokenPromise, Bug) as broken:
             refuse_misfit(broken)
-            found = {"seed": seed, "broke": str(broken).strip().splitlines()[0]}
+            found = {"seed": seed, "violation": str(broken).strip().splitlines()[0]}
             break
         gc.collect()
     print(json.dumps({**found, "cpu_s": time.process_time()}))

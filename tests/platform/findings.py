@@ -1,4 +1,4 @@
-"""What the checker reports, and what a scenario tells it to expect."""
+"""The findings that the checker reports, and the expectations that a scenario gives it."""
 
 import re
 from collections.abc import Callable
@@ -33,11 +33,11 @@ class Known:
 
 @dataclass(frozen=True)
 class Expectations:
-    """What follows from the actions of a scenario.
+    """The expected consequences of a scenario's actions.
 
     Attributes:
-        gap_s: the longest acceptable time without a run of a schedule that runs every second.
-        warnings: patterns of log messages that are true in this scenario.
+        gap_s: The longest acceptable time without a run of a schedule that runs every second.
+        warnings: Patterns of the log warnings that are justified in this scenario.
     """
 
     gap_s: float = 20.0

@@ -1,4 +1,4 @@
-"""The checker finds each kind of fault in a hand-made event file, and accepts sound histories."""
+"""The checker finds each kind of fault in a synthetic event file, and accepts sound histories."""
 
 import json
 from dataclasses import replace

@@ -1,6 +1,6 @@
 """Perform one run of one scenario: `python -m tests.platform.trial SCENARIO PLATFORM SERVER FOLDER [NAME=VALUE...]`.
 
-The runner starts this in a process of its own. It leaves its evidence in FOLDER/logs and judges nothing.
+The runner starts this in a process of its own. It writes its events and logs to FOLDER/logs and checks nothing.
 """
 
 import signal

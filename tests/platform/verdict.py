@@ -1,4 +1,4 @@
-"""Judge the evidence of a run, and describe the result."""
+"""Check the event file and the logs of a run, and describe the result."""
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

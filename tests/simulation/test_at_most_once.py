@@ -1,4 +1,4 @@
-"""Worlds of jobs that may run at most once, in which members fall silent and come back: nothing begins twice."""
+"""At-most-once jobs never start twice, even when members become unreachable and return."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def world(seed: int, scene: Scene) -> World:
 
 
 def broken(seed: int, scene: Scene) -> str:
-    """Which promise was; empty: all were kept."""
+    """Run one seed and return its violation, or an empty string."""
     try:
         world(seed, scene)
     except BrokenPromise as it:
@@ -51,16 +51,16 @@ def broken(seed: int, scene: Scene) -> str:
     [(SPLIT, 4, True), (ROUGH, 0, False), (LATE, 4, True)],
     ids=["split", "rough", "late"],
 )
-def test_nothing_begins_twice(scene: Scene, first: int, cleared: bool) -> None:
+def test_at_most_once_job_never_starts_twice(scene: Scene, first: int, cleared: bool) -> None:
     seen: Counter[type] = Counter()
     for seed in range(first, first + 40):
         for step in world(seed, scene).story:
             seen.update(type(entry) for _, entry in step.entries)
         if seed >= first + 2 and (seen[Cleared] or not cleared):
             return
-    pytest.fail("nothing was ever doubtful")
+    pytest.fail("no job was ever in doubt")
 
 
-def test_it_does_where_nobody_doubts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_start_is_detected_if_in_doubt_state_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Roster, "ended_in_sight", lambda roster, life: True)
     assert any("at most once" in broken(seed, SPLIT) for seed in range(20))

@@ -1,6 +1,6 @@
-"""Worlds in which nothing is wrong but loops that do not turn, all of them again and again, none for a minute.
+"""Simulations in which every event loop is blocked repeatedly, each time for less than a minute.
 
-The owner is superseded, and so is whoever did that: there are two for a while, and that excuses nothing here.
+The owner is replaced, and then so is its replacement. Two owners exist for a while, which is not an exemption here.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ OPEN = pytest.mark.xfail(
 
 
 @pytest.mark.parametrize("seed", [15, pytest.param(22, marks=OPEN), 23, 38])
-def test_no_promise_is_broken(seed: int) -> None:
+def test_briefly_blocked_loops_violate_no_invariant(seed: int) -> None:
     seen = World(seed, scene=LATE).run()
     assert seen["loop blocked"]
     assert not seen["loop blocked too long"]

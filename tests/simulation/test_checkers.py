@@ -1,4 +1,4 @@
-"""The checkers can fail: an engine that is broken in one line is caught within a few seeds, and by a promise."""
+"""The checkers can fail: they detect an engine with one broken method within a few seeds."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from ..mutations.scenes import ROUGH, SCENES
 from ..mutations.trial import refuse_misfit
 
 SEEDS_MAX = 12
-"""Within so many seeds each has to be caught."""
+"""The number of seeds within which each engine mutation must be detected."""
 
 ROUGH_SEEDS_MAX = 24
-"""The same, of worlds in which members have a hard time."""
+"""The number of seeds within which each membership mutation must be detected."""
 
 
 def notices(what: str, seed: int) -> bool:
-    """Whether a promise is broken in the world of this seed, with that broken in the code."""
+    """Return whether a checker fails for this seed when the named mutation is applied."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         METHODS[what](monkeypatch)
         try:
@@ -33,23 +33,23 @@ def notices(what: str, seed: int) -> bool:
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_an_engine_that_is_broken_in_one_line_is_caught(what: str) -> None:
-    assert any(notices(what, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds have not noticed that {what}"
+def test_engine_mutation_is_detected(what: str) -> None:
+    assert any(notices(what, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {what}"
 
 
 @pytest.mark.parametrize("what", MEMBERS_BROKEN)
-def test_members_that_are_broken_in_one_line_are_caught(what: str) -> None:
+def test_membership_mutation_is_detected(what: str) -> None:
     seeds = range(ROUGH_SEEDS_MAX, 2 * ROUGH_SEEDS_MAX)
-    assert any(notices(what, seed) for seed in seeds), f"{len(seeds)} seeds have not noticed that {what}"
+    assert any(notices(what, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {what}"
 
 
-def test_a_mutation_that_no_longer_fits_does_not_count_as_caught(monkeypatch) -> None:
+def test_outdated_mutation_does_not_count_as_detected(monkeypatch) -> None:
     for table in (BROKEN, METHODS):
         monkeypatch.setitem(table, "outdated", wrap(Shard, "due", lambda due, shard: []))
     with pytest.raises(NoLonger, match="TypeError"):
         notices("outdated", 0)
 
 
-def test_members_that_are_whole_are_not() -> None:
+def test_unmodified_membership_code_passes_under_faults() -> None:
     for seed in range(ROUGH_SEEDS_MAX):
         World(seed, scene=ROUGH).run()

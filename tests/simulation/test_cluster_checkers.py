@@ -1,7 +1,7 @@
-"""Those who judge several nodes from outside can fail: a world that does what it must not is caught, by its promise.
+"""The cluster checkers can fail: each injected bug is reported as a violation of the matching guarantee.
 
-What is broken here is the border of the engine (what it is told, what it says, what its executor does with a run), so
-each breakage is one that a caller or a task could see, whatever the engine is like inside.
+The bugs are injected at the engine's boundary: its inputs, its replies and its executor. Each is therefore visible to a
+caller or a task, regardless of the engine's internals.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from zhero.sim.workload import Kind
 from zhero.sim.world import World
 
 SEEDS_MAX = 20
-"""Within so many seeds each has to be caught."""
+"""The number of seeds within which each bug must be detected."""
 
 WHOLE_COUNT = 6
-"""So many worlds of a cluster that is whole."""
+"""The number of seeds that are run without any injected bug."""
 
 CALM = Scene(nodes=3, hosts=3, profile="fast", calm=True)
 ROUGH = replace(CALM, nodes=4, calm=False, faults={"crash": 6_000})
@@ -39,7 +39,7 @@ _EVERY = 5
 
 
 def wrap(where: type, name: str, change: Callable[..., Any]) -> Break:
-    """`change(original, self, *arguments)` takes the place of a method."""
+    """Return a patch that replaces a method with `change(original, self, *arguments)`."""
 
     def patch(monkeypatch: pytest.MonkeyPatch) -> None:
         original = getattr(where, name)
@@ -49,16 +49,16 @@ def wrap(where: type, name: str, change: Callable[..., Any]) -> Break:
 
 
 def is_chosen(job: JobId) -> bool:
-    """One job in a few, the same at every node."""
+    """Return true for one job in five, consistently on every node."""
     return job % _EVERY == 0
 
 
 def only(jobs: Sequence[tuple[JobId, bytes]]) -> JobId:
-    """The id of a call about one job; 0: it is about several."""
+    """Return the job id of a single-job call, or the placeholder id 1 for a batch."""
     return jobs[0][0] if len(jobs) == 1 else JobId(1)
 
 
-# --- what a broken engine would do --------------------------------------------------------------------------------
+# --- bugs in the engine -----------------------------------------------------------------------------------------------
 
 
 def accept_and_forget(
@@ -144,7 +144,7 @@ def take_another_end(
     return finished(engine, reports, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-# --- what a broken executor, or a start that it should not have had, would do ---------------------------------------
+# --- bugs in the executor ---------------------------------------------------------------------------------------------
 
 
 def run_twice(submit: Any, executor: Executor, runs: list[Run]) -> None:
@@ -176,38 +176,38 @@ def skip_rounds(carry_out: Any, node: Node, effect: Effect) -> None:
 
 
 CALLS: dict[str, tuple[str, Any]] = {
-    "what is accepted is forgotten": ("P1|P7", accept_and_forget),
-    "what is refused runs": ("P3", refuse_and_keep),
+    "accepted jobs are dropped": ("P1|P7", accept_and_forget),
+    "refused jobs run": ("P3", refuse_and_keep),
     "jobs start early": ("P3", start_early),
-    "params are changed": ("P3", change_params),
-    "another task runs": ("P3", run_another_task),
-    "something runs that nobody wants": ("P3", run_what_nobody_wants),
-    "a live job is unknown": ("P7", know_nothing),
-    "what goes on is said to be cancelled": ("P7", say_cancelled),
+    "arguments are changed": ("P3", change_params),
+    "the wrong task runs": ("P3", run_another_task),
+    "a job runs that was never enqueued": ("P3", run_what_nobody_wants),
+    "a live job is reported as unknown": ("P7", know_nothing),
+    "a live job is reported as cancelled": ("P7", say_cancelled),
 }
 BROKEN: dict[str, tuple[str, Break]] = {
     **{what: (promise, wrap(Engine, "call", change)) for what, (promise, change) in CALLS.items()},
-    "a caller is left without an answer": ("P7", wrap(Outbox, "answer", answer_nobody)),
-    "another result is told": ("P7", wrap(Outbox, "answer", tell_another_result)),
-    "the end of another run decides": ("P2", wrap(Engine, "finished", take_another_end)),
+    "a caller gets no reply": ("P7", wrap(Outbox, "answer", answer_nobody)),
+    "a caller gets the wrong result": ("P7", wrap(Outbox, "answer", tell_another_result)),
+    "a retry uses the report of another run": ("P2", wrap(Engine, "finished", take_another_end)),
     "reports are dropped": ("P1|P6", wrap(Engine, "finished", drop_reports)),
     "a job runs twice": ("P2", wrap(Executor, "submit", run_twice)),
-    "a member leaves out its parts": ("P5|P7", wrap(Node, "_carry_out", skip_parts)),
-    "rounds are left out": ("P4", wrap(Node, "_carry_out", skip_rounds)),
+    "a member skips its child jobs of broadcasts": ("P5|P7", wrap(Node, "_carry_out", skip_parts)),
+    "occurrences are skipped": ("P4", wrap(Node, "_carry_out", skip_rounds)),
 }
 
 
 @pytest.mark.parametrize("scene", [CALM, ROUGH], ids=["calm", "rough"])
 @pytest.mark.parametrize("what", BROKEN)
-def test_a_cluster_that_breaks_a_promise_is_caught(what: str, scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_bug_violates_the_matching_guarantee(what: str, scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     promise, patch = BROKEN[what]
     patch(monkeypatch)
     broken = next(filter(None, (what_breaks(seed, scene) for seed in range(SEEDS_MAX))), "")
-    assert re.match(promise, broken), broken or f"{SEEDS_MAX} seeds have not noticed"
+    assert re.match(promise, broken), broken or f"{SEEDS_MAX} seeds did not detect the bug"
 
 
 def what_breaks(seed: int, scene: Scene) -> str:
-    """The promise that a world breaks, with its story; empty: none."""
+    """Run one seed and return its violation with the trace, or an empty string."""
     try:
         World(seed, scene=scene).run()
     except BrokenPromise as broken:
@@ -215,7 +215,8 @@ def what_breaks(seed: int, scene: Scene) -> str:
     return ""
 
 
-def test_where_there_are_no_copies_a_round_may_come_again_though_its_home_died_before_it_began() -> None:
+def test_occurrence_may_repeat_when_its_unreplicated_primary_dies() -> None:
+    """Without backups, the checker must allow a repeat even if the primary died before the first run started."""
     far = replace(ROUGH, nodes=3, faults={"crash": 5_000}, returns=1.0, weather=Weather((100_000, 300_000), 0.0))
     kinds = [
         Kind(TaskSpec("flaky"), (1, 300), (("done", 1), ("raise", 3)), retries=30, backoff_ms=(1, 1)),
@@ -228,12 +229,12 @@ def test_where_there_are_no_copies_a_round_may_come_again_though_its_home_died_b
 
 
 @pytest.mark.parametrize("scene", [CALM, ROUGH], ids=["calm", "rough"])
-def test_a_cluster_that_keeps_its_promises_is_not(scene: Scene) -> None:
+def test_correct_cluster_passes_the_checkers(scene: Scene) -> None:
     for seed in range(WHOLE_COUNT):
         World(seed, scene=scene).run()
 
 
-def test_a_job_may_be_lost_where_its_home_dies_as_soon_as_it_has_met_another() -> None:
+def test_loss_is_exempt_if_primary_dies_right_after_joining() -> None:
     world = World(0, loaded=False, scene=Scene(nodes=2, hosts=2))
     for place in world.places:
         place.seeds = []

@@ -1,4 +1,4 @@
-"""Worlds whose tasks run by the calendar: each instant has one round, whoever dies and whatever clocks say."""
+"""Simulations with cron tasks: each cron time has one occurrence, despite node deaths and clock errors."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def lived(seed: int) -> Lived:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_promise_is_broken(seed: int) -> None:
+def test_cron_seed_violates_no_invariant(seed: int) -> None:
     assert lived(seed).story == ""
 
 
-def test_instants_are_missed_and_made_up_for() -> None:
+def test_seeds_cover_both_run_and_skipped_cron_times() -> None:
     seen: Counter[str] = Counter()
     for seed in SEEDS:
         seen.update(lived(seed).seen)
@@ -31,6 +31,6 @@ def test_instants_are_missed_and_made_up_for() -> None:
     assert seen["cron time skipped"] > 0
 
 
-def test_the_command_line_has_such_worlds_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_line_accepts_the_cron_flag(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "2", "--jobs", "1", "--cron"]) == 0
-    assert "2 seeds, 0 broken" in capsys.readouterr().out
+    assert "2 seeds, 0 failed" in capsys.readouterr().out

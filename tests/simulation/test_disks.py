@@ -1,4 +1,4 @@
-"""Worlds with disks: no promise is broken, what matters happens, and the checkers that only disks need can fail."""
+"""Simulations with disks violate no invariant and cover the disk faults, and the disk checkers can fail."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from zhero.sim.world import World
 
 SEEDS = range(12)
 FIXED = FAILED["all"][:9]
-"""Seeds that once broke a promise; `make sim` runs all there are."""
+"""Some of the seeds that failed in the past. `make sim` runs all of them."""
 MAJORITY = (100_013, 100_014, 100_019, 100_033)
-"""Worlds in which only the larger side of a split works."""
+"""Seeds that use majority mode."""
 BLACKOUTS = Disks(outages={"blackout": 6_000})
 
 
@@ -29,11 +29,11 @@ def lived(seed: int) -> Lived:
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *FIXED, *MAJORITY])
-def test_no_promise_is_broken(seed: int) -> None:
+def test_seed_with_disks_violates_no_invariant(seed: int) -> None:
     assert lived(seed).story == ""
 
 
-def test_everything_that_matters_happens_in_some_seed() -> None:
+def test_seeds_cover_the_disk_situations() -> None:
     summary = Summary()
     for seed in (*SEEDS, *FIXED):
         summary.add(lived(seed))
@@ -41,13 +41,13 @@ def test_everything_that_matters_happens_in_some_seed() -> None:
     assert [what for what in OF_DISKS if not summary.seen[what] and what not in rare] == []
 
 
-def test_there_are_worlds_with_disks_in_which_only_a_majority_works() -> None:
+def test_majority_mode_can_be_combined_with_disks() -> None:
     worlds = [World(seed, disks="all") for seed in MAJORITY]
     assert all(world.options.limits.majority and world.disks is not None for world in worlds)
 
 
 def broken(seeds: range) -> str:
-    """How the first of some worlds breaks a promise; empty: none does."""
+    """Run seeds with blackouts and return the first violation, or an empty string."""
     for seed in seeds:
         world = World(seed, scene=Scene(nodes=3, hosts=3, profile="fast"), disks=BLACKOUTS)
         try:
@@ -57,11 +57,11 @@ def broken(seeds: range) -> str:
     return ""
 
 
-def test_blackouts_alone_break_nothing() -> None:
+def test_blackouts_alone_violate_no_invariant() -> None:
     assert broken(range(2)) == ""
 
 
-def test_a_journal_that_forgets_what_it_was_given_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     flush = JournalWriter.flush
 
     def forget(self: JournalWriter, *given: object) -> None:
@@ -73,7 +73,7 @@ def test_a_journal_that_forgets_what_it_was_given_is_found(monkeypatch: pytest.M
     assert broken(range(2)) != ""
 
 
-def test_a_failing_disk_loses_nothing_while_a_process_writes_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_disk_loses_no_data_while_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(0, loaded=False, disks=Disks(outages={"failing sync": 1}))
     place, lose = world.places[0], Disk.lose
     assert place.disk is not None
@@ -87,7 +87,7 @@ def test_a_failing_disk_loses_nothing_while_a_process_writes_there(monkeypatch: 
     world.start()
     world.outages.start()
     world.run_until(1_000_000, lambda: place.disk is not None and place.disk.fails)
-    world.node.end(killed=True)  # before the failure hits it
+    world.node.end(killed=True)  # before it notices the disk failure
     world.start_at(place)
     world.run_until(30_000_000, lambda: bool(was_used))
     assert was_used == [False]

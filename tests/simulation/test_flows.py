@@ -1,4 +1,4 @@
-"""Worlds in which callers enqueue flows, too: a step begins after those that it needs, and no flow is stuck."""
+"""Simulations with workflows: a step starts only after its dependencies, and no workflow gets stuck."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from zhero.sim.world import Draw
 
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])
-def test_no_promise_is_broken(seed: int) -> None:
+def test_workflow_seed_violates_no_invariant(seed: int) -> None:
     lived = live(seed, more=("flows",))
     assert not lived.story, lived.failure()
     assert lived.jobs_count > 100
 
 
-def test_the_command_runs_such_worlds() -> None:
+def test_command_line_accepts_the_flows_flag() -> None:
     assert main(["--seeds", "2", "--jobs", "1", "--flows"]) == 0
 
 
 @pytest.mark.parametrize(("seed", "disks"), [(91280008, "some"), (91290051, "all"), (91290095, "all")])
-def test_nor_together_with_limits_and_journals(seed: int, disks: Draw) -> None:
+def test_workflows_work_with_limits_cron_and_journals(seed: int, disks: Draw) -> None:
     lived = live(seed, disks, more=("limits", "flows", "cron"))
     assert not lived.story, lived.failure()

@@ -1,4 +1,4 @@
-"""Worlds whose tasks have limits: they hold under faults, and everybody has a turn."""
+"""Simulations with concurrency limits and rate limits: the limits hold under faults, and no job starves."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from zhero.sim.__main__ import main
 from zhero.sim.seeds import live
 
 SEEDS = (2, 18, 29, 510, 92530013)
-"""All but the first broke a promise once."""
+"""All of these seeds except the first failed in the past."""
 
 
 def test_limits_hold_under_faults() -> None:
@@ -21,5 +21,5 @@ def test_limits_hold_under_faults() -> None:
     assert seen["limit: rate-limited start"]
 
 
-def test_the_command_runs_such_worlds() -> None:
+def test_command_line_accepts_the_limits_flag() -> None:
     assert main(["--seeds", "2", "--jobs", "1", "--limits"]) == 0

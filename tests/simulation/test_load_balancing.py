@@ -1,4 +1,4 @@
-"""How several engines share work: what they say for it, how evenly it goes, and how often a job moves."""
+"""Load balancing between engines: the messages that it needs, how even it is, and how often a job moves."""
 
 from __future__ import annotations
 
@@ -10,22 +10,36 @@ from random import Random
 import pytest
 
 from tests.unit.cluster import ALL, TICK, Cluster, Peer, T, formed
-from zhero.core.schema.messages import Frame, GiveBack, Grant
+from zhero.core.schema.messages import (
+    Began,
+    CheckLoans,
+    Entries,
+    Frame,
+    GiveBack,
+    Grant,
+    NoWork,
+    Recall,
+    Received,
+    Reported,
+    Settled,
+    WindowUpdate,
+    WorkAvailable,
+)
 from zhero.core.schema.requests import AwaitResult, Ended
 from zhero.core.schema.values import JobId, Status, TaskSpec
 
 URGENT = TaskSpec("urgent")
-ASKING = {"WindowUpdate", "NoWork", "WorkAvailable", "Recall", "CheckLoans", "GiveBack"}
-"""What is said to find work, or to be rid of it."""
+ASKING = {WindowUpdate, NoWork, WorkAvailable, Recall, CheckLoans, GiveBack}
+"""The messages that nodes send to find work or to give it back."""
 
 DRAWS = int(os.environ.get("ZHERO_DRAWS", "50"))
-"""Moments at which three things happen to five members; a long run takes 200."""
+"""The number of random timings for the broadcast test. Set it to 200 for a long run."""
 
 
-def said(cluster: Cluster) -> Counter[str]:
-    """Names of all messages since the last time, beats apart."""
+def said(cluster: Cluster) -> Counter[type]:
+    """Count the messages sent since the last call, by type. Heartbeats are not included."""
     frames, cluster.frames = cluster.frames, []
-    return Counter(type(it).__name__ for frame in frames for it in (*frame.messages, *frame.numbered))
+    return Counter(type(it) for frame in frames for it in (*frame.messages, *frame.numbered))
 
 
 def without_workers(peer: Peer) -> None:
@@ -35,14 +49,14 @@ def without_workers(peer: Peer) -> None:
 
 
 def grants(frames: list[Frame]) -> Counter[JobId]:
-    """How often each job has gone to another member."""
+    """Count how often each job was assigned to another member."""
     return Counter(run.job for frame in frames for it in frame.numbered if isinstance(it, Grant) for run in it.runs)
 
 
-# --- what is said -------------------------------------------------------------------------------------------------
+# --- message counts ---------------------------------------------------------------------------------------------------
 
 
-def test_an_idle_cluster_says_nothing_but_beats() -> None:
+def test_idle_cluster_sends_only_heartbeats() -> None:
     cluster = formed("a", "b", "c", "d", "e")
     cluster.peers["a"].put("t", 50)
     cluster.run(5_000)
@@ -51,7 +65,7 @@ def test_an_idle_cluster_says_nothing_but_beats() -> None:
     assert said(cluster) == {}
 
 
-def test_a_job_that_runs_where_it_is_at_home_takes_one_entry_and_one_receipt_before_it_starts() -> None:
+def test_local_job_needs_one_replication_round_trip_to_start() -> None:
     cluster = formed("a", "b", works_ms=20)
     a = cluster.peers["a"]
     without_workers(cluster.peers["b"])
@@ -60,15 +74,15 @@ def test_a_job_that_runs_where_it_is_at_home_takes_one_entry_and_one_receipt_bef
         cluster.run(1)
     assert [it.run.job for it in cluster.begun] == [job]
     before = said(cluster)
-    assert before["Received"] == 1
-    assert before.keys() == {"Entries", "Received"}
+    assert before[Received] == 1
+    assert before.keys() == {Entries, Received}
     cluster.run(5_000)
     after = said(cluster)
-    assert after.keys() == {"Entries", "Received"}
-    assert (before + after)["Entries"] <= 3
+    assert after.keys() == {Entries, Received}
+    assert (before + after)[Entries] <= 3
 
 
-def test_a_job_that_another_runs_takes_one_grant_and_one_report() -> None:
+def test_remote_job_needs_one_assignment_and_one_report() -> None:
     cluster = formed("a", "b", "c")
     without_workers(cluster.peers["a"])
     jobs: list[JobId] = []
@@ -77,12 +91,12 @@ def test_a_job_that_another_runs_takes_one_grant_and_one_report() -> None:
         cluster.run(100)
     counts = said(cluster)
     assert len(cluster.runs_of(jobs)) == 20
-    assert (counts["Grant"], counts["Reported"], counts["Settled"]) == (20, 20, 20)
+    assert (counts[Grant], counts[Reported], counts[Settled]) == (20, 20, 20)
     assert ASKING.isdisjoint(counts)
-    assert counts["Entries"] <= 60
+    assert counts[Entries] <= 60
 
 
-def test_jobs_that_are_more_than_there_is_room_for_cause_no_questions_that_grow_with_them() -> None:
+def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
     cluster = formed("a", "b", "c", works_ms=10)
     asked: list[int] = []
     for count in (200, 1_000):
@@ -90,12 +104,12 @@ def test_jobs_that_are_more_than_there_is_room_for_cause_no_questions_that_grow_
         cluster.until(lambda jobs=jobs: len(cluster.runs_of(jobs)) == len(jobs), 60_000)
         cluster.run(2_000)
         counts = said(cluster)
-        asked.append(sum(counts[name] for name in ASKING))
-        assert counts["Grant"] <= count
+        asked.append(sum(counts[kind] for kind in ASKING))
+        assert counts[Grant] <= count
     assert asked[1] <= asked[0] + 20
 
 
-def test_a_job_for_later_takes_one_question_to_the_owner_and_one_answer() -> None:
+def test_delayed_job_needs_one_request_to_the_owner() -> None:
     cluster = formed("a", "b", "c")
     asker = next(peer for peer in cluster.peers.values() if not peer.owns)
     said(cluster)
@@ -103,23 +117,23 @@ def test_a_job_for_later_takes_one_question_to_the_owner_and_one_answer() -> Non
     cluster.run(500)
     counts = said(cluster)
     assert asker.answer is not None
-    assert sum(count for name, count in counts.items() if name not in ("Entries", "Received")) == 2
+    assert sum(count for kind, count in counts.items() if kind not in (Entries, Received)) == 2
     cluster.run(5_000)
     assert len(cluster.runs_of([job])) == 1
     assert ASKING.isdisjoint(said(cluster))
 
 
-def test_a_job_for_all_takes_one_grant_and_one_report_for_each_other_member() -> None:
+def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
     cluster = formed("a", "b", "c", "d", "e")
     said(cluster)
     cluster.peers["a"].put("all")
     cluster.run(5_000)
     counts = said(cluster)
-    assert (counts["Grant"], counts["Reported"]) == (4, 4)
+    assert (counts[Grant], counts[Reported]) == (4, 4)
     assert len(cluster.begun) == 5
 
 
-def test_a_round_takes_no_message_to_be_made() -> None:
+def test_creating_an_occurrence_needs_no_extra_message() -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)
     said(cluster)
@@ -128,11 +142,11 @@ def test_a_round_takes_no_message_to_be_made() -> None:
     rounds = len(cluster.begun) - begun
     counts = said(cluster)
     assert rounds >= 15
-    assert counts.keys() <= {"Entries", "Received", "Grant", "Began", "Reported", "Settled"}
-    assert counts["Grant"] <= rounds
+    assert counts.keys() <= {Entries, Received, Grant, Began, Reported, Settled}
+    assert counts[Grant] <= rounds
 
 
-# --- who runs it --------------------------------------------------------------------------------------------------
+# --- distribution of jobs ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -151,14 +165,14 @@ def test_three_equal_members_run_a_third_each(at_once: bool, seed: int) -> None:
     assert all(75 <= shares[name] <= 126 for name in "abc"), shares
 
 
-def test_a_lone_periodic_task_goes_round() -> None:
+def test_single_periodic_task_rotates_between_members() -> None:
     cluster = formed("a", "b", "c", specs=(TICK,))
     while len(cluster.begun) < 30:
         cluster.run(1_000)
     assert len({it.peer for it in cluster.begun}) >= 2
 
 
-def test_beside_a_flood_an_urgent_job_and_one_that_becomes_due_start_within_200_ms() -> None:
+def test_flood_does_not_delay_other_jobs_beyond_200_ms() -> None:
     cluster = formed("a", "b", "c", works_ms=10, specs=(URGENT,))
     owner = next(peer for peer in cluster.peers.values() if peer.owns)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -174,7 +188,8 @@ def test_beside_a_flood_an_urgent_job_and_one_that_becomes_due_start_within_200_
     assert 0 <= second.at_ms - asked_at_ms - 500 <= 200
 
 
-def test_idle_members_that_join_drain_a_full_one_evenly_and_no_job_moves_more_than_twice() -> None:
+def test_new_members_share_a_backlog_evenly() -> None:
+    """The new members take even shares, and no job moves more than twice."""
     cluster = formed("a", works_ms=100)
     jobs = cluster.peers["a"].put("t", 2_000)
     cluster.run(100)
@@ -196,11 +211,11 @@ def test_idle_members_that_join_drain_a_full_one_evenly_and_no_job_moves_more_th
     assert max(moves.values()) <= 2
 
 
-# --- "all" --------------------------------------------------------------------------------------------------------
+# --- broadcasts -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(DRAWS))
-def test_all_on_five_of_which_one_dies_one_is_blocked_and_another_joins(seed: int) -> None:
+def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None:
     chance = Random(seed)
     cluster = formed("a", "b", "c", "d", "e", works_ms=100)
     victim, blocked, asker = chance.sample("abcde", 3)

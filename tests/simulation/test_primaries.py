@@ -1,4 +1,4 @@
-"""What no node sees alone is found: homes that wait for one another, and jobs with two homes."""
+"""`PrimaryChecker` detects primaries that wait for each other, and jobs with two primaries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zhero.sim.world import World
 
 
 def begun_from(*disks: Disk) -> World:
-    """A world whose nodes come back from these journals, and know one another; nobody can run what they had."""
+    """Start a simulation whose nodes recover from these journals. No node has the tasks of the recovered jobs."""
     world = World(0, loaded=False, scene=Scene(nodes=len(disks), hosts=len(disks)), disks=Disks())
     for place, disk in zip(world.places, disks, strict=False):
         place.disk = disk
@@ -22,28 +22,28 @@ def begun_from(*disks: Disk) -> World:
 
 
 def longer_of_one_another() -> World:
-    """Each home has less of its shard than the other one."""
+    """Start two nodes, each of whose replicas is ahead of the other node's own shard."""
     return begun_from(
         journal_of(A, slice_of(A, 1, 1), slice_of(B, 11, 3)), journal_of(B, slice_of(B, 11, 1), slice_of(A, 1, 3))
     )
 
 
-def test_homes_that_wait_for_one_another_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_primaries_waiting_for_each_other_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Takeover, "_return", lambda self, shard_id, home, now_ms: self.begin(shard_id, now_ms))
     world = longer_of_one_another()
-    with pytest.raises(BrokenPromise, match="P6: homes wait for one another: web-1 web-2"):
+    with pytest.raises(BrokenPromise, match="P6: primaries wait for each other: web-1 web-2"):
         world.run_until(30_000_000)
 
 
-def test_homes_that_do_not_are_not() -> None:
+def test_primaries_recover_from_each_others_newer_replicas() -> None:
     world = longer_of_one_another()
     world.run_until(30_000_000)
     assert [node.engine.shards.jobs_count for node in world.living] == [3, 3]
 
 
-def test_a_job_with_two_homes_is_found() -> None:
+def test_job_with_two_primaries_is_detected() -> None:
     world = begun_from(
         journal_of(A, slice_of(A, 1, 3), slice_of(B, 11, 1)), journal_of(B, slice_of(B, 3, 3), slice_of(A, 21, 1))
     )
-    with pytest.raises(BrokenPromise, match="P2: a job has two homes: web-1 web-2"):
+    with pytest.raises(BrokenPromise, match="P2: a job has two primaries: web-1 web-2"):
         world.run_until(30_000_000)

@@ -1,4 +1,4 @@
-"""Worlds in which only the larger side of a split works: the smaller one starts nothing, or it is found out."""
+"""Simulations in majority mode: the minority side of a partition starts no jobs, and the checker verifies that."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from zhero.sim.workload import Options
 from zhero.sim.world import World
 
 SPLIT = (100004, 100498, 100593)
-"""Worlds with a quorum and splits."""
+"""Seeds with a fixed quorum and network partitions."""
 BOTH = 100004
-"""One in which the larger side has work to do."""
+"""A seed in which the majority side has jobs to run during a partition."""
 
 
 @pytest.mark.parametrize("seed", SPLIT)
-def test_the_smaller_side_starts_nothing_and_the_larger_one_goes_on(seed: int) -> None:
+def test_only_the_majority_side_starts_jobs(seed: int) -> None:
     lived = live(seed)
     assert lived.story == ""
     assert lived.seen["refused: no_majority"]
     assert lived.seen["run on the larger side"] or seed != BOTH
 
 
-def test_a_node_that_goes_on_without_a_licence_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Majority, "holds", property(lambda self: True, lambda self, holds: None), raising=False)
-    assert any("which sees" in live(seed).story for seed in SPLIT)
+    assert any("the quorum is" in live(seed).story for seed in SPLIT)
 
 
-def test_no_seed_below_has_it() -> None:
+def test_low_seeds_never_use_majority_mode() -> None:
     options, scene = World(MAJORITY_FROM - 1).options, Scene(nodes=5)
     for seed in range(200):
         assert draw_partition(seed, options, scene) == (options, scene)
 
 
-def test_some_seeds_have_it_and_whoever_is_gone_comes_back_there() -> None:
+def test_majority_mode_scenarios_always_restart_nodes() -> None:
     options, scene = World(1).options, Scene(nodes=5)
     drawn: list[tuple[Options, Scene]] = [
         draw_partition(seed, options, scene) for seed in range(MAJORITY_FROM, MAJORITY_FROM + 100)

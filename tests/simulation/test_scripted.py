@@ -1,4 +1,4 @@
-"""Small worlds told by hand: what seeds once found, reduced, and what a seed meets too seldom."""
+"""Small scripted simulations: reduced versions of failures that seeds found, and cases that seeds rarely reach."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PARAMS = b"\x80"
 
 
 def world_with(*kinds: Kind, limits: Limits | None = None) -> World:
-    """A world with these tasks, one slot, and nobody who asks; every checker is at work in it."""
+    """Start a simulation with these tasks, one slot and no automatic callers. All checkers are active."""
     options = Options(
         load_ms=0,
         pace_ms=100,
@@ -47,7 +47,7 @@ def world_with(*kinds: Kind, limits: Limits | None = None) -> World:
 
 
 def ask(world: World, call: Call) -> Answer | None:
-    """The answer, if it comes at once."""
+    """Make a call and return its reply, or None if the reply is not immediate."""
     return world.local.answers.get(world.local.ask(call))
 
 
@@ -56,7 +56,7 @@ def wait(world: World, span_ms: int) -> None:
 
 
 def starts(world: World) -> list[Run]:
-    """In their order."""
+    """Return all runs that the engine has started, in order."""
     effects = [effect for step in world.story for effect in step.effects]
     return [run for effect in effects if isinstance(effect, Start) for run in effect.runs]
 
@@ -72,7 +72,7 @@ EVERY = Kind(TaskSpec("every", frequency_ms=1000), run_ms=(300, 300))
 ALL = Kind(TaskSpec("all", scope="all"), run_ms=(1, 1))
 
 
-def test_an_enqueue_said_again_is_accepted_though_its_task_has_gone_meanwhile() -> None:
+def test_repeated_enqueue_is_accepted_after_its_task_is_removed() -> None:
     world = world_with(SLOW, QUICK)
     first = Enqueue("slow", new(world.local.ids(), 1))
     again = Enqueue("quick", new(world.local.ids(), 1))
@@ -84,7 +84,7 @@ def test_an_enqueue_said_again_is_accepted_though_its_task_has_gone_meanwhile() 
     world.settle()
 
 
-def test_a_task_that_is_stopped_and_started_again_while_it_runs_goes_on_after_that_round() -> None:
+def test_task_restarted_during_an_occurrence_continues_after_it() -> None:
     world = world_with(EVERY)
     wait(world, 1100)
     assert ask(world, StopTask("every")) == Did(True)
@@ -96,18 +96,18 @@ def test_a_task_that_is_stopped_and_started_again_while_it_runs_goes_on_after_th
 
 
 @pytest.mark.parametrize("first", ["all", "quick"])
-def test_parts_of_all_jobs_and_other_jobs_take_turns_at_one_slot(first: str) -> None:
+def test_broadcasts_and_ordinary_jobs_share_one_slot_fairly(first: str) -> None:
     world = world_with(ALL, QUICK)
     second = "quick" if first == "all" else "all"
     ask(world, Enqueue("quick", new(world.local.ids(), 1)))  # takes the slot
-    for delay_ms in (0, 1):  # in the shard of the node and in the delayed one, which take turns too
+    for delay_ms in (0, 1):  # fill both the local shard and the delayed shard, which also alternate
         ask(world, Enqueue(first, new(world.local.ids(), 50), delay_ms=delay_ms))
         ask(world, Enqueue(second, new(world.local.ids(), 5), delay_ms=delay_ms))
     world.settle()
     assert [run.header.task for run in starts(world)][1:41].count(second) >= 9
 
 
-def test_floods_above_and_below_do_not_starve_a_priority_between_them() -> None:
+def test_middle_priority_is_not_starved_by_high_and_low_floods() -> None:
     world = world_with(QUICK)
     for priority in (50, -50):
         ask(world, Enqueue("quick", new(world.local.ids(), 300), priority=priority))
@@ -116,7 +116,7 @@ def test_floods_above_and_below_do_not_starve_a_priority_between_them() -> None:
     assert [run.header.priority for run in starts(world)].index(0) < 50
 
 
-def test_a_copy_takes_up_a_dead_letter_again_though_its_home_has_forgotten_the_id() -> None:
+def test_replica_revives_dead_letter_after_its_id_expired() -> None:
     world = world_with(DYING, limits=Limits(id_ttl_ms=1000))
     job = keyed_id("dying", "order-1")
     ask(world, Enqueue("dying", [(job, PARAMS)], keyed=True))
@@ -126,7 +126,7 @@ def test_a_copy_takes_up_a_dead_letter_again_though_its_home_has_forgotten_the_i
     assert [run.job for run in starts(world)] == [job, job]
 
 
-def test_who_waits_for_the_next_round_is_told_that_it_will_not_be() -> None:
+def test_waiter_gets_a_reply_when_next_occurrence_is_cancelled() -> None:
     world = world_with(EVERY)
     (round_to_come,) = [job for _, job in world.node.plans.next_rounds()]
     assert ask(world, AwaitResult(round_to_come)) is None
@@ -134,7 +134,7 @@ def test_who_waits_for_the_next_round_is_told_that_it_will_not_be() -> None:
     assert len(world.local.answers) == 2
 
 
-def test_a_node_with_nothing_but_a_cancelled_job_leaves_at_once() -> None:
+def test_node_with_only_a_cancelled_job_leaves_immediately() -> None:
     world = world_with(SLOW)
     running, waiting = new(world.local.ids(), 2)
     ask(world, Enqueue("slow", [running, waiting]))
@@ -143,7 +143,7 @@ def test_a_node_with_nothing_but_a_cancelled_job_leaves_at_once() -> None:
     assert ask(world, Leave(60_000)) == Left(0)
 
 
-def test_an_executor_that_reports_one_end_three_times_ends_one_job() -> None:
+def test_duplicate_executor_reports_are_ignored() -> None:
     world = world_with(QUICK)
     job, _ = enqueued = world.local.ids().take(), PARAMS
     ask(world, Enqueue("quick", [enqueued]))

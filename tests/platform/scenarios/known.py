@@ -17,16 +17,16 @@ ON_PODS = (
         when=before_the_first_merge,
     ),
 )
-"""These apply to every run on pods."""
+"""Known failures that apply to every run on pods."""
 
 
 def before_the_loss(finding, history):
-    """Return whether it concerns a job that was accepted before the fault, or by a process that was then stopped."""
+    """Return whether a finding is about a job accepted before the fault, or by a process that was later stopped."""
     return finding.at < history.time_of("fault", 0.0) or history.was_stopped(finding.process)
 
 
 def state_is_lost(cause, tasks=r"\w+", when=before_the_loss):
-    """Return the consequences of losing every copy of the delayed queue, and of the jobs of `tasks`."""
+    """Return the consequences of losing every replica of the delayed queue, and of the jobs of `tasks`."""
     return (
         Known("lost", cause, rf"^({tasks}) ", when),
         Known("missed", cause, r"^planned stopped running"),

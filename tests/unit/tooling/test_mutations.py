@@ -1,12 +1,12 @@
-"""The lines that `mutations` changes are there, and what is broken is noticed."""
+"""Every mutation in `tests.mutations` still applies, and the runner reports caught and surviving mutations."""
 
 from __future__ import annotations
 
 import pytest
 
-from ..mutations import __main__ as command
-from ..mutations.__main__ import Found, main
-from ..mutations.lines import LINES, Line, NoLonger, changed
+from tests.mutations import __main__ as command
+from tests.mutations.__main__ import Found, main
+from tests.mutations.lines import LINES, Line, NoLonger, changed
 
 LEAST_COUNT = 25
 PROMISES = {f"P{number}" for number in range(1, 8)}
@@ -19,7 +19,7 @@ def test_every_mutation_still_applies(what: str) -> None:
     compile(text, str(file), "exec")
 
 
-def test_there_are_enough_and_some_for_each_promise() -> None:
+def test_every_guarantee_has_line_mutations() -> None:
     assert len(LINES) >= LEAST_COUNT
     assert {it.promise for it in LINES.values()} == PROMISES
 
@@ -32,44 +32,40 @@ def test_there_are_enough_and_some_for_each_promise() -> None:
         Line("P1", "gone", "x", ""),
     ],
 )
-def test_one_that_does_not_apply_says_so(it: Line) -> None:
+def test_outdated_mutation_raises_an_error(it: Line) -> None:
     with pytest.raises(NoLonger, match=r"mutation no longer applies: .* times in zhero/core/"):
         changed(it)
 
 
 @pytest.mark.parametrize("jobs", ["1", "2"])
-def test_lines_and_methods_are_caught_by_a_seed_that_gets_through_without(
-    jobs: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    some = ["a target is forgotten", "jobs start early"]
+def test_line_and_method_mutations_are_caught(jobs: str, capsys: pytest.CaptureFixture[str]) -> None:
+    some = ["a broadcast omits a member", "jobs start early"]
     assert main(["--seeds", "12", "--jobs", jobs, *some]) == 0
     line, why_line, method, why_method, summary = capsys.readouterr().out.splitlines()
     assert [line.partition("seed")[0], method.partition("seed")[0]] == ["caught by ", "caught by "]
-    assert line.endswith("P5: a target is forgotten")
+    assert line.endswith("P5: a broadcast omits a member")
     assert method.endswith("jobs start early")
     assert why_line.strip()
     assert why_method.strip()
     assert summary == "2 of 2 caught"
 
 
-def test_what_only_costs_time_is_caught_too() -> None:
-    assert main(["--seeds", "5", "the fence of terms is turned round"]) == 0
+def test_mutation_that_only_slows_recovery_is_caught() -> None:
+    assert main(["--seeds", "5", "the ranking of owners is reversed"]) == 0
 
 
-def test_what_changes_nothing_survives_and_fails_it(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_surviving_mutation_fails_the_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     def nothing(what: str, scene: str, first: int, last: int) -> Found:
         return Found(None, "", 0.0)
 
     monkeypatch.setattr(command, "look", nothing)
-    assert main(["--seeds", "2", "--jobs", "1", "credit is lost"]) == 1
+    assert main(["--seeds", "2", "--jobs", "1", "a window update is not sent"]) == 1
     survived, summary = capsys.readouterr().out.splitlines()
-    assert survived.split() == ["survived", "2", "seeds", "0.0", "s", "P6:", "credit", "is", "lost"]
+    assert " ".join(survived.split()) == "survived 2 seeds 0.0 s P6: a window update is not sent"
     assert summary == "0 of 1 caught"
 
 
-def test_what_breaks_the_simulator_fails_it(
+def test_mutation_that_crashes_the_simulator_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(
@@ -82,18 +78,18 @@ def test_what_breaks_the_simulator_fails_it(
     assert why.strip().startswith("broke the simulator: ")
 
 
-def test_a_seed_that_fails_anyway_shows_nothing(
+def test_seed_that_fails_without_the_mutation_is_skipped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def look(what: str, scene: str, first: int, last: int) -> Found:
         return Found(first if what or first == 0 else None, "P1: lost", 0.5)
 
     monkeypatch.setattr(command, "look", look)
-    assert main(["--seeds", "5", "--jobs", "1", "credit is lost"]) == 0
+    assert main(["--seeds", "5", "--jobs", "1", "a window update is not sent"]) == 0
     assert capsys.readouterr().out.startswith("caught by seed 1 ")
 
 
-def test_a_mutation_that_there_is_not_is_wrong_usage() -> None:
+def test_unknown_mutation_name_is_a_usage_error() -> None:
     with pytest.raises(SystemExit) as stop:
         main(["no such thing"])
     assert stop.value.code == 2

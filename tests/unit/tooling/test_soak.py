@@ -1,4 +1,4 @@
-"""The soak: what goes well goes on, what breaks stops it with the way to repeat it."""
+"""The soak test continues while trials pass, and stops at the first failure with the command that repeats it."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from pathlib import Path
 
 import pytest
 
-from .. import soak
-from ..soak import Trial, chaos, partitions, run, seeds, steady
+from tests import soak
+from tests.soak import Trial, chaos, partitions, run, seeds, steady
 
 
 def said(code: str) -> Trial:
     return Trial([sys.executable, "-c", code], {"WHAT": "a b"})
 
 
-def test_each_trial_is_a_command_that_can_be_repeated() -> None:
+def test_each_trial_prints_as_a_repeatable_command() -> None:
     assert str(seeds(7, 2)).endswith("-m zhero.sim --seeds 60 --from 7 --jobs 2")
     assert str(chaos(7, 2)).endswith("-m tests.chaos --rounds 1 --seed 7")
     assert str(partitions(7, 2)).startswith("SEED=7 ROUNDS=1 ")
     assert str(steady(7, 2)).endswith("-m tests.chaos.steady --minutes 6 --seed 7")
 
 
-def test_a_trial_says_how_it_ended_and_sees_what_is_set_for_it() -> None:
+def test_trial_gets_its_environment_and_returns_status_and_output() -> None:
     assert run(said("import os; print(os.environ['WHAT'])")) == (True, "a b\n")
     assert run(said("print('oh'); raise SystemExit(3)")) == (False, "oh\n")
 
 
-def test_a_trial_that_does_not_end_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_trial_is_stopped_after_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "TRIAL_S", 0.5)
     is_well, told = run(said("import time; print('begun', flush=True); time.sleep(600)"))
     assert not is_well
-    assert told.startswith("it took longer than")
+    assert told.startswith("timed out after")
 
 
 @pytest.mark.parametrize(("at", "told"), [("1a2b3c-dirty", "to repeat it, at 1a2b3c-dirty: "), ("", "to repeat it: ")])
-def test_it_stops_at_the_first_that_breaks_and_says_how_to_repeat_it(
+def test_first_failure_stops_the_soak_and_prints_its_command(
     at: str, told: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(soak, "commit", lambda: at)
@@ -54,8 +54,8 @@ def test_it_stops_at_the_first_that_breaks_and_says_how_to_repeat_it(
     assert rest[-1].startswith(f"{told}WHAT=")
 
 
-@pytest.mark.skipif(shutil.which("git") is None, reason="there is no git")
-def test_the_commit_is_that_of_a_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
+def test_commit_is_described_only_in_a_git_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "ROOT", tmp_path)
     assert soak.commit() == ""
     who = ["-c", "user.name=a", "-c", "user.email=a@b"]
@@ -64,6 +64,6 @@ def test_the_commit_is_that_of_a_checkout(tmp_path: Path, monkeypatch: pytest.Mo
     assert soak.commit() == "v7"
 
 
-def test_it_ends_when_its_time_is_over(capsys: pytest.CaptureFixture[str]) -> None:
+def test_soak_ends_when_time_is_up(capsys: pytest.CaptureFixture[str]) -> None:
     assert soak.soak(0, 5, 1, {"good": lambda seed, jobs: said("print('fine')")}) == 0
     assert len(capsys.readouterr().out.splitlines()) == 1
