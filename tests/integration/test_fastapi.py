@@ -130,11 +130,11 @@ def test_background_task_survives_a_killed_worker(ask: Callable[..., Any], tmp_p
 
 def test_only_application_functions_can_run_in_the_background(ask: Callable[..., Any], tmp_path: Path) -> None:
     first, *others = ask("refused")
-    assert "can't be found by other processes" in first
-    assert ["own modules" in it for it in others] == [True] * 3
+    assert "cannot be imported by other processes" in first
+    assert ["this application's modules" in it for it in others] == [True] * 3
     (tmp_path / "kept").touch()
     for name in ("os:remove", "app:remove", "shutil:rmtree", "app:shutil.rmtree", "antigravity:fly", "nothing:here"):
-        assert "own modules" in ask(f"forged?function={name}"), name
+        assert "this application's modules" in ask(f"forged?function={name}"), name
     assert (tmp_path / "kept").exists()
 
 

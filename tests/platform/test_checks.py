@@ -46,6 +46,8 @@ def log(message):
     return event("log", 5, message=message)
 
 
+DECLARED_DEAD = log("! member declared dead node=b node_id=1 cause=silent")
+DECLARED_DEAD_IN_0_2 = log("! died b node=1 how=silent")
 ONE = {"limit": ["one", 1]}
 IN_ORDER = accepted("1", 1, in_order=True) + accepted("2", 1.5, in_order=True)
 CANCELLED = (
@@ -85,7 +87,8 @@ FAULTY = {
     "request fails": ("error", event("error", 3, request="send", error="NotAccepted()")),
     "server does not exit": ("overdue", event("overdue", 3, instance="web1")),
     "server does not start": ("aborted", event("aborted", 3, reason="web1 exited")),
-    "stopped node is called dead": ("alarm", stop(1, "b") + fault(1, "c") + log("! died b node=1 how=silent")),
+    "stopped node is declared dead": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD),
+    "stopped node is declared dead by 0.2.0": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD_IN_0_2),
     "unknown warning": ("alarm", log("! something happened")),
 }
 
@@ -109,7 +112,8 @@ SOUND = {
         accepted("1", 1, in_order=True) + accepted("2", 1.005, in_order=True) + run("2", 2) + run("1", 3)
     ),
     "schedule keeps running": ticks(*range(1, 102)),
-    "killed node is called dead": fault(1, "b") + log("! died b node=1 how=silent"),
+    "killed node is declared dead": fault(1, "b") + DECLARED_DEAD,
+    "killed node is declared dead by 0.2.0": fault(1, "b") + DECLARED_DEAD_IN_0_2,
 }
 
 

@@ -25,4 +25,6 @@ def test_checker_finds_faults_patched_into_the_product(tmp_path):
         pytest.skip(verdict.skipped)
     found = {it.kind for it in verdict.findings}
     assert found >= {"lost", "repeated", "limit", "rate", "dead-letter", "alarm"}, str(verdict)
-    assert any(it.kind == "alarm" and it.text.startswith("! died") for it in verdict.findings), str(verdict)
+    assert any(it.kind == "alarm" and it.text.startswith("! member declared dead") for it in verdict.findings), str(
+        verdict
+    )

@@ -7,13 +7,21 @@ from ..findings import Finding
 ALWAYS_TRUE = (
     # The application causes these on purpose.
     r"PlannedFailure",
-    r"^! paused paused ",
+    r"^! task paused task=paused ",
     # A busy machine causes these.
+    r"^event loop (blocked|resumed) ",
+    r"^! node stalled duration=",
+    r"^! journal writes are delayed",
+    r"^! scheduled run skipped id='plan .* has not finished",
+    # The first and the last node have no backup, and the name of a service has no address before its first pod.
+    r"^! jobs under-replicated jobs=",
+    r"^! seed \S+ does not resolve",
+    # The wording of 0.2.0, which the upgrade scenario runs, in the same order.
+    r"^! paused paused ",
     r"event loop (has been blocked|turns again|is late)",
     r"^! paused span=",
-    r"journal writes are delayed|journal is full or slow",  # the second is the wording of 0.2.0
+    r"journal is full or slow",
     r"^! left out plan .* is not over",
-    # The first and the last node have no backup, and the name of a service has no address before its first pod.
     r"^! degraded jobs=",
     r"^! seed \S+ is not known",
 )
@@ -28,13 +36,14 @@ def false_alarms(history, expectations):
 
 
 def _is_true(event, history, expectations):
-    if died := re.match(r"! died (\S+)", event.message):
+    # Where a pattern has two wordings, the second is that of 0.2.0.
+    if died := re.match(r"! (?:member declared dead node=|died )(\S+)", event.message):
         return history.was_faulted(died[1])
-    if re.match(r"! (lost|failed) broadcast ", event.message):  # one of its targets was declared dead
-        return event.at > history.time_of("fault")
+    if re.match(r"! (job (lost|failed) task=|(lost|failed) )broadcast ", event.message):
+        return event.at > history.time_of("fault")  # one of its targets was declared dead
     if "is still running in a thread" in event.message:  # on a busy machine, a thread can outlast the short drain
         return history.was_stopped(event.process)
-    if event.message.startswith("! reborn"):
+    if event.message.startswith(("! rejoining cluster", "! reborn")):
         return history.was_faulted(event.process)
     return any(re.search(pattern, event.message) for pattern in ALWAYS_TRUE + expectations.warnings)
 

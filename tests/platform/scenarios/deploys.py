@@ -69,7 +69,7 @@ def split_rolling(cluster):
     roll(cluster, surge=1, unavailable=0, roles=("web", "worker"))
 
 
-@scenario("split-zero", split, without=("send_for_result",), gap_s=60, warnings=(r"^! missing ",))
+@scenario("split-zero", split, without=("send_for_result",), gap_s=60, warnings=(r"^! task missing ",))
 def split_zero(cluster):
     """All workers stop while the web instances keep accepting jobs. New workers start later."""
     cluster.stop(cluster.live("worker"))
@@ -77,7 +77,7 @@ def split_zero(cluster):
     cluster.start(2, "worker")
 
 
-@scenario("versions", web(2), warnings=(r"^! mixed (un)?versioned",))
+@scenario("versions", web(2), warnings=(r"^! task definitions differ task=(un)?versioned",))
 def versions(cluster):
     """Old and new code run side by side. The new code passes an argument that the old tasks do not have."""
     old = cluster.live()

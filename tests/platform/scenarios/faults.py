@@ -62,7 +62,7 @@ def small_disk(cluster):
     stateful(cluster)
 
 
-@on_pods("full-disk", small_disk, warnings=(r"disk under the journal is full",))
+@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full",))
 def full_disk(cluster):
     """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
     filler = cluster.platform.volume("shop-0") / "filler"
@@ -127,8 +127,8 @@ def old_journal(cluster):
     time.sleep(8)
 
 
-@on_pods("oom", web(3), gap_s=60, known=ALL_PODS_DIE, warnings=(r" hog id=",))
-@on_pods("oom-volumes", stateful, gap_s=60, known=POISONED, warnings=(r" hog id=",))
+@on_pods("oom", web(3), gap_s=60, known=ALL_PODS_DIE, warnings=(r" task=hog id=",))
+@on_pods("oom-volumes", stateful, gap_s=60, known=POISONED, warnings=(r" task=hog id=",))
 def out_of_memory(cluster):
     """One job gets every pod killed that runs it. A killed pod is replaced after three seconds."""
     cluster.ask("send_hog")
