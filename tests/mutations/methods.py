@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from zhero.core.api.admission import Admission
-from zhero.core.api.calls import Calls
+from zhero.core.api.job_calls import JobCalls
 from zhero.core.dispatch.dispatcher import Dispatcher
 from zhero.core.dispatch.fanout import FanOut
 from zhero.core.dispatch.loans import Loans
@@ -106,7 +106,7 @@ def never_claim_the_lower(order: Any, queue: ReadyQueue) -> Any:
     return order(queue)[:1]
 
 
-def cancel_what_runs(cancel: Any, calls: Calls, asker: Any, call: Any, now_ms: int) -> None:
+def cancel_what_runs(cancel: Any, calls: JobCalls, asker: Any, call: Any, now_ms: int) -> None:
     log = calls._shards.holding(call.job)
     if log is not None and call.job in log.shard.records:
         calls._outbox.answer(asker, Did(True))
@@ -186,7 +186,7 @@ BROKEN: dict[str, Patch] = {
         Waiters, "_ended", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
     ),
     "results are forgotten at once": wrap(History, "keep", lambda keep, memory, *args: None),
-    "a running job is reported as cancelled": wrap(Calls, "_cancel", cancel_what_runs),
+    "a running job is reported as cancelled": wrap(JobCalls, "cancel", cancel_what_runs),
     "a dead letter is lost": wrap(Shard, "_die", lose_a_dead_letter),
     "a schedule skips its delay after a run": wrap(Schedules, "ended", forget_the_rest_of_a_plan),
     "a schedule is lost": wrap(Schedules, "ended", lose_a_plan),
