@@ -312,4 +312,6 @@ class _Court:
 
 
 def _text(call: dict[str, Any]) -> str:
-    return f"{call['kind']} job {call.get('job', '')} (number {call['n']}, enqueued at {call['node']}, {call['came']})"
+    return (
+        f"{call['kind']} job {call.get('job', '')} (number {call['n']}, enqueued at {call['node']}, {call['outcome']})"
+    )

@@ -182,7 +182,7 @@ def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
     assert whole is not None
     assert (whole.number, [it.jobs for it in whole.chunks]) == (3, [[1, 2, 3], []])
     assert returned([piece, last]).take(ShardId("own", B, 1)) is None
-    with pytest.raises(Exception, match="is here already"):
+    with pytest.raises(Exception, match="already in this shard"):
         returned([piece, piece, last])
     with pytest.raises(ValueError, match="do not form a valid shard"):
         returned([piece, replace(last, number=-1)])

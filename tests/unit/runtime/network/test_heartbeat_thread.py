@@ -97,7 +97,7 @@ def test_repeated_start_and_stop_leaks_no_thread() -> None:
 
 # --- heartbeats -------------------------------------------------------------------------------------------------------
 
-TAG = wire.cluster_tag("heart-test")
+TAG = wire.cluster_tag("heartbeat-test")
 ME = Life(NodeId(bytes(16)), 1, 0)
 BEAT = Heartbeat(number=0, joined=1, view=2, tasks=3, slots=4, held=5, age_ms=0)
 
