@@ -152,14 +152,14 @@ LIAR = """
 import asyncio, dataclasses, sys, zhero
 from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
-from zhero.core.schema.requests import AskStatus
+from zhero.core.schema.requests import GetStatus
 
-victim, sane = None, wire.encode
+victim, real_encode = None, wire.encode
 
 def encode(frame, cluster):
-    if victim is not None and any(isinstance(it, Heartbeat) for it in frame.messages):
+    if victim is not None and any(isinstance(item, Heartbeat) for item in frame.messages):
         frame = dataclasses.replace(frame, sender=victim)
-    return sane(frame, cluster)
+    return real_encode(frame, cluster)
 
 wire.encode = encode
 
@@ -168,8 +168,8 @@ async def main():
     async with zhero.Node([], name="impostor", cluster="identity-test", profile="fast", workers=0) as node:
         while len(node.members()) < 3:
             await asyncio.sleep(0.02)
-        members = (await node.ask(AskStatus())).members
-        victim = next(it.member.life for it in members if it.member.name == "two")
+        members = (await node.ask(GetStatus())).members
+        victim = next(item.member.incarnation for item in members if item.member.name == "two")
         await asyncio.sleep(600)
 
 asyncio.run(main())

@@ -41,14 +41,14 @@ from zhero.cluster.secrets import Keyring, keys_of
 
 secret, cluster, endpoint, size, count = *sys.argv[1:4], *map(int, sys.argv[4:])
 context = zmq.Context()
-made = context.socket(zmq.DEALER)
-made.setsockopt(zmq.LINGER, 0)
-Keyring((keys_of(secret, cluster),)).speak(made, "")
-made.connect(endpoint)
+sender = context.socket(zmq.DEALER)
+sender.setsockopt(zmq.LINGER, 0)
+Keyring((keys_of(secret, cluster),)).configure_client(sender, "")
+sender.connect(endpoint)
 part = bytes(size)
 for _ in range(count - 1):
-    made.send(part, zmq.SNDMORE)
-made.send(part)
+    sender.send(part, zmq.SNDMORE)
+sender.send(part)
 sys.stdin.read()
 """
 """A program that has the secret and sends one message with a given number of parts."""
@@ -56,7 +56,7 @@ SUBSCRIBE = (
     POUR.split("part = ")[0].replace("DEALER", "XSUB")
     + """
 for number in range(count):
-    made.send(b"\\1" + number.to_bytes(4) + bytes(size))
+    sender.send(b"\\1" + number.to_bytes(4) + bytes(size))
 sys.stdin.read()
 """
 )
@@ -67,22 +67,22 @@ host, port, count = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 greeting = b"\\xff" + bytes(8) + b"\\x7f\\x03\\x01"
-said = b"", greeting, greeting + b"CURVE".ljust(52, b"\\0"), b"GET / HTTP/1.1\\r\\n\\r\\n" * 9
+payloads = b"", greeting, greeting + b"CURVE".ljust(52, b"\\0"), b"GET / HTTP/1.1\\r\\n\\r\\n" * 9
 held, taken = [], 0
 for number in range(count):
-    made = socket.socket()
-    made.setblocking(False)
+    connection = socket.socket()
+    connection.setblocking(False)
     try:
-        made.connect((host, port))
+        connection.connect((host, port))
     except BlockingIOError:
         pass
-    held.append((made, said[number % 4]))
+    held.append((connection, payloads[number % 4]))
     if number % 200 == 199:
         time.sleep(0.01)
     if number >= 50:
-        other, what = held[number - 50]
+        other, payload = held[number - 50]
         try:
-            other.send(what)
+            other.send(payload)
         except OSError:
             pass
 print("connected", flush=True)
