@@ -1,6 +1,7 @@
-"""One script per question; README.md says how to read them."""
+"""Benchmarks of zhero, one script per topic. README.md explains how to run them and read their output."""
 
 import os
 
-# Nodes keep nothing but where a bench asks for it: else it would measure a disk, and leave journals in the repository.
+# Disable the journal unless a benchmark asks for one. Otherwise the benchmarks would measure the disk and leave
+# journals in the repository.
 os.environ.setdefault("ZHERO_DATA_DIR", "none")

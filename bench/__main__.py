@@ -1,9 +1,9 @@
-"""The short version of every bench, and one table of all at the end.
+"""Run the quick version of the benchmarks and print one summary table.
 
     python -m bench [script]... [--json]
 
-Each script runs in a process of its own, one after another. One that can't be run on this machine, as the peers need a
-`redis-server`, is named with what it said, and the others count.
+The scripts run one after another, each in its own process. A script that cannot run on this machine (`peers` needs
+`redis-server`) is listed with its error message and does not count as a failure.
 """
 
 from __future__ import annotations
@@ -24,28 +24,27 @@ SCRIPTS = (
     *("doors", "guest", "curve", "web", "pages", "peers"),
 )
 NOT_HERE = 3
-"""Exit code of a script that can't be run on this machine."""
+"""Exit code of a script that cannot run on this machine."""
 SCRIPT_MAX_S = 600.0
 
 
 def there(script: str) -> bool:
-    """Whether this tree has it."""
     return importlib.util.find_spec(f"bench.{script}") is not None
 
 
 def ran(script: str) -> tuple[int, dict[str, Any], str]:
-    """The short version of a script: its exit code, what it found, what it said besides."""
+    """Run a script with `--quick` and return its exit code, its JSON report and its last line on stderr."""
     command = [sys.executable, "-m", f"bench.{script}", "--quick", "--json"]
     try:
         ended = subprocess.run(command, capture_output=True, text=True, timeout=SCRIPT_MAX_S, check=False)
     except subprocess.TimeoutExpired:
-        return 1, {}, f"longer than {SCRIPT_MAX_S:g} s"
+        return 1, {}, f"timed out after {SCRIPT_MAX_S:g} s"
     lines = ended.stderr.strip().splitlines()
     return ended.returncode, json.loads(ended.stdout or "{}"), lines[-1] if lines else ""
 
 
 def rows_of(script: str, found: dict[str, Any]) -> list[list[str]]:
-    """The rows of a script in the table of all."""
+    """Return the rows of the summary table for one script's report."""
     return [
         [
             script,
@@ -61,14 +60,14 @@ def rows_of(script: str, found: dict[str, Any]) -> list[list[str]]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run them all; the exit code is 0 only if none failed."""
+    """Run the selected scripts. Return 0 if none failed, and 1 otherwise."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("scripts", nargs="*", metavar="script", help=f"of {', '.join(SCRIPTS)}; default: all")
-    made.add_argument("--json", action="store_true", help="for programs, with every round")
+    made.add_argument("scripts", nargs="*", metavar="script", help=f"any of {', '.join(SCRIPTS)}; default: all")
+    made.add_argument("--json", action="store_true", help="print JSON, including every round")
     args = made.parse_args(argv)
     if unknown := [script for script in args.scripts if script not in SCRIPTS]:
         made.error(f"no such script: {', '.join(unknown)}")
-    rows = [["script", "measure", "baseline", "unit", "median", "baseline's", "ratio"]]
+    rows = [["script", "measure", "baseline", "unit", "median", "baseline median", "ratio"]]
     told: dict[str, Any] = {}
     notes: list[str] = []
     failed: list[str] = []
@@ -93,7 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 for place, (word, width) in enumerate(zip(row, widths, strict=True))
             )
             print("  ".join(cells).rstrip())
-        print(f"\n{time.monotonic() - began:.0f} s; less is better, and a ratio is to the baseline of the same run")
+        print(f"\n{time.monotonic() - began:.0f} s; lower is better; ratios are to a baseline from the same run")
     for note in notes:
         print(note, file=sys.stderr)
     return 1 if failed else 0

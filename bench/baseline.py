@@ -1,15 +1,15 @@
-"""What does moving and running a job cost at the least, with nothing of zhero but its bytes?
+"""Measure the minimum cost of moving and running a job, without zhero.
 
-The physical limit that zhero's figures are shares of (`throughput`), measured beside something still barer:
+`bench.throughput` uses these costs as its baseline. Rows:
 
-- `one process`: params are encoded, kept under an id, taken again in order, decoded, and the function awaited; beside
-  the function alone.
-- `two processes`: the producer encodes params and sends `BATCH` jobs per frame over a DEALER; the worker keeps them,
-  acknowledges, decodes, awaits the function and says in one frame which are done. At most `WINDOW` batches are under
-  way. Beside one process that does the same with no sockets.
-- `bytes alone`: the same frames there and back, with nothing encoded, kept or run in between; beside two processes.
+- `one process`: encode the arguments, store them under an id, dequeue them in order, decode them and await the
+  function. Baseline: the function alone.
+- `two processes`: a producer sends `BATCH` encoded jobs per frame over a DEALER socket. A worker stores and
+  acknowledges them, runs them, and reports the finished jobs in one frame. At most `WINDOW` batches are in flight.
+  Baseline: `one process`.
+- `bytes alone`: the same frames in both directions, with no encoding, storing or running. Baseline: `two processes`.
 
-No promise is kept here: no copies, no retries, no members, no fairness, no reports. What is lost is lost.
+This code gives no guarantees: it has no replication, retries, membership, fairness or reporting.
 
     python -m bench.baseline [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
@@ -36,15 +36,15 @@ from .processes import Child, cpu_s, start, within
 PLAN = Plan(jobs=50_000, repeats=9, seconds=15)
 QUICK = Plan(jobs=10_000, repeats=3, seconds=3)
 BATCH = 1_000
-"""Jobs in a frame."""
+"""Number of jobs in one frame."""
 WINDOW = 8
-"""Frames that are under way."""
+"""Maximum number of frames in flight."""
 LOOK_MS = 1
-"""How long the producer waits for what comes back before it lets its loop turn."""
+"""Time that the producer waits for a reply before it yields to its event loop."""
 
 
 async def one_process(count: int) -> None:
-    """Encode, keep, take, decode, run: in one loop."""
+    """Encode, store, dequeue, decode and run `count` jobs on the current event loop."""
     kept: dict[int, bytes] = {}
     line: deque[int] = deque()
     for number in range(count):
@@ -55,7 +55,7 @@ async def one_process(count: int) -> None:
 
 
 class Bare:
-    """The producer's side of two bare processes, on the loop of the caller, which is not blocked for long."""
+    """The producer of the two-process baseline. It runs on the caller's event loop and blocks it only briefly."""
 
     def __init__(self) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -68,29 +68,29 @@ class Bare:
     async def open(self) -> None:
         """Start the worker."""
         port = self._inbox.bind_to_random_port("tcp://127.0.0.1")
-        self._child = await start("bench.baseline", "--be", "worker", "--answer", f"tcp://127.0.0.1:{port}")
-        told = await within(self._child.hear(), "the bare worker does not start")
+        self._child = await start("bench.baseline", "--child", "worker", "--answer", f"tcp://127.0.0.1:{port}")
+        told = await within(self._child.hear(), "the bare worker did not start")
         self._out.connect(told["endpoint"])
 
     async def close(self) -> None:
-        """End both."""
+        """Stop the worker and close the sockets."""
         if self._child is not None:
             await self._child.end()
         self._context.destroy(0)
 
     async def cpu_s(self) -> float:
-        """CPU time of the worker so far."""
+        """Return the CPU time that the worker has used so far."""
         assert self._child is not None
         told = await self._child.ask("cpu")
         return float(told["cpu_s"])
 
     async def marks(self) -> list[int]:
-        """What has run there since the last time."""
+        """Return the numbers of the jobs that the worker has run since the last call."""
         assert self._child is not None
         return list((await self._child.ask("marks"))["marks"])
 
     async def move(self, count: int, *, run: bool = True) -> None:
-        """Have so many jobs run there, or only their bytes moved."""
+        """Send `count` jobs to the worker and wait for them. If `run` is false, only transfer their bytes."""
         kept: dict[bytes, bytes] = {}
         sent = done = under_way = 0
         poller = zmq.Poller()
@@ -109,7 +109,7 @@ class Bare:
             self._inbox.recv()
             kind, said = unpackb(self._inbox.recv())
             if kind == 0:
-                continue  # an acknowledgement: from here on the caller could be told
+                continue  # An acknowledgement. A real queue could now return from `enqueue`.
             under_way -= 1
             done += len(said) if ready is None else BATCH
             for job in said:
@@ -136,7 +136,7 @@ class Bare:
 
 
 async def work(answer: str) -> None:
-    """The worker's side, a process of its own: it has nothing else to do, so it may block its loop."""
+    """Run the worker of the two-process baseline. It has its own process, so it may block its event loop."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     inbox, out = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
     out.setsockopt(zmq.LINGER, 0)
@@ -171,11 +171,10 @@ async def work(answer: str) -> None:
     context.destroy(0)
 
 
-# --- all of it ----------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
-    """Every measure."""
     count = plan.jobs
     alone = column("one process", "function alone", "us/job")
     both = column("two processes", "one process", "us/job")
@@ -223,18 +222,18 @@ async def _bytes(bare: Bare, count: int) -> list[float]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--be", choices=["worker"], help="be the other process")
-    made.add_argument("--answer", help="endpoint that it answers to")
+    made.add_argument("--child", choices=["worker"], help="internal: run as the worker process")
+    made.add_argument("--answer", help="internal: the endpoint to which the worker replies")
     args = made.parse_args(argv)
-    if args.be is not None:
+    if args.child is not None:
         asyncio.run(work(args.answer))
         return 0
     plan = chosen(args)
     options: dict[str, Any] = {**asdict(plan), "batch": BATCH, "window": WINDOW}
-    report = Report("the physical limit: the same bytes and the same coroutine, and nothing else", options)
+    report = Report("baseline: the minimum cost of moving and running a job, without zhero", options)
     return run(measure_all(plan, report), report, args.json)
 
 

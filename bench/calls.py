@@ -1,12 +1,14 @@
-"""How many functions are called on the way of one job alone, and in which stage?
+"""Count the function calls that a single job causes, by stage.
 
-After a pause each call costs several times what it costs in a loop, as the processor's caches are cold: so their number
-decides how soon a job starts, and it is the same on any machine. Built-in functions count, as for `cProfile`. A stage
-has what zhero's own code calls in it; what asyncio and pyzmq call in their turn is `others`. Of many jobs the lower
-quartile is taken, as beats and timers fall into the way of some, and spare a few others some work.
+After an idle period the CPU caches are cold, and a call costs several times as much as in a tight loop. The number of
+calls therefore determines how soon a job starts, and it is the same on every machine.
 
-Two nodes share one process here. Not counted are a journal's own thread, and the alarm: it is set and rings every few
-ms, however many jobs there are.
+Built-in functions count, as in `cProfile`. A stage includes the calls made by zhero's own code; calls made inside
+asyncio and pyzmq count as `others`. The result is the lower quartile of many jobs, because heartbeats and timers add
+calls to some jobs and save a few others some work.
+
+Both nodes run in this process. The journal thread is not counted. Nor is the alarm, which is set and fires every few
+milliseconds regardless of the number of jobs.
 
     python -m bench.calls [--json] [--functions]
 """
@@ -32,7 +34,7 @@ from .peers.tables import aligned
 JOBS_COUNT = 60
 PATIENCE_S = 60.0
 PAUSE_S = 0.07
-"""All receipts of the last job have come by then."""
+"""Pause between jobs, long enough for all acks of the previous job to arrive."""
 OTHERS = "others"
 STAGES = {
     "Task.enqueue": "enqueue",
@@ -52,13 +54,20 @@ STAGES = {
     "Engine.receive": "copy, loan",
     "Executor._work": "run",
     "Engine.finished": "end",
-    "Membership.notice": OTHERS,  # once in each ms, so in any stage
+    "Membership.notice": OTHERS,  # Runs once per millisecond, so it can fall into any stage.
 }
-"""Function -> the stage of all that it calls, down to the next of these."""
+"""The stage of each entry function. Nested calls belong to that stage until another listed function is entered."""
 
 
 class Way(NamedTuple):
-    """`to_start`: after a pause, until the job begins; else one after the other, until the result is there."""
+    """A setup in which calls are counted.
+
+    Attributes:
+        nodes: Number of nodes.
+        journal: Whether the nodes have a journal.
+        to_start: If true, pause before each job and count until it starts. If false, run the jobs back to back and
+            count until each result arrives.
+    """
 
     nodes: int
     journal: bool
@@ -72,7 +81,7 @@ WAYS = {
 }
 _OF_ALARM = ("Alarm._move", "Alarm._on_timer")
 Calls = dict[str, Counter[str]]
-"""Stage -> function -> how often."""
+"""Call counts by stage and function name."""
 
 
 @zhero.task
@@ -86,7 +95,7 @@ def _is_ours(frame: FrameType | None) -> bool:
 
 
 def _stage_of(frame: FrameType | None, is_ours: bool) -> str:
-    """Of a call that is made there; empty: it is not counted."""
+    """Return the stage of a call made in `frame`, or an empty string if the call is not counted."""
     stage = ""
     while frame is not None:
         if frame.f_code.co_qualname in _OF_ALARM:
@@ -96,7 +105,7 @@ def _stage_of(frame: FrameType | None, is_ours: bool) -> str:
 
 
 async def one_job(node: zhero.Node, way: Way) -> Calls:
-    """What is called for it."""
+    """Enqueue one job and return the calls that it causes."""
     calls: Calls = defaultdict(Counter)
 
     def note(frame: FrameType, event: str, called: Any) -> None:
@@ -118,7 +127,7 @@ async def one_job(node: zhero.Node, way: Way) -> Calls:
 
 
 async def usual(way: Way) -> Calls:
-    """Of each stage, the calls for a job that nothing has disturbed there."""
+    """Return, for each stage, the calls of a job that no timer or heartbeat disturbed in that stage."""
     async with asyncio.timeout(PATIENCE_S), AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-"))
         nodes: list[zhero.Node] = []
@@ -127,7 +136,8 @@ async def usual(way: Way) -> Calls:
             node = zhero.Node([nothing], workers=workers, cluster="bench", runtime_dir=folder, data_dir=data_dir)
             nodes.append(await stack.enter_async_context(node))
         jobs = [await one_job(nodes[0], way) for _ in range(JOBS_COUNT)]
-    quiet = [it for it in jobs if not it[""]["Alarm._on_timer"]]  # else its turn may have done a part of the work
+    # Prefer jobs during which the alarm did not fire, because its loop iteration may have done part of the work.
+    quiet = [it for it in jobs if not it[""]["Alarm._on_timer"]]
     jobs = quiet if len(quiet) >= JOBS_COUNT // 2 else jobs
     return {
         stage: sorted([it[stage] for it in jobs], key=lambda it: it.total())[len(jobs) // 4]
@@ -136,10 +146,10 @@ async def usual(way: Way) -> Calls:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Count and tell; returns the exit code."""
+    """Count the calls, print the result and return the exit code."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--json", action="store_true", help="way -> stage -> function -> calls")
-    made.add_argument("--functions", action="store_true", help="print the functions of each stage, too")
+    made.add_argument("--json", action="store_true", help="print call counts as JSON, by path, stage and function")
+    made.add_argument("--functions", action="store_true", help="also print the functions of each stage")
     args = made.parse_args(argv)
     found = {name: asyncio.run(usual(way)) for name, way in WAYS.items()}
     if args.json:

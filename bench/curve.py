@@ -1,15 +1,15 @@
-"""What does encryption cost: the same jobs through two node processes that encrypt, and through two that do not?
+"""Measure the cost of encryption by running the same jobs on encrypted and unencrypted pairs of nodes.
 
-The process that measures is the producer, without workers; another runs the jobs, and holds the one copy of each. The
-pairs live side by side for the whole run, and take turns: the subject is the pair with a secret (CURVE), the baseline
-the pair with `insecure=True` (plain TCP).
+In each pair, this process is the producer and has no workers. A second process runs the jobs and is their backup. All
+pairs stay up for the whole run and are measured alternately. The subject is the pair with a shared secret (CURVE); the
+baseline is the pair with `insecure=True` (plain TCP). Rows:
 
-- `enqueue_many and run`: batches of `BATCH`, each awaited to its last result: what goes through.
-- `round trip`: one job at a time, from its enqueue to its result.
-- `with keys`: the round trip where each node has a key of its own (`key_file=`, `allow=`), which looks at each frame's
-  sender, next to the pair with one secret.
+- `enqueue_many and run`: throughput with batches of `BATCH` jobs, each awaited until its last result.
+- `round trip`: the time from enqueue to result, one job at a time.
+- `with keys`: the round trip when each node has its own key (`key_file=`, `allow=`), so that the sender of every frame
+  is checked. Baseline: the pair with a shared secret.
 
-    python -m bench.curve [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
+    python -m bench.encryption [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ QUICK = Plan(jobs=2_000, repeats=3, seconds=1)
 BATCH = 500
 WORKERS = 8
 TRIPS_SHARE = 20
-"""One in so many of the jobs of a round is a round trip of its own."""
+"""The number of round trips per round is `--jobs` divided by this value."""
 KINDS = ("curve", "plain", "keys")
 
 
 def settings_of(kind: str, folder: Path, who: str) -> dict[str, Any]:
-    """How the nodes of a pair are protected."""
+    """Return the security settings for one node of a pair."""
     if kind == "plain":
         return {"insecure": True}
     if kind == "curve":
@@ -54,7 +54,7 @@ def settings_of(kind: str, folder: Path, who: str) -> dict[str, Any]:
 
 
 def made_node(kind: str, folder: Path, who: str) -> zhero.Node:
-    """One of a pair; each pair is a cluster."""
+    """Create one node of a pair. Each pair is a separate cluster."""
     return zhero.Node(
         [jobs.on_loop],
         name=who,
@@ -67,7 +67,7 @@ def made_node(kind: str, folder: Path, who: str) -> zhero.Node:
 
 
 async def be_worker(kind: str, folder: Path) -> None:
-    """Run jobs, and say how many on each line of stdin."""
+    """Run jobs, and reply to each line on stdin with the number of jobs run so far."""
     logging.getLogger("zhero").setLevel(logging.ERROR)
     loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
     loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().strip()))
@@ -86,35 +86,35 @@ class Pair:
         self.enqueued = 0
 
     async def through(self, count: int) -> list[float]:
-        """Us a job of many."""
+        """Run `count` jobs in batches and return the microseconds per job."""
         began = time.perf_counter()
         for first in range(0, count, BATCH):
             batch = [{"to": TO, "number": number} for number in range(first, min(first + BATCH, count))]
             self.enqueued += len(batch)
             made = await self._node.enqueue_many(jobs.on_loop, batch)
             for job in made:
-                await within(job.result(), "jobs do not run")
+                await within(job.result(), "timed out waiting for a batch of jobs")
         return [1e6 * (time.perf_counter() - began) / count]
 
     async def trips(self, count: int) -> list[float]:
-        """Us of a round trip: median and p99."""
+        """Return the p50 and p99 of `count` round trips, in microseconds."""
         taken: list[float] = []
         for number in range(count):
             began = time.perf_counter()
             self.enqueued += 1
             job = await self._node.enqueue(jobs.on_loop, {"to": TO, "number": number})
-            await within(job.result(), "a job does not run")
+            await within(job.result(), "timed out waiting for a job")
             taken.append(1e6 * (time.perf_counter() - began))
         return [percentile(taken, 0.5), percentile(taken, 0.99)]
 
     async def count(self, name: str, report: Report) -> None:
-        """Each job has run once."""
+        """Record in the report how many jobs were enqueued and how many ran."""
         report.count(name, self.enqueued, (await self._worker.ask("count"))["run"])
 
 
 @contextlib.asynccontextmanager
 async def pairs() -> AsyncGenerator[dict[str, Pair]]:
-    """One pair of each kind, that know one another."""
+    """Start one pair of each kind and yield the pairs when their nodes have joined."""
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-")))
         (folder / "secret").write_text(generate())
@@ -125,23 +125,23 @@ async def pairs() -> AsyncGenerator[dict[str, Pair]]:
         (folder / "run").mkdir(mode=0o700)
         found: dict[str, Pair] = {}
         for kind in KINDS:
-            worker = await start("bench.curve", "--be", kind, "--folder", str(folder))
+            worker = await start("bench.curve", "--child", kind, "--folder", str(folder))
             stack.push_async_callback(worker.end)
-            await within(worker.hear(), "a worker does not start")
+            await within(worker.hear(), "a worker did not start")
             node = made_node(kind, folder, "producer")
             await stack.enter_async_context(node)
             until = time.monotonic() + CHILD_MAX_S
             while sum(it.standing == "alive" for it in node.members()) < 2:
                 if time.monotonic() > until:
-                    raise Wrong("two nodes do not find one another")
+                    raise Wrong("the two nodes did not form a cluster")
                 await asyncio.sleep(0.05)
             found[kind] = Pair(node, worker)
-        await asyncio.sleep(1)  # until copies are whole, and beats have told of slots
+        await asyncio.sleep(1)  # Let the replicas sync and the heartbeats announce free slots.
         yield found
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
-    """Throughput and round trips, encrypted next to plain; then those with keys of their own next to one secret."""
+    """Compare encrypted with plain connections, then per-node keys with a shared secret."""
     async with pairs() as found:
         curve, plain, keys = (found[kind] for kind in KINDS)
         through = column("enqueue_many and run", "plain", "us/job")
@@ -157,19 +157,19 @@ async def measure_all(plan: Plan, report: Report) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--be", metavar="KIND", choices=KINDS, help="be the worker of a pair")
-    made.add_argument("--folder", type=Path, help="where its keys are")
+    made.add_argument("--child", metavar="KIND", choices=KINDS, help="internal: run as the worker of a pair")
+    made.add_argument("--folder", type=Path, help="internal: the directory that holds the keys")
     args = made.parse_args(argv)
-    if args.be is not None:
-        asyncio.run(be_worker(args.be, args.folder))
+    if args.child is not None:
+        asyncio.run(be_worker(args.child, args.folder))
         return 0
     logging.getLogger("zhero").setLevel(logging.ERROR)
     plan = chosen(args)
     options = {**asdict(plan), "batch": BATCH, "workers": WORKERS}
-    report = Report("curve: the cost of encryption, next to plain connections", options)
+    report = Report("encryption: the cost of a job, compared with plain connections", options)
     return run(measure_all(plan, report), report, args.json)
 
 

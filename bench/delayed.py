@@ -1,13 +1,14 @@
-"""What do very many delayed jobs cost an owner with a journal, and how late is what becomes due beside them?
+"""Measure the cost of many delayed jobs on a node with a journal, and their effect on jobs that become due.
 
-Each round starts a process with one node and an empty journal, times jobs that become due, gives it `--jobs` more that
-are due in a day, times the same again, kills it with SIGKILL, and starts another one on the same journal. Rows:
+Each round starts a node with an empty journal and measures how late due jobs start. It then enqueues `--jobs` jobs that
+are due in a day, measures lateness again, kills the process with SIGKILL, and starts a new one on the same journal.
+Rows:
 
-- `enqueue`, `memory`: of each delayed job; beside them a node without a journal.
-- `on disk`: the journal, next to the memory.
-- `late`: of 2,000 jobs that become due one after another; beside them the same node before it had the others.
-- `load`: until the second process has started, and has them all; beside it reading the files.
-- `memory, loaded`: of that process, next to the first.
+- `enqueue`, `memory`: the cost per delayed job. Baseline: a node without a journal.
+- `on disk`: the journal size per job. Baseline: the memory per job.
+- `lateness`: how late 2,000 jobs start that become due one after another. Baseline: the same node before it was filled.
+- `load`: the time until the new node has started with all jobs. Baseline: reading the journal files.
+- `memory, loaded`: the memory per job after the restart. Baseline: the memory before the kill.
 
     python -m bench.delayed [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
@@ -38,18 +39,18 @@ PLAN = Plan(jobs=1_000_000, repeats=3, seconds=600)
 QUICK = Plan(jobs=20_000, repeats=1, seconds=30)
 DUE_COUNT = 2_000
 AHEAD_S = 2.0
-"""The jobs that are timed are due so long after each is enqueued."""
+"""Delay of the jobs whose lateness is measured."""
 DAY_S = 86_400.0
 DATA = "data"
 FILL_MAX_S = 900.0
-"""To take them all, or to start with them."""
+"""Time limit for enqueueing all jobs, and for starting a node that holds them."""
 
 
-# --- in the process that holds them -------------------------------------------------------------------------------
+# --- child process ----------------------------------------------------------------------------------------------------
 
 
 async def fill(node: zhero.Node, count: int) -> dict[str, float]:
-    """Take so many delayed jobs; returns us and bytes for each."""
+    """Enqueue `count` delayed jobs and return the microseconds and bytes per job."""
     gc.collect()
     before, began = resident_bytes(), time.perf_counter()
     later = jobs.on_loop.options(run_in=DAY_S)
@@ -62,7 +63,7 @@ async def fill(node: zhero.Node, count: int) -> dict[str, float]:
 
 
 async def be(folder: Path, data: Path | None, count: int) -> None:
-    """A node that says how it has started, and then does what each line of stdin asks for."""
+    """Start a node, report the cost of starting it, then run the commands that arrive on stdin."""
     loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
     loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().strip()))
     before, began = resident_bytes(), time.perf_counter()
@@ -83,18 +84,18 @@ async def be(folder: Path, data: Path | None, count: int) -> None:
         await node.aclose(drain_timeout=0)
 
 
-# --- beside it ----------------------------------------------------------------------------------------------------
+# --- parent process ---------------------------------------------------------------------------------------------------
 
 
 async def started(folder: Path, data: Path | None, count: int) -> tuple[Child, dict[str, Any]]:
-    """Such a process, and how it has started."""
+    """Start a child process and return it with its startup report."""
     where = [] if data is None else ["--data", str(data)]
-    child = await start("bench.delayed", "--be", str(folder), "--jobs", str(count), *where)
-    return child, await within(child.hear(), "a node does not start", FILL_MAX_S)
+    child = await start("bench.delayed", "--child", str(folder), "--jobs", str(count), *where)
+    return child, await within(child.hear(), "a node did not start", FILL_MAX_S)
 
 
 async def late(child: Child, report: Report) -> list[float]:
-    """How late jobs are, p50 and p99."""
+    """Return the p50 and p99 lateness of due jobs in the child, in milliseconds."""
     told = await child.ask("late")
     for name, (expected, counted) in told["counts"].items():
         report.count(name, expected, counted)
@@ -102,11 +103,11 @@ async def late(child: Child, report: Report) -> list[float]:
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
-    """So many rounds, each with directories of its own."""
+    """Run all rounds, each in a new directory."""
     enqueue = column("enqueue", "no journal", "us/job")
     memory = column("memory", "no journal", "bytes/job")
     disk = column("on disk", "in memory", "bytes/job")
-    lates = [column(f"late beside {plan.jobs:,}, {share}", "beside none", "ms") for share in ("p50", "p99")]
+    lates = [column(f"lateness with {plan.jobs:,} waiting, {share}", "empty queue", "ms") for share in ("p50", "p99")]
     load = column(f"load {plan.jobs:,}", "read the files", "ms")
     loaded = column("memory, loaded", "enqueued", "bytes/job")
     report.measures += [enqueue, memory, disk, *lates, load, loaded]
@@ -147,18 +148,18 @@ async def measure_all(plan: Plan, report: Report) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--be", type=Path, metavar="FOLDER", help="be the process that holds them")
-    made.add_argument("--data", type=Path, help="its journal")
+    made.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as the process that holds the jobs")
+    made.add_argument("--data", type=Path, help="internal: the data directory of that process")
     args = made.parse_args(argv)
     plan = chosen(args)
     logging.getLogger("zhero").setLevel(logging.ERROR)
-    if args.be is not None:
-        asyncio.run(be(args.be, args.data, plan.jobs))
+    if args.child is not None:
+        asyncio.run(be(args.child, args.data, plan.jobs))
         return 0
-    report = Report("many delayed jobs at an owner that has a journal", {**asdict(plan), "due": DUE_COUNT})
+    report = Report("delayed: many delayed jobs on a node with a journal", {**asdict(plan), "due": DUE_COUNT})
     return run(measure_all(plan, report), report, args.json)
 
 

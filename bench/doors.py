@@ -1,11 +1,11 @@
-"""What does a job cost by each way of enqueueing it, beside `await task.enqueue(...)`?
+"""Compare the cost of each way to enqueue a job with `await task.enqueue(...)`.
 
-One node enqueues jobs that do nothing, and runs them; a row is the time until all have run, per job. It is taken with
-one caller and with 200, each of which waits for its enqueue before the next. `enqueue_many` gets the jobs of a caller
-1,000 at a time. `enqueue_soon` waits for nothing, and its callers take turns in the threads of asyncio's pool. The
-client lives on the loop of the node, so its rows have the work of both ends, and what libzmq does between them.
+One node enqueues and runs no-op jobs. Each row is the time per job until all have run, with 1 caller and with 200. A
+caller waits for each enqueue before it makes the next. `enqueue_many` sends 1,000 jobs per call. `enqueue_soon` does
+not wait, and its callers share the threads of asyncio's default pool. The client runs on the node's event loop, so its
+rows include the work of both ends and of libzmq.
 
-    python -m bench.doors [--quick] [--json] [--jobs n] [--repeats n] [--journal] [--cpu]
+    python -m bench.enqueue_methods [--quick] [--json] [--jobs n] [--repeats n] [--journal] [--cpu]
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ BATCH = 1_000
 
 
 class Doors:
-    """Each method is one caller, who enqueues the jobs with these numbers."""
+    """The ways to enqueue. Each method acts as one caller and enqueues the jobs with the given numbers."""
 
     def __init__(self, node: zhero.Node, client: zhero.Client) -> None:
         self._node = node
@@ -88,7 +88,7 @@ DOORS: dict[str, Door] = {
 
 
 async def measure_all(plan: Plan, folder: Path, journal: bool, clock: Callable[[], float], report: Report) -> None:
-    """Each door, with each number of callers; `folder` takes the files of the node."""
+    """Measure each enqueue method with each number of callers. The node keeps its files in `folder`."""
 
     async def take(doors: Doors, name: str, door: Door, callers: int) -> list[float]:
         marks = Marks(report, name)
@@ -100,7 +100,7 @@ async def measure_all(plan: Plan, folder: Path, journal: bool, clock: Callable[[
         marks.take(plan.jobs)
         return [took_s / plan.jobs * 1e6]
 
-    cluster, data_dir = f"doors-{os.getpid()}", folder / "data" if journal else "none"
+    cluster, data_dir = f"enqueue-{os.getpid()}", folder / "data" if journal else "none"
     for words, callers in CALLERS.items():
         for name, door in DOORS.items():
             async with (
@@ -115,15 +115,15 @@ async def measure_all(plan: Plan, folder: Path, journal: bool, clock: Callable[[
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--journal", action="store_true", help="the node keeps one, and each enqueue waits for it")
-    made.add_argument("--cpu", action="store_true", help="CPU time of the process, for a machine that is shared")
+    made.add_argument("--journal", action="store_true", help="use a journal; each enqueue waits for its write")
+    made.add_argument("--cpu", action="store_true", help="measure CPU time; use this on a busy machine")
     args = made.parse_args(argv)
     plan, clock = chosen(args), time.process_time if args.cpu else time.perf_counter
     options = {"repeats": plan.repeats, "jobs": plan.jobs, "journal": args.journal, "cpu": args.cpu}
-    report = Report("doors: each way to enqueue, beside task.enqueue", options)
+    report = Report("enqueue methods: the cost of each, compared with task.enqueue", options)
     with tempfile.TemporaryDirectory() as folder:
         return run(measure_all(plan, Path(folder), args.journal, clock, report), report, args.json)
 

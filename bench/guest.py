@@ -1,19 +1,19 @@
-"""How long does a node keep the event loop of its program from everything else, when very many jobs wait?
+"""Measure how long a node blocks the application's event loop when many jobs are waiting.
 
-A node is a guest there. Each round starts processes with one node each and fills a queue with `--jobs` jobs, which
-nobody runs: ready ones, delayed ones, or delayed ones with ids of the caller's own. Each row is the longest
-standstill of one process in one step:
+Each round starts processes with one node each and enqueues `--jobs` jobs that no node runs. The jobs are `ready`,
+`delayed`, or `named` (delayed, with ids chosen by the caller). Each row is the longest stall of one process in one
+step:
 
-- `fill`: a lone node takes them all, by 1,000.
-- `join`: a second member comes, and gets copies: of the home, and of that member once its node has started.
-- `list`: the second one asks for a list of all jobs: of the home, and of that one.
-- `kill`: the home gets SIGKILL: of the one that takes over.
-- `stop`: that one leaves, after a third has come: of the one that leaves, and of the third.
-- `due`: all are due at one instant.
+- `fill`: a single node accepts all jobs, 1,000 per call (`named`: one per call).
+- `join`: a second node joins and receives replicas. Measured on the primary, and on the new node once it has started.
+- `list`: the second node lists all jobs. Measured on the primary and on the caller.
+- `kill`: the primary gets SIGKILL. Measured on the successor.
+- `stop`: a third node joins and the second one shuts down. Measured on the leaving node and on its successor.
+- `due`: all jobs become due at the same time.
 
-The baseline is the loop of a process without a node, at the same time.
+The baseline is the event loop of a process without a node, measured at the same time.
 
-    python -m bench.guest [--quick] [--json] [--jobs n]... [--million] [--repeats n] [--cpu] [--where]
+    python -m bench.loop_blocking [--quick] [--json] [--jobs n]... [--million] [--repeats n] [--cpu] [--where]
 """
 
 from __future__ import annotations
@@ -43,18 +43,27 @@ MILLION = 1_000_000
 DAY_S = 86_400.0
 KINDS = ("ready", "delayed", "named")
 FILL_S = 30e-6
-"""More than it takes to enqueue a job."""
+"""Upper estimate of the time to enqueue one job."""
 STEP_MAX_S = 900.0
 AFTER_S = 0.3
-"""What a step leaves to be done is watched for so long."""
-ROWS = ("fill", "join, home", "join, new", "list, home", "list, asker", "kill, heir", "stop, leaver", "stop, heir")
+"""Time for which monitoring continues after a step, to include the work that the step deferred."""
+ROWS = (
+    "fill",
+    "join, primary",
+    "join, new node",
+    "list, primary",
+    "list, caller",
+    "kill, successor",
+    "stop, leaving node",
+    "stop, successor",
+)
 
 
-# --- in the process that is watched -------------------------------------------------------------------------------
+# --- child process ----------------------------------------------------------------------------------------------------
 
 
 async def fill(node: zhero.Node, kind: str, count: int) -> None:
-    """Take so many jobs."""
+    """Enqueue `count` jobs of the given kind."""
     task = jobs.on_loop.options(run_in=DAY_S)
     if kind == "named":
         for number in range(count):
@@ -70,13 +79,13 @@ async def fill(node: zhero.Node, kind: str, count: int) -> None:
 
 
 async def due(node: zhero.Node, count: int) -> None:
-    """Wait until all are ready."""
+    """Wait until `count` jobs are ready."""
     while await node.queue_length("global") < count:
         await asyncio.sleep(0.01)
 
 
 async def copied(node: zhero.Node) -> None:
-    """Wait until another member is here, and has copies of all."""
+    """Wait until another member has joined and holds replicas of all jobs."""
     while True:
         members = [it for it in node.members() if it.standing == "alive"]
         if len(members) > 1 and not any(it.degraded for it in members if it.is_me):
@@ -92,7 +101,7 @@ async def taken_over(events: zhero.Events) -> None:
 
 
 async def be(folder: Path, args: Any) -> None:
-    """A process that does what each line of stdin asks for, and then says how long its loop has stood still."""
+    """Run a monitored process, with a node unless `--bare` is given."""
     loop, asked = asyncio.get_running_loop(), asyncio.Queue[list[str]]()
     loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().split()))
     watch = Standstill(cpu=args.cpu, where=args.where)
@@ -108,7 +117,7 @@ async def be(folder: Path, args: Any) -> None:
 
 
 async def serve(node: zhero.Node | None, asked: asyncio.Queue[list[str]], watch: Standstill) -> None:
-    """Until there is nothing more to do."""
+    """Run the commands on stdin until it closes, and reply to each with the longest stall so far."""
     watch.begin()
     Child.tell({})
     events: zhero.Events | None = None
@@ -136,17 +145,17 @@ async def serve(node: zhero.Node | None, asked: asyncio.Queue[list[str]], watch:
             case _, "stop":
                 await node.aclose(drain_timeout=STEP_MAX_S)
             case _:
-                pass  # it is only to be watched
+                pass  # Other commands only read or reset the monitor.
         if what == "begin":
             watch.begin()
         Child.tell({"found": found, **watch.told()})
 
 
-# --- beside it ----------------------------------------------------------------------------------------------------
+# --- parent process ---------------------------------------------------------------------------------------------------
 
 
 class Steps:
-    """The steps of one round, and what each has shown."""
+    """The steps of one round and the stalls measured in them."""
 
     def __init__(self, kind: str, count: int, folder: str, options: Sequence[str], report: Report) -> None:
         self._kind = kind
@@ -155,25 +164,25 @@ class Steps:
         self._folder = folder
         self._report = report
         self._children: list[Child] = []
-        self.stood: dict[str, tuple[dict[str, Any], float]] = {}  # row -> what was told, and ms of the bare loop
+        # For each row: the child's reply, and the stall of the bare loop in milliseconds.
+        self.stood: dict[str, tuple[dict[str, Any], float]] = {}
 
     async def start(self, *options: str) -> Child:
-        """One more process."""
-        child = await start("bench.guest", "--be", self._folder, *self._options, *options)
+        """Start a child process and wait until it is ready."""
+        child = await start("bench.guest", "--child", self._folder, *self._options, *options)
         self._children.append(child)
-        await within(child.hear(), "a process does not start")
+        await within(child.hear(), "a process did not start")
         return child
 
     async def end(self) -> None:
-        """All of them."""
+        """Stop all child processes."""
         for child in self._children:
             await child.end()
 
     async def step(self, name: str, act: str, by: Child, watched: dict[str, Child], *, fresh: bool = True) -> None:
-        """One asks for something to be done, and what the loops of some have shown meanwhile is kept.
+        """Send a command to one child and record the stalls of the `watched` children while it runs.
 
-        Args:
-            fresh: False: the step began before.
+        If `fresh` is false, the step began earlier and the monitors are not reset.
         """
         if fresh:
             await self.begin(*watched.values())
@@ -181,17 +190,17 @@ class Steps:
         if act in ("list", "count"):
             self._report.count(f"jobs after {name}", self._count, found)
         await asyncio.sleep(AFTER_S)
-        bare_ms = (await self._bare.ask("told"))["ms"]
+        bare_ms = (await self._bare.ask("report"))["ms"]
         for role, child in watched.items():
-            self.stood[f"{name}, {role}" if role else name] = await child.ask("told", STEP_MAX_S), bare_ms
+            self.stood[f"{name}, {role}" if role else name] = await child.ask("report", STEP_MAX_S), bare_ms
 
     async def begin(self, *watched: Child) -> None:
-        """A step does."""
+        """Reset the monitors of the given children and of the baseline process."""
         for child in (self._bare, *watched):
             await child.ask("begin")
 
     async def run(self) -> None:
-        """All steps."""
+        """Run all steps in order."""
         self._bare = await self.start("--bare")
         first = await self.start()
         if self._kind == "due":
@@ -201,21 +210,21 @@ class Steps:
         await self.step("fill", f"fill {self._kind} {self._count}", first, {"": first})
         await self.begin(first)
         second = await self.start()
-        await self.step("join", "copied", first, {"home": first, "new": second}, fresh=False)
-        await self.step("list", "list", second, {"home": first, "asker": second})
+        await self.step("join", "copied", first, {"primary": first, "new node": second}, fresh=False)
+        await self.step("list", "list", second, {"primary": first, "caller": second})
         await second.ask("listen")
         await self.begin(second)
         self._children.remove(first)
         await first.kill()
-        await self.step("kill", "taken", second, {"heir": second}, fresh=False)
+        await self.step("kill", "taken", second, {"successor": second}, fresh=False)
         third = await self.start()
         await second.ask("copied", STEP_MAX_S)
-        await self.step("stop", "stop", second, {"leaver": second, "heir": third})
+        await self.step("stop", "stop", second, {"leaving node": second, "successor": third})
         self._report.count("jobs after stop", self._count, (await third.ask("count"))["found"])
 
 
 async def measure_all(plan: Plan, sizes: Sequence[int], options: Sequence[str], report: Report) -> None:
-    """So many rounds of each size and kind."""
+    """Run the planned rounds for each queue size and kind of job."""
     for count in sizes:
         for kind in (*KINDS, "due"):
             names = ("due",) if kind == "due" else ROWS
@@ -226,7 +235,7 @@ async def measure_all(plan: Plan, sizes: Sequence[int], options: Sequence[str], 
 
 
 async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str, Measure], report: Report) -> None:
-    """One round."""
+    """Run one round and add its stalls to `rows`."""
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         steps = Steps(kind, count, folder, options, report)
         try:
@@ -238,7 +247,7 @@ async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str,
         rows[row].baseline.append(max(bare_ms, 0.001))
         if told["where"]:
             print(
-                f"{rows[row].name}: {told['ms']:.1f} ms, collector at most {told['collector_ms']:.1f} ms",
+                f"{rows[row].name}: {told['ms']:.1f} ms, longest gc pass {told['collector_ms']:.1f} ms",
                 *told["where"],
                 sep="\n    ",
                 file=sys.stderr,
@@ -246,24 +255,26 @@ async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str,
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--million", action="store_true", help="a million jobs as well: some minutes, and 4 GB")
-    made.add_argument("--cpu", action="store_true", help="CPU time of the loop's thread: on a busy machine")
-    made.add_argument("--where", action="store_true", help="say also in which calls the loop stood")
-    made.add_argument("--be", type=Path, metavar="FOLDER", help="be a process that is watched")
-    made.add_argument("--bare", action="store_true", help="without a node")
+    made.add_argument("--million", action="store_true", help="also measure a million jobs (takes minutes and 4 GB)")
+    made.add_argument("--cpu", action="store_true", help="measure the loop thread's CPU time; for a busy machine")
+    made.add_argument("--where", action="store_true", help="also print the calls that blocked the loop")
+    made.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a monitored process")
+    made.add_argument("--bare", action="store_true", help="internal: run that process without a node")
     args = made.parse_args(argv)
     logging.getLogger("zhero").setLevel(logging.ERROR)
-    if args.be is not None:
-        asyncio.run(be(args.be, args))
+    if args.child is not None:
+        asyncio.run(be(args.child, args))
         return 0
     plan = chosen(args)
     sizes = [plan.jobs] if args.jobs or args.quick else [QUICK.jobs, plan.jobs]
     sizes += [MILLION] if args.million else []
     options = [f"--{name}" for name in ("cpu", "where") if getattr(args, name)]
-    report = Report("how long a node keeps the loop of its program", {**asdict(plan), "sizes": sizes, "cpu": args.cpu})
+    report = Report(
+        "loop blocking: the longest stall of the event loop", {**asdict(plan), "sizes": sizes, "cpu": args.cpu}
+    )
     return run(measure_all(plan, sizes, options, report), report, args.json)
 
 

@@ -1,7 +1,7 @@
-"""The jobs that are measured. They stand apart because child processes have to find them by the name of this module.
+"""The tasks that the benchmarks run. They have their own module so that child processes can import them by name.
 
-Each does nothing but leave a mark with its number, and takes two small params, as most jobs take some. The baseline
-calls the very same functions, so it pays for the mark as well.
+A no-op task takes two small arguments, as a typical task does, and records its job number. That record is called a
+mark. The baselines call the same functions, so they also pay for the mark.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from .measure import Report, Wrong
 
 TO = "ann@example.com"
 PATIENCE_S = 60.0
-"""How long what was enqueued may stay undone before a bench gives up."""
+"""Time that a benchmark waits for enqueued jobs before it fails."""
 
 marks: list[int] = []
-"""A number for each run in this process. Threads append to it too: that is one step of the interpreter."""
+"""The job number of every run in this process. Threads append to it too, which is atomic."""
 descriptors: dict[str, int] = {}
-"""Files of marks that this process has opened; a child keeps them until it ends."""
+"""Descriptors of the mark files that this process has opened, by path. They stay open until the process exits."""
 
 
 async def no_op(to: str, number: int) -> None:
@@ -35,7 +35,7 @@ def plain_no_op(to: str, number: int) -> None:
 
 
 def child_no_op(path: str, number: int) -> None:
-    """Leaves its mark in a file, as the process that counts is another."""
+    """Write the mark to a file, because another process counts the runs."""
     descriptor = descriptors.get(path)
     if descriptor is None:
         descriptor = descriptors[path] = os.open(path, os.O_WRONLY | os.O_APPEND)
@@ -44,7 +44,7 @@ def child_no_op(path: str, number: int) -> None:
 
 @zhero.task(executor="process")
 def burn(seconds: float) -> int:
-    """Take so much CPU time; leaves no mark but its result, which is more than 0."""
+    """Use `seconds` of CPU time. Return a positive iteration count instead of leaving a mark."""
     until, turns = time.process_time() + seconds, 0
     while time.process_time() < until:
         turns += 1
@@ -57,11 +57,12 @@ in_process = zhero.task(name="childNoOp", executor="process")(child_no_op)
 
 
 class Marks:
-    """Counts runs, and tells which did not happen exactly once. Without a file: those in this process.
+    """A check that every job ran exactly once.
 
     Args:
-        report: takes the counts.
-        name: what was counted.
+        report: The report that receives the counts.
+        name: The label of the counts in the report.
+        file: The file that holds the marks, or None if the jobs run in this process.
     """
 
     def __init__(self, report: Report, name: str, file: Path | None = None) -> None:
@@ -71,10 +72,10 @@ class Marks:
         self._expected = 0
 
     async def reach(self, count: int) -> None:
-        """Wait until so many runs have left a mark.
+        """Wait until `count` runs have left a mark.
 
         Raises:
-            Wrong: they have not after `PATIENCE_S`.
+            BenchmarkError: Marks are still missing after `TIMEOUT_S`.
         """
         until = time.perf_counter() + PATIENCE_S
         while (found := self._found()) < count:
@@ -83,13 +84,13 @@ class Marks:
             await asyncio.sleep(0.0005)
 
     def take(self, count: int) -> None:
-        """Count the marks of a round, in which the numbers from 0 up to `count` had to run once each."""
+        """Record whether each job number in `range(count)` ran exactly once, then clear the marks."""
         found = self._read()
         once = len(set(found) & set(range(count)))
         again = len(found) - once
         self._report.count(self._name, count, once)
         if again:
-            self._report.count(f"{self._name}, again or not asked for", 0, again)
+            self._report.count(f"{self._name}, duplicate or unexpected", 0, again)
         marks.clear()
         if self._file is not None:
             self._file.write_bytes(b"")
@@ -102,10 +103,10 @@ class Marks:
 
 
 async def within_patience(waited_for: Awaitable[object], name: str) -> None:
-    """Wait for something that must happen.
+    """Await `awaitable` with a time limit.
 
     Raises:
-        Wrong: it has not after `PATIENCE_S`.
+        BenchmarkError: It did not finish within `TIMEOUT_S`.
     """
     try:
         async with asyncio.timeout(PATIENCE_S):

@@ -1,9 +1,12 @@
-"""What does it cost to keep jobs in a journal, next to keeping them in memory only?
+"""Measure the cost of the journal, compared with keeping jobs only in memory.
 
-Three nodes in one process, alike but for `durability`. Rows `enqueue_many`: batches of 1,000 are enqueued while jobs
-that hold every slot keep them from running. `enqueue_many and run`: until all have run. `accept`: one job at a time is
-enqueued, until it is accepted: for "power" that is one sync each. The baseline is always the node that keeps nothing.
-What a start costs, with very many jobs in the journal: `bench.delayed`.
+Three nodes run in one process and differ only in `durability`. The baseline is always the node without a journal. Rows:
+
+- `enqueue_many`: enqueue batches of 1,000 while blocking jobs occupy every slot, so that nothing runs.
+- `enqueue_many and run`: enqueue batches and wait until all jobs have run.
+- `accept`: the time of a single enqueue call. With "power" durability, each call costs one disk sync.
+
+`bench.delayed` measures startup with a large journal.
 
     python -m bench.journal [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
@@ -30,11 +33,11 @@ PLAN = Plan(jobs=20_000, repeats=9, seconds=20)
 QUICK = Plan(jobs=3_000, repeats=5, seconds=3)
 LEVELS = ("process", "power")
 ACCEPTS_SHARE = 20
-"""One in so many of the jobs of a round is enqueued by itself."""
+"""The number of single enqueues per round is `--jobs` divided by this value."""
 
 
 class Level:
-    """A node at one level."""
+    """A node with one durability level."""
 
     def __init__(self, level: str, folder: Path, report: Report) -> None:
         self.name = level
@@ -50,7 +53,7 @@ class Level:
         )
 
     async def enqueue_then_run(self, count: int) -> list[float]:
-        """Us a job: to enqueue them all, with nothing running."""
+        """Return the microseconds per job to enqueue `count` jobs while none can run."""
         await self.gate.close(self.node)
         try:
             began = time.perf_counter()
@@ -62,13 +65,13 @@ class Level:
         return [taken / count * 1e6]
 
     async def enqueue_and_run(self, count: int) -> list[float]:
-        """Us a job, until all have run."""
+        """Return the microseconds per job to enqueue and run `count` jobs."""
         began = time.perf_counter()
         await self._all_run(count, await enqueued(self.node, jobs.on_loop, _params(count)))
         return [(time.perf_counter() - began) / count * 1e6]
 
     async def accepts(self, count: int) -> list[float]:
-        """Us from the call to its return, one at a time: median and 99th percentile."""
+        """Return the p50 and p99 duration of `count` single enqueue calls, in microseconds."""
         taken: list[float] = []
         last: zhero.Job[object] | None = None
         for params in _params(count):
@@ -91,7 +94,7 @@ def _params(count: int) -> list[dict[str, object]]:
 
 
 async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
-    """Each level beside memory."""
+    """Compare each durability level with the node that has no journal."""
     async with AsyncExitStack() as stack:
         memory = Level("memory", folder, report)
         await stack.enter_async_context(memory.node)
@@ -111,11 +114,11 @@ async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     args = parser(__doc__, PLAN, QUICK).parse_args(argv)
     plan = chosen(args)
-    report = Report("jobs in a journal, next to jobs in memory", asdict(plan))
+    report = Report("journal: the cost of a job, compared with memory only", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         return run(measure_all(plan, Path(folder), report), report, args.json)
 

@@ -1,16 +1,15 @@
-"""How soon does a job start, and how soon is its result there, next to what needs no queue?
+"""Measure the time from enqueue to the start of a job and to its result.
 
-Rows, each by p50 and p99 of the calls of a round:
+Rows give the p50 and p99 of the calls in a round. Timestamps come from the monotonic clock, which all processes share.
 
-- `same node`: a node that runs its own jobs; beside it a task of the bare loop.
-- `other process`: a node that runs nothing and one process that does, without copies and with one; beside it a line
-  sent over TCP to that same process, and its answer. To start: until the job, or the line, is there; to result: until
-  the answer is back. A moment is read from the clock of the system, which all processes share.
-- `half load`: the same while no-op jobs are enqueued at half the rate that the node sustains, which is measured first.
-- `late`: jobs enqueued one after another for a while ahead, from when they are due; beside them timers of the bare
-  loop. `one instant`: all are due at once, until the last one has started.
-- `steal`: a process whose own job ends, until it starts one of another node that has a backlog; beside it the line
-  over TCP.
+- `same node`: a node that runs its own jobs. Baseline: a plain asyncio task.
+- `other process`: a node without workers and a second process that runs the jobs, with and without a backup. Baseline:
+  a line sent to that process over TCP (`to start`) and its reply (`to result`).
+- `half load`: the same measurements while no-op jobs arrive at half the maximum rate, which is measured first.
+- `lateness`: how long after their due time delayed jobs start. Baseline: asyncio timers.
+- `all due at once`: the time until the last of many jobs with the same due time starts.
+- `steal`: the time from the end of a process's own job until it starts a job from another node's backlog. Baseline: the
+  line over TCP.
 
     python -m bench.latency [--quick] [--json] [--jobs n] [--repeats n] [--seconds s] [--only part]...
 """
@@ -34,24 +33,24 @@ from .measure import Plan, Report, Wrong, chosen, column, parser, percentile, ro
 
 PLAN = Plan(jobs=2_000, repeats=5, seconds=30)
 QUICK = Plan(jobs=300, repeats=3, seconds=4)
-"""`jobs`: those that are due later; a tenth of them is timed one by one."""
+"""Here `jobs` is the number of delayed jobs. A tenth as many jobs are timed one by one."""
 PARTS = ("same", "other", "late", "steal")
 AHEAD_S = {False: 2.0, True: 0.5}
 WORKERS = 8
 PATIENCE_S = 60.0
 LOAD_EVERY_S = 0.005
 RATE_JOBS = 4_000
-"""Jobs by which the rate is measured of which half is the load."""
+"""Number of jobs used to measure the maximum rate."""
 GATE_S, BACKLOG, BACKLOG_S = 0.2, 40, 0.02
-"""Of a steal: what the thief runs before, and what waits at the other node: so many jobs, which take so long."""
+"""For `steal`: the duration of the stealing node's own job, the size of the backlog, and the duration of its jobs."""
 LATE_LEAST_MS = 0.001
 Call = Callable[[], Awaitable[float]]
-"""Does one thing elsewhere; when it began, by the clock of the system."""
+"""A function that runs one operation and returns the monotonic time at which the operation started."""
 
 
 @zhero.task
 async def tell() -> float:
-    """When it started."""
+    """Return the monotonic time at which this job started."""
     return time.monotonic()
 
 
@@ -62,7 +61,7 @@ async def nothing() -> None:
 
 @zhero.task
 async def slow(seconds: float) -> tuple[int, float, float]:
-    """Where it ran, from when to when."""
+    """Sleep, then return the process id, the start time and the end time."""
     began = time.monotonic()
     await asyncio.sleep(seconds)
     return os.getpid(), began, time.monotonic()
@@ -72,11 +71,11 @@ TASKS = [tell, nothing, slow]
 Node = partial(zhero.Node, TASKS, cluster="bench")
 
 
-# --- the other process --------------------------------------------------------------------------------------------
+# --- child process ----------------------------------------------------------------------------------------------------
 
 
 async def be(folder: str, workers: int, backups: int) -> None:
-    """A node of its own that answers lines over TCP, and runs a job of its own for each line of stdin."""
+    """Run a node and a TCP server that replies with the time. Enqueue one local job for each line on stdin."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while await reader.readline():
@@ -96,28 +95,28 @@ async def be(folder: str, workers: int, backups: int) -> None:
 
 @dataclass(slots=True)
 class Other:
-    """The process beside this one."""
+    """A handle to the child process and its TCP connection."""
 
     process: asyncio.subprocess.Process
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
     async def line(self) -> str:
-        """The next that it says."""
+        """Return the next line of the child's output."""
         assert self.process.stdout is not None
         async with asyncio.timeout(PATIENCE_S):
             said = await self.process.stdout.readline()
         if not said:
-            raise Wrong("the other process has ended")
+            raise Wrong("the child process exited unexpectedly")
         return said.decode()
 
     async def echo(self) -> float:
-        """A line there and back; when it was there."""
+        """Send a line over TCP and return the time at which the child received it."""
         self.writer.write(b"?\n")
         return float(await self.reader.readline())
 
     async def gate(self) -> Callable[[], Awaitable[float]]:
-        """Have it run a job of its own; once that runs, what gives its end."""
+        """Start a local job in the child. Once it runs, return a function that waits for its end time."""
         assert self.process.stdin is not None
         self.process.stdin.write(b"!\n")
         await self.line()
@@ -130,9 +129,9 @@ class Other:
 
 @contextlib.asynccontextmanager
 async def other(folder: str, node: zhero.Node, workers: int, backups: int) -> AsyncGenerator[Other]:
-    """A process with a node that this one knows; it is killed at the end."""
+    """Start a child process, wait until it joins the cluster of `node`, and kill it on exit."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "bench.latency", "--be", folder, str(workers), str(backups)),
+        *(sys.executable, "-m", "bench.latency", "--child", folder, str(workers), str(backups)),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -140,7 +139,7 @@ async def other(folder: str, node: zhero.Node, workers: int, backups: int) -> As
         assert process.stdout is not None
         port = int(await process.stdout.readline() or b"0")
         if not port:
-            raise Wrong("the other process does not start")
+            raise Wrong("the child process did not start")
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         try:
             async with asyncio.timeout(PATIENCE_S):
@@ -159,7 +158,7 @@ async def other(folder: str, node: zhero.Node, workers: int, backups: int) -> As
 
 
 async def timed(call: Call, count: int) -> list[float]:
-    """Us to start and to result, p50 and p99 each, of so many calls, one after another."""
+    """Make `count` calls in sequence. Return the p50 and p99 to start, then to result, in microseconds."""
     starts: list[float] = []
     results: list[float] = []
     for _ in range(count):
@@ -167,18 +166,18 @@ async def timed(call: Call, count: int) -> list[float]:
         started = await call()
         results.append((time.monotonic() - began) * 1e6)
         starts.append((started - began) * 1e6)
-        await asyncio.sleep(0.001)  # so that the next finds nothing of this one
+        await asyncio.sleep(0.001)  # Let the remaining work of this call finish before the next.
     return [percentile(values, share) for values in (starts, results) for share in (0.5, 0.99)]
 
 
 async def job_of(node: zhero.Node) -> float:
-    """A job through the queue."""
+    """Run one job through the queue and return its start time."""
     job = await tell.on(node).enqueue()
     return await job.result(timeout=PATIENCE_S)
 
 
 async def bare_task() -> float:
-    """The same coroutine as a task of the loop."""
+    """Run an equivalent coroutine as an asyncio task and return its start time."""
 
     async def it() -> float:
         return time.monotonic()
@@ -187,7 +186,7 @@ async def bare_task() -> float:
 
 
 async def sustained(node: zhero.Node) -> float:
-    """No-op jobs per second."""
+    """Return the number of no-op jobs per second that the node sustains."""
     began = time.perf_counter()
     jobs = await node.enqueue_many(nothing, [{} for _ in range(RATE_JOBS)])
     await asyncio.gather(*(job.result(timeout=PATIENCE_S) for job in jobs))
@@ -195,18 +194,18 @@ async def sustained(node: zhero.Node) -> float:
 
 
 async def load(node: zhero.Node, rate: float) -> None:
-    """So many no-op jobs per second, until cancelled."""
+    """Enqueue `rate` no-op jobs per second until cancelled."""
     due, owed = time.monotonic(), 0.0
     while True:
         owed += rate * LOAD_EVERY_S
         await node.enqueue_many(nothing, [{} for _ in range(int(owed))])
         owed -= int(owed)
-        due = max(due + LOAD_EVERY_S, time.monotonic() - 0.1)  # what is missed for long is not made up for
+        due = max(due + LOAD_EVERY_S, time.monotonic() - 0.1)  # Catch up by at most 0.1 s.
         await asyncio.sleep(max(0.0, due - time.monotonic()))
 
 
 async def one_by_one(node: zhero.Node, name: str, against: str, bare: Call, plan: Plan, report: Report) -> None:
-    """To start and to result, idle and at half load."""
+    """Measure the time to start and to result, when idle and at half load."""
     rate = await sustained(node)
     for state in ("idle", "half load"):
         columns = [
@@ -230,12 +229,12 @@ async def one_by_one(node: zhero.Node, name: str, against: str, bare: Call, plan
         await rounds(plan, columns, subject, partial(timed, bare, count))
 
 
-# --- later --------------------------------------------------------------------------------------------------------
+# --- delayed jobs -----------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Later:
-    """Jobs that are due later, and timers of the loop beside them."""
+    """Lateness measurements for delayed jobs, and for asyncio timers as their baseline."""
 
     node: zhero.Node
     count: int
@@ -257,8 +256,9 @@ class Later:
                 await asyncio.sleep(0)
         started = await asyncio.gather(*(job.result(timeout=PATIENCE_S) for job in jobs))
         late = [(it - when) * 1e3 for it, when in zip(started, due, strict=True)]
-        self.report.count("started early", 0, sum(it < (-1 if instant else 0) for it in late))  # wall clocks by 1 ms
-        self.report.count("due later", self.count, len(started))
+        # A due time given by the wall clock is accurate only to 1 ms.
+        self.report.count("started early", 0, sum(it < (-1 if instant else 0) for it in late))
+        self.report.count("delayed jobs", self.count, len(started))
         return self._told(late, instant)
 
     async def timers(self, instant: bool) -> Sequence[float]:
@@ -274,7 +274,7 @@ class Later:
         at = time.monotonic() + self.ahead_s
         for _ in range(self.count):
             due = at if instant else time.monotonic() + self.ahead_s
-            loop.call_at(due, fired, due)  # loop.time is this very clock
+            loop.call_at(due, fired, due)  # `loop.time()` is the monotonic clock.
         await over
         return self._told(late, instant)
 
@@ -284,11 +284,11 @@ class Later:
 
 
 async def measure_late(folder: str, plan: Plan, ahead_s: float, report: Report) -> None:
-    """On one node, where the clock of the owner is the own one."""
+    """Measure lateness on a single node, so that the owner's clock is this process's clock."""
     async with Node(workers=WORKERS, runtime_dir=folder) as node:
         later = Later(node, plan.jobs, ahead_s, report)
-        one_after_another = [column(f"late, {share}", "bare timer", "ms") for share in ("p50", "p99")]
-        instant = [column("one instant: the last one", "bare timer", "ms")]
+        one_after_another = [column(f"lateness, {share}", "bare timer", "ms") for share in ("p50", "p99")]
+        instant = [column("all due at once: last start", "bare timer", "ms")]
         for columns, at_once in ((one_after_another, False), (instant, True)):
             report.measures += columns
             await rounds(plan, columns, partial(later.jobs, at_once), partial(later.timers, at_once), warm_up=False)
@@ -298,7 +298,7 @@ async def measure_late(folder: str, plan: Plan, ahead_s: float, report: Report) 
 
 
 async def measure_steal(folder: str, plan: Plan, report: Report) -> None:
-    """A node with a backlog, and one whose own job ends."""
+    """Measure how soon a node that becomes idle starts a job from another node's backlog."""
     steal = column("steal", "tcp", "us")
     report.measures.append(steal)
     async with Node(workers=1, backups=0, runtime_dir=folder) as node, other(folder, node, 1, 0) as it:
@@ -309,9 +309,9 @@ async def measure_steal(folder: str, plan: Plan, report: Report) -> None:
             free_at = await end()
             ran = await asyncio.gather(*(job.result(timeout=PATIENCE_S) for job in jobs))
             there = [began for process, began, _ in ran if process == it.process.pid and began >= free_at]
-            report.count("backlogs of which something is stolen", 1, bool(there))
+            report.count("backlogs with a stolen job", 1, bool(there))
             if not there:
-                raise Wrong("nothing of a backlog is stolen")
+                raise Wrong("no job was stolen from the backlog")
             return [(min(there) - free_at) * 1e6]
 
         async def echoed() -> Sequence[float]:
@@ -320,11 +320,11 @@ async def measure_steal(folder: str, plan: Plan, report: Report) -> None:
         await rounds(plan, [steal], stolen, echoed)
 
 
-# --- all of it ----------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 async def measure_all(plan: Plan, ahead_s: float, parts: Sequence[str], folder: str, report: Report) -> None:
-    """The parts that are asked for, in their order."""
+    """Run the selected parts in order."""
     if "same" in parts:
         async with Node(workers=WORKERS, runtime_dir=folder) as node:
             await one_by_one(node, "same node", "bare task", bare_task, plan, report)
@@ -333,7 +333,7 @@ async def measure_all(plan: Plan, ahead_s: float, parts: Sequence[str], folder: 
             Node(workers=0, backups=backups, runtime_dir=folder) as node,
             other(folder, node, WORKERS, backups) as it,
         ):
-            name = f"other process, {backups} {'copies' if backups != 1 else 'copy'}"
+            name = f"other process, backups={backups}"
             await one_by_one(node, name, "tcp", it.echo, plan, report)
     if "late" in parts:
         await measure_late(folder, plan, ahead_s, report)
@@ -342,18 +342,18 @@ async def measure_all(plan: Plan, ahead_s: float, parts: Sequence[str], folder: 
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--only", action="append", choices=PARTS, help="this part; again for more; default: all")
-    made.add_argument("--be", nargs=3, metavar=("FOLDER", "WORKERS", "BACKUPS"), help="be the other process")
+    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
+    made.add_argument("--child", nargs=3, metavar=("FOLDER", "WORKERS", "BACKUPS"), help="internal: run as the child")
     args = made.parse_args(argv)
-    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # processes are killed here, and loops kept busy
-    if args.be is not None:
-        asyncio.run(be(args.be[0], int(args.be[1]), int(args.be[2])))
+    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # Kills and busy loops are expected here.
+    if args.child is not None:
+        asyncio.run(be(args.child[0], int(args.child[1]), int(args.child[2])))
         return 0
     plan, parts = chosen(args), args.only or list(PARTS)
-    report = Report("latency: how soon a job starts and its result is there", {**asdict(plan), "only": parts})
+    report = Report("latency: the time from enqueue to start and to result", {**asdict(plan), "only": parts})
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         return run(measure_all(plan, AHEAD_S[args.quick], parts, folder, report), report, args.json)
 

@@ -1,12 +1,13 @@
-"""What does a job cost on one node, next to calling its function in a bare loop?
+"""Measure the cost of a job on one node, compared with calling its function in a plain loop.
 
-Rows `enqueue`: the queue is filled while jobs that hold every slot keep it from running, so that nothing but enqueueing
-is in the figure. `run a full queue`: those are let go, until the result of the last job is there. `enqueue_many and
-run`: both at once, as in an application. `round trip`: one job at a time is enqueued and its result awaited, with
-nothing else to do.
+- `enqueue`: fill the queue while blocking jobs occupy every slot, so that only enqueueing is measured.
+- `run a full queue`: release the blocking jobs and wait for the result of the last job.
+- `enqueue_many and run`: do both at once, as an application does.
+- `round trip`: enqueue one job at a time on an idle node and await its result.
 
-The baseline is a bare loop that awaits the same coroutine function; for the round trip also a task made for it; for
-functions in threads and processes `loop.run_in_executor` with a pool of as many workers, given all calls at once.
+The baseline is a loop that awaits the same coroutine function. The round trip is also compared with an asyncio task.
+Functions in threads and processes are compared with `loop.run_in_executor` on a pool of the same size, which receives
+all calls at once.
 
     python -m bench.local [--quick] [--json] [--jobs n] [--repeats n] [--seconds s] [--cpu]
 """
@@ -36,26 +37,26 @@ from .measure import Measure, Plan, Report, chosen, column, parser, percentile, 
 PLAN = Plan(jobs=50_000, repeats=9, seconds=15)
 QUICK = Plan(jobs=4_000, repeats=5, seconds=2)
 WORKERS = 8
-"""Slots of the node, and threads of the pool beside it."""
+"""Number of slots on the node, and of threads in the baseline pool."""
 PROCESSES = os.cpu_count() or 1
 IN_FLIGHT = 100
-"""Callers that enqueue at the same time."""
+"""Number of concurrent callers."""
 BATCH = 1_000
 """Jobs in one `enqueue_many`."""
 BARE_PASSES = 20
-"""So often the bare loop goes over the jobs of a round: one pass is so short that a busy machine may not touch it."""
+"""Number of baseline passes per round. A single pass is so short that it could miss the load on a busy machine."""
 ROUND_TRIPS_SHARE = 10
 THREADS_SHARE = 10
 PROCESSES_SHARE = 25
-"""One in so many of the jobs of a round, as each of these takes so much longer."""
+"""Slower measurements divide the number of jobs per round by these values."""
 
 LOOP = "bare loop"
 Fill = Callable[[int], Awaitable["zhero.Job[Any]"]]
-"""Enqueues so many jobs and returns the last."""
+"""A function that enqueues the given number of jobs and returns the last one."""
 
 
 class Gate:
-    """A task whose jobs hold every slot of a node until they are let go."""
+    """A task whose jobs occupy every slot of a node until the gate opens."""
 
     def __init__(self) -> None:
         self._opened = asyncio.Event()
@@ -68,7 +69,7 @@ class Gate:
         self._holding -= 1
 
     async def close(self, node: zhero.Node) -> None:
-        """Nothing else runs on the node until `open`."""
+        """Occupy every slot, so that no other job runs until `open` is called."""
         self._opened.clear()
         for _ in range(WORKERS):
             await node.enqueue(self.task)
@@ -83,7 +84,7 @@ class Gate:
 
 
 class OnLoop:
-    """Coroutine jobs on a node, and bare ones beside it."""
+    """Measurements of coroutine jobs on a node, and of their baselines."""
 
     def __init__(self, node: zhero.Node, gate: Gate, report: Report, plan: Plan, cpu: bool) -> None:
         self._node = node
@@ -94,7 +95,7 @@ class OnLoop:
         self._unit = "us of cpu/job" if cpu else "us/job"
 
     async def measure(self) -> None:
-        """All of it, in the order of the table."""
+        """Measure all rows in table order."""
         await self._filled("enqueue, one by one", self._one_by_one)
         await self._filled(f"enqueue, {IN_FLIGHT} in flight", self._concurrently)
         await self._filled(f"enqueue_many, by {BATCH:,}", self._many, "run a full queue")
@@ -102,7 +103,7 @@ class OnLoop:
         both = self._column("enqueue_many and run", LOOP, self._unit)
         await rounds(self._plan, [both], partial(self._fill_and_run, count), partial(self._bare, count, 1))
         count = max(1, count // ROUND_TRIPS_SHARE)
-        # By the wall clock, always: that is what a caller waits for.
+        # Round trips always use elapsed time, because that is what a caller waits for.
         for against, bare in (("bare await", self._bare_awaits), ("bare task", self._bare_tasks)):
             columns = [self._column(f"round trip, {name}", against, "us/job") for name in ("p50", "p99")]
             await rounds(self._plan, columns, partial(self._round_trips, count), partial(bare, count))
@@ -177,7 +178,7 @@ class OnLoop:
         Marks(self._report, "round trip").take(count)
         return _percentiles(taken)
 
-    # --- bare -----------------------------------------------------------------------------------------------------
+    # --- baselines ----------------------------------------------------------------------------------------------------
 
     async def _bare(self, count: int, wanted: int) -> list[float]:
         taken = 0.0
@@ -187,7 +188,7 @@ class OnLoop:
                 await jobs.no_op(to=TO, number=number)
             taken += self._clock() - began
             Marks(self._report, LOOP).take(count)
-            await asyncio.sleep(0)  # a loop that does not turn for a second is reported by the node
+            await asyncio.sleep(0)  # Yield, because the node warns if the loop is blocked for a second.
         return [_us_each(taken, count * BARE_PASSES)] * wanted
 
     async def _bare_awaits(self, count: int) -> list[float]:
@@ -214,11 +215,11 @@ class OnLoop:
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Functions off the loop.
+    """A measurement of functions that run in threads or processes.
 
     Attributes:
-        first: the param that comes before the number.
-        file: where they leave their marks, if not in this process.
+        first: The argument that precedes the job number.
+        file: The file for marks, or None if the functions run in this process.
     """
 
     name: str
@@ -230,7 +231,7 @@ class Pool:
     executor: Executor
 
     async def measure(self, node: zhero.Node, report: Report, plan: Plan) -> None:
-        """Jobs enqueued all together and run, next to as many calls put into the pool."""
+        """Compare a batch of jobs with the same number of calls submitted to the executor."""
         measure = column(self.name, self.against, "us/job")
         report.measures.append(measure)
         subject = partial(self._on_node, node, plan.jobs, Marks(report, self.name, self.file))
@@ -241,7 +242,7 @@ class Pool:
         began = time.perf_counter()
         last = await enqueued(node, self.task, [{**self.first, "number": number} for number in range(count)])
         await jobs.within_patience(last.result(), self.name)
-        await marks.reach(count)  # those beside the last one
+        await marks.reach(count)  # Other jobs may finish after the last one.
         taken = time.perf_counter() - began
         marks.take(count)
         return [_us_each(taken, count)]
@@ -259,7 +260,7 @@ class Pool:
 
 
 async def enqueued(node: zhero.Node, task: zhero.Task, batch: Sequence[dict[str, Any]]) -> zhero.Job[Any]:
-    """Enqueue them `BATCH` at a time; returns the last."""
+    """Enqueue the jobs `BATCH` at a time and return the last one."""
     for start in range(0, len(batch) - BATCH, BATCH):
         await node.enqueue_many(task, batch[start : start + BATCH])
     rest = (len(batch) - 1) % BATCH + 1
@@ -274,11 +275,11 @@ def _percentiles(seconds: Sequence[float]) -> list[float]:
     return [percentile(seconds, share) * 1e6 for share in (0.5, 0.99)]
 
 
-# --- all of it ----------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 async def measure_all(plan: Plan, report: Report, folder: Path, cpu: bool) -> None:
-    """Every measure, on nodes that meet no others."""
+    """Measure all rows on isolated nodes."""
     node = partial(zhero.Node, cluster="bench", runtime_dir=folder, drain_timeout=jobs.PATIENCE_S)
     gate = Gate()
     threads = replace(plan, jobs=max(1, plan.jobs // THREADS_SHARE))
@@ -299,7 +300,7 @@ async def measure_all(plan: Plan, report: Report, folder: Path, cpu: bool) -> No
     file.touch()
     processes = replace(plan, jobs=max(1, plan.jobs // PROCESSES_SHARE))
     async with node([jobs.in_process], workers=PROCESSES) as it:
-        # Not forked: this process has threads by now.
+        # Forking is unsafe here, because this process already has threads.
         with ProcessPoolExecutor(PROCESSES, get_context("spawn")) as executor:
             pool = Pool(
                 "functions in processes",
@@ -316,15 +317,15 @@ async def measure_all(plan: Plan, report: Report, folder: Path, cpu: bool) -> No
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
-    logging.getLogger("zhero").setLevel(logging.ERROR)  # loops are kept busy here, which is no news
+    """Run the benchmark, print its report and return the exit code."""
+    logging.getLogger("zhero").setLevel(logging.ERROR)  # Warnings about a busy loop are expected here.
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--cpu", action="store_true", help="what runs on the loop, in CPU time: for a busy machine")
+    made.add_argument("--cpu", action="store_true", help="measure coroutine jobs in CPU time; for a busy machine")
     args = made.parse_args(argv)
     plan = chosen(args)
     report = Report(
-        "one node: the cost of a job, next to its function in a bare loop",
+        "local: the cost of a job on one node, compared with a plain loop",
         {
             **asdict(plan),
             "workers": WORKERS,

@@ -1,15 +1,12 @@
-"""What every bench does the same way: rounds of subject and baseline in turn, their statistics, and how they are shown.
+"""Rounds, statistics, reports and command-line options shared by the benchmarks.
 
-A figure alone says little on a machine that is shared or whose clock moves: the same code runs at half the speed a
-minute later. So each **measure** has a baseline, taken in the same run, in the same round, next to the subject; which
-of the two goes first changes from round to round. Its **ratio** is computed within each round, where both saw the same
-machine, and the rounds give its spread.
+On a shared machine, the same code can run at half the speed a minute later. So every measure times a *subject* and a
+*baseline* in the same round, and alternates which runs first. The *ratio* is computed within each round, where both ran
+under the same conditions, and the rounds give its range.
 
-Everything measured is a *cost*: microseconds per job, bytes per job, milliseconds. A ratio is therefore "how many times
-as much as the baseline", less is better, and 1 is free.
+Every value is a cost, such as microseconds or bytes per job. Lower is better, and a ratio of 1 means no overhead.
 
-Percentiles are by nearest rank: always a value that was measured, never one between two. Over few rounds the p99 is the
-greatest of them.
+Percentiles use the nearest-rank method, so each is a measured value. With few rounds, the p99 is the maximum.
 """
 
 from __future__ import annotations
@@ -32,25 +29,25 @@ import zmq
 import zhero
 
 ROUNDS_MIN = 3
-"""So many rounds are made even when the time for a measure is over: fewer have no spread."""
+"""Number of rounds that run even after the time limit, because fewer give no useful range."""
 
 Take = Callable[[], Awaitable[Sequence[float]]]
-"""One round of one side: a cost per column of the measure."""
+"""A function that runs one round of the subject or the baseline and returns one cost per column."""
 
 
 class Wrong(Exception):
-    """A bench did not do what it is to measure, so its figures mean nothing."""
+    """An error that makes the results of a benchmark invalid."""
 
 
 # --- statistics ---------------------------------------------------------------------------------------------------
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The least value that at least this share of all values does not exceed.
+    """Return the smallest value that is at least as large as the given fraction of `values`.
 
     Args:
-        values: in any order, at least one.
-        share: more than 0, at most 1; 0.5 is the median.
+        values: At least one value, in any order.
+        fraction: Greater than 0 and at most 1. The median is 0.5.
     """
     rank = math.ceil(share * len(values))
     return sorted(values)[max(rank, 1) - 1]
@@ -58,7 +55,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """How values of one kind lie."""
+    """Summary statistics of a series of values."""
 
     min: float
     median: float
@@ -67,18 +64,26 @@ class Spread:
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Spread:
-        """Of at least one value."""
+        """Summarize a non-empty series."""
         return cls(min(values), percentile(values, 0.5), percentile(values, 0.99), max(values))
 
 
 def ratios(subject: Sequence[float], baseline: Sequence[float]) -> list[float]:
-    """Subject through baseline, round by round."""
+    """Divide the subject by the baseline, round by round."""
     return [mine / other for mine, other in zip(subject, baseline, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """What one question gave. `subject` and `baseline`: one cost a round, in `unit`."""
+    """One row of a report.
+
+    Attributes:
+        name: The label of the subject.
+        against: The label of the baseline.
+        unit: The unit of the costs.
+        subject: The cost of the subject in each round.
+        baseline: The cost of the baseline in each round.
+    """
 
     name: str
     against: str
@@ -87,7 +92,7 @@ class Measure:
     baseline: list[float]
 
     def as_json(self) -> dict[str, Any]:
-        """The measure with its statistics; the raw rounds last."""
+        """Return the statistics and the raw rounds as a JSON object."""
         return {
             "name": self.name,
             "against": self.against,
@@ -106,12 +111,12 @@ class Measure:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How much is measured.
+    """The size of a benchmark run.
 
     Attributes:
-        jobs: per round.
-        repeats: rounds of each measure, after one that only warms up.
-        seconds: a measure that takes longer ends after the round it is in, but not before `ROUNDS_MIN` or `repeats`.
+        jobs: Number of jobs per round.
+        repeats: Number of rounds per measure, not counting the warm-up round.
+        seconds: Time limit per measure. No new round starts after it, once `ROUNDS_MIN` rounds have run.
     """
 
     jobs: int
@@ -120,12 +125,12 @@ class Plan:
 
 
 async def rounds(plan: Plan, columns: Sequence[Measure], subject: Take, baseline: Take, warm_up: bool = True) -> None:
-    """Take subject and baseline in turn and put their costs into the columns, after one round that is thrown away.
+    """Run the subject and the baseline alternately and append their costs to `columns`.
 
     Args:
-        plan: how many rounds.
-        columns: what a round gives, in the order in which subject and baseline return it.
-        warm_up: False: the first round counts too, as nothing of it is left for the next.
+        plan: The number of rounds and the time limit.
+        columns: The measures to fill, in the order in which `subject` and `baseline` return their costs.
+        warm_up: Whether to run and discard one round first. Pass False if a round warms nothing up for the next.
     """
     if warm_up:
         await baseline()
@@ -144,20 +149,21 @@ async def rounds(plan: Plan, columns: Sequence[Measure], subject: Take, baseline
 
 
 def column(name: str, against: str, unit: str) -> Measure:
-    """A measure that has no rounds yet."""
+    """Create a measure with no rounds."""
     return Measure(name, against, unit, [], [])
 
 
-# --- what is told -------------------------------------------------------------------------------------------------
+# --- reports ----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Report:
-    """All that one script found.
+    """The results of one script.
 
     Attributes:
-        counts: what was to be done and what was done: name -> (expected, counted).
-        machine: on what it ran; its load is that before anything was measured.
+        question: The title of the report.
+        counts: Correctness checks, as (expected, counted) by name.
+        machine: Platform and versions, with the load average before the measurements.
     """
 
     question: str
@@ -167,13 +173,13 @@ class Report:
     machine: dict[str, Any] = field(default_factory=lambda: machine())
 
     def count(self, name: str, expected: int, counted: int) -> None:
-        """Add to what was to be done and to what was."""
+        """Add to the expected and actual totals of the check `name`."""
         before = self.counts.get(name, (0, 0))
         self.counts[name] = (before[0] + expected, before[1] + counted)
 
     @property
     def wrong(self) -> list[str]:
-        """What was not done as often as it was to be."""
+        """One message for each check whose total differs from the expected total."""
         return [
             f"{name}: {got} instead of {expected}" for name, (expected, got) in self.counts.items() if expected != got
         ]
@@ -190,7 +196,7 @@ class Report:
 
 
 def machine() -> dict[str, Any]:
-    """On what it ran. Nothing in it tells whose machine it was."""
+    """Describe the platform and versions, without anything that identifies the machine's owner."""
     return {
         "system": platform.system(),
         "processor": platform.machine(),
@@ -205,7 +211,7 @@ def machine() -> dict[str, Any]:
 
 
 def run(measuring: Coroutine[Any, Any, None], report: Report, as_json: bool) -> int:
-    """Measure, then print the report; the exit code is 0 only if its figures mean anything."""
+    """Run the measurements and print the report. Return 0 if the results are valid, and 1 otherwise."""
     try:
         asyncio.run(measuring)
     except Wrong as error:
@@ -218,8 +224,8 @@ def run(measuring: Coroutine[Any, Any, None], report: Report, as_json: bool) -> 
 
 
 def text(report: Report) -> str:
-    """A report for people."""
-    head = ["measure", "baseline", "unit", "median", "min..max", "baseline's", "ratio", "min..max"]
+    """Format a report as a text table."""
+    head = ["measure", "baseline", "unit", "median", "min..max", "baseline median", "ratio", "min..max"]
     rows = [head, *(_row(measure) for measure in report.measures)]
     widths = [max(len(row[place]) for row in rows) for place in range(len(head))]
     lines = [report.question, machine_line(report.machine), ""]
@@ -234,7 +240,7 @@ def text(report: Report) -> str:
 
 
 def machine_line(it: dict[str, Any]) -> str:
-    """What `machine` found, in words."""
+    """Format the result of `machine()` as one line."""
     return (
         f"{it['python']}, zhero {it['zhero']}, pyzmq {it['pyzmq']} (libzmq {it['libzmq']}), msgpack {it['msgpack']}; "
         f"{it['system']} {it['processor']}, {it['cores']} cores, load {it['load']}"
@@ -257,7 +263,7 @@ def _row(measure: Measure) -> list[str]:
 
 
 def short(value: float) -> str:
-    """Three digits are more than such a figure is good for."""
+    """Format a value with three significant digits, keeping all digits before the decimal point."""
     digits = 2 - math.floor(math.log10(abs(value))) if value else 0
     return f"{value:,.{max(digits, 0)}f}"
 
@@ -266,21 +272,21 @@ def short(value: float) -> str:
 
 
 def parser(description: str, plan: Plan, quick: Plan) -> argparse.ArgumentParser:
-    """The options that all scripts have; their defaults are those of `plan`, or with --quick those of `quick`."""
+    """Create a parser with the common options. Defaults come from `plan`, or from `quick` with `--quick`."""
     made = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--jobs", type=_positive, help=f"per round; default {plan.jobs:,}, quick {quick.jobs:,}")
+    made.add_argument("--jobs", type=_positive, help=f"jobs per round; default {plan.jobs:,}, quick {quick.jobs:,}")
     made.add_argument("--repeats", type=_positive, help=f"rounds; default {plan.repeats}, quick {quick.repeats}")
     made.add_argument(
-        "--seconds", type=float, help=f"most for a measure; default {plan.seconds:g}, quick {quick.seconds:g}"
+        "--seconds", type=float, help=f"time limit per measure; default {plan.seconds:g}, quick {quick.seconds:g}"
     )
-    made.add_argument("--quick", action="store_true", help="less of everything")
-    made.add_argument("--json", action="store_true", help="for programs, with every round")
+    made.add_argument("--quick", action="store_true", help="run a shorter version")
+    made.add_argument("--json", action="store_true", help="print JSON, including every round")
     made.set_defaults(plan=plan, quick_plan=quick)
     return made
 
 
 def chosen(args: argparse.Namespace) -> Plan:
-    """What the options of `parser` come to."""
+    """Return the default plan, overridden by the options given on the command line."""
     base: Plan = args.quick_plan if args.quick else args.plan
     return Plan(
         base.jobs if args.jobs is None else args.jobs,
@@ -292,5 +298,5 @@ def chosen(args: argparse.Namespace) -> Plan:
 def _positive(said: str) -> int:
     number = int(said)
     if number < 1:
-        raise argparse.ArgumentTypeError("at least 1")
+        raise argparse.ArgumentTypeError("must be at least 1")
     return number

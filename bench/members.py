@@ -1,18 +1,17 @@
-"""How soon is a dead process dead for all others, and what does it cost to know?
+"""Measure how fast failures are detected, and what membership costs when the cluster is idle.
 
-Rows, each beside what it can best be compared with:
+- `SIGKILL to dead`: the time until both surviving nodes of three declare a killed process dead. Baseline: the time
+  until its port refuses connections, which is the earliest possible detection.
+- `SIGSTOP to dead`: the same for a stopped process, whose sockets stay open. Baseline: the profile's silence, ping and
+  confirmed suspicion timeouts added together.
+- `idle traffic`: the bytes per second that an idle node sends, excluding TCP and IP headers. Baseline: its heartbeats.
+  This row uses `TCP_INFO` and exists only on Linux.
+- `idle cpu`: the CPU time of an idle node. Baseline: a single-node cluster in its own process.
+- `convergence`: the time until all simulated nodes have the same member list. They start within 50 ms, with the first
+  node as their seed. Reported as virtual time and as CPU time of the simulator with its checkers. Baseline: three
+  simulated nodes.
 
-- `SIGKILL to dead`: three processes with a node each; one is killed. The row is the later of the two moments at which
-  the others count it dead; beside it, when its port first refuses a plain connect: nobody can know it earlier.
-- `SIGSTOP to dead`: the same for a process that is stopped, whose sockets stay open; beside it the span that the
-  profile promises: silence, ping and suspicion, once the other one has confirmed it.
-- `chatter`: bytes that a node hands to TCP per second while nothing happens, beside its beats alone. Taken from the
-  system (`TCP_INFO`), so only on Linux. Headers of TCP and IP come on top.
-- `idle cpu`: CPU time that such a node takes, beside one that is alone in its cluster, in a process of its own.
-- `one view`: simulated nodes that start within 50 ms and know the first one, until all believe the same; beside three
-  such nodes. Virtual time, and CPU time of the simulator with all its checks.
-
-A moment is read from the clock of the system, which all processes share.
+Timestamps come from the monotonic clock, which all processes share.
 
     python -m bench.members [--quick] [--json] [--repeats kills] [--seconds s] [--profile name] [--only part]...
 """
@@ -53,31 +52,31 @@ from .measure import Plan, Report, Wrong, chosen, column, parser, run
 
 PLAN = Plan(jobs=1, repeats=20, seconds=20)
 QUICK = Plan(jobs=1, repeats=2, seconds=1)
-"""`repeats`: kills; `seconds`: how long chatter and CPU are looked at, each time."""
-PARTS = ("kill", "stop", "chatter", "sim")
+"""Here `repeats` is the number of kills, and `seconds` is the length of each traffic and CPU sample."""
+PARTS = ("kill", "stop", "idle", "sim")
 CLUSTER = "bench"
 STOPS, LOOKS, VIEWS = 3, 3, 3
-"""Rounds of the other rows; with --quick one."""
+"""Number of rounds for the SIGSTOP, idle and convergence rows. `--quick` runs one of each."""
 CROWDS = {3: 3, 10: 5, 50: 5}
-"""Nodes -> processes that they are spread over."""
+"""Number of processes for each cluster size."""
 SIMULATED = {50: VIEWS, 200: 1}
-"""Nodes -> rounds: 200 of them take a minute of CPU."""
+"""Number of rounds for each simulated cluster size. A round with 200 nodes takes a minute of CPU time."""
 BEATS_HEARD = 4
-"""So many beats nodes get to connect after they have met: a connection that is not there can't be lost."""
+"""Heartbeat intervals to wait after nodes join. A node can detect a lost connection only once it has connected."""
 CHILD_MAX_S = 120.0
-"""After that whatever is waited for fails the bench."""
+"""Time limit for any wait, after which the benchmark fails."""
 VIRTUAL_MAX_US = 120_000_000
 _BYTES_ACKED_AT = 120
-"""Place of `tcpi_bytes_acked` in `struct tcp_info`."""
+"""Offset of `tcpi_bytes_acked` in `struct tcp_info`."""
 _FRAME_HEADER_BYTES = 2
-"""Of ZMTP, for a message below 256 bytes."""
+"""Size of the ZMTP header of a message shorter than 256 bytes."""
 
 
-# --- in a process with nodes --------------------------------------------------------------------------------------
+# --- child process ----------------------------------------------------------------------------------------------------
 
 
 def said_bytes() -> int:
-    """Bytes of the TCP connections of this process that have arrived at the other end."""
+    """Return the bytes that peers have acknowledged on all TCP connections of this process."""
     total = 0
     for entry in os.listdir("/proc/self/fd"):
         try:
@@ -87,20 +86,20 @@ def said_bytes() -> int:
                 if one.family in (socket.AF_INET, socket.AF_INET6):
                     info = one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
                     total += struct.unpack_from("Q", info, _BYTES_ACKED_AT)[0]
-        except OSError:  # closed meanwhile
+        except OSError:  # The descriptor was closed in the meantime.
             continue
     return total
 
 
 def cpu_s() -> float:
-    """CPU time of this process so far, in all its threads."""
+    """Return the CPU time used so far by all threads of this process."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime + used.ru_stime
 
 
 async def be(names: Sequence[str], folder: str, profile: str) -> None:
-    """Be these nodes: tell of each death, and answer each line of stdin with how things are."""
-    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # deaths are what is looked for
+    """Run the named nodes. Report each member that dies, and reply to each line on stdin with a status."""
+    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # Dead members are expected here.
     loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
     loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline()))
 
@@ -117,22 +116,26 @@ async def be(names: Sequence[str], folder: str, profile: str) -> None:
             alive = [sum(it.standing == "alive" for it in node.members()) for node in nodes]
             me = {it.name: it.endpoint for node in nodes for it in node.members() if it.is_me}
             said = said_bytes() if sys.platform == "linux" else 0
-            tell({"alive": alive, "endpoints": me, "said_bytes": said, "cpu_s": cpu_s(), "at": time.monotonic()})
+            tell({"alive": alive, "endpoints": me, "sent_bytes": said, "cpu_s": cpu_s(), "at": time.monotonic()})
         for one in watching:
             one.cancel()
 
 
 def tell(what: dict[str, Any]) -> None:
-    """One line to whoever measures."""
+    """Send one line of JSON to the parent process."""
     print(json.dumps(what), flush=True)
 
 
-# --- beside them --------------------------------------------------------------------------------------------------
+# --- parent process ---------------------------------------------------------------------------------------------------
 
 
 @dataclass(eq=False, slots=True)
 class Child:
-    """A process with nodes. `died_at`: who counted whom dead, and when."""
+    """A child process that runs nodes.
+
+    Attributes:
+        died_at: The time at which a node declared another dead, by (observer name, dead node name).
+    """
 
     names: list[str]
     process: asyncio.subprocess.Process
@@ -149,14 +152,14 @@ class Child:
                 self.answers.put_nowait(told)
 
     async def ask(self) -> dict[str, Any]:
-        """How things are there."""
+        """Request and return the status of the child's nodes."""
         assert self.process.stdin is not None
         self.process.stdin.write(b"?\n")
         return await self.answers.get()
 
 
 class Herd:
-    """Processes with nodes of one cluster; `close` ends those that are left."""
+    """The child processes of one cluster. `close` kills those that remain."""
 
     def __init__(self, folder: str, profile: str) -> None:
         self.profile = profile
@@ -165,10 +168,10 @@ class Herd:
         self._listening: dict[Child, asyncio.Task[None]] = {}
 
     async def start(self, names: list[str]) -> Child:
-        """A process with nodes of these names."""
+        """Start a process that runs nodes with the given names."""
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "bench.members", "--folder", self._folder, "--profile", self.profile),
-            *(option for name in names for option in ("--be", name)),
+            *(option for name in names for option in ("--child", name)),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
         )
@@ -178,8 +181,8 @@ class Herd:
         return child
 
     async def agree(self, count: int, heard: bool = True) -> None:
-        """Until each node counts so many alive, and has `heard` the others for a while."""
-        await until(lambda: self._count(count), f"{count} nodes do not find one another")
+        """Wait until every node sees `count` live members. If `settle` is true, also wait a few heartbeats."""
+        await until(lambda: self._count(count), f"{count} nodes did not form a cluster")
         if heard:
             await asyncio.sleep(BEATS_HEARD * PROFILES[self.profile].beat_ms / 1000)
 
@@ -188,7 +191,7 @@ class Herd:
         return all(alive == count for it in told for alive in it["alive"])
 
     async def remove(self, child: Child) -> None:
-        """End it, however it is."""
+        """Kill the child if it is still running, and remove it from the group."""
         self.children.remove(child)
         if child.process.returncode is None:
             child.process.kill()
@@ -202,7 +205,7 @@ class Herd:
 
 @contextlib.asynccontextmanager
 async def herd(profile: str) -> AsyncGenerator[Herd]:
-    """A cluster without processes yet."""
+    """Yield an empty process group, and kill its processes on exit."""
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         made = Herd(folder, profile)
         try:
@@ -212,10 +215,10 @@ async def herd(profile: str) -> AsyncGenerator[Herd]:
 
 
 async def until(condition: Callable[[], Any], otherwise: str) -> None:
-    """Wait until something is so; the condition may be a coroutine function.
+    """Wait until `condition`, a function or coroutine function, returns a true value.
 
     Raises:
-        Wrong: it is not, for too long.
+        BenchmarkError: The condition is still false after `CHILD_MAX_S`.
     """
     try:
         async with asyncio.timeout(CHILD_MAX_S):
@@ -228,11 +231,11 @@ async def until(condition: Callable[[], Any], otherwise: str) -> None:
         raise Wrong(otherwise) from None
 
 
-# --- deaths -------------------------------------------------------------------------------------------------------
+# --- failure detection ------------------------------------------------------------------------------------------------
 
 
 async def refused_after_s(endpoint: str, since: float) -> float:
-    """When a plain connect is first refused, in s since then."""
+    """Return the seconds from `since` until `endpoint` first refuses a connection."""
     host, port = address_of(endpoint) or ("", 0)
     deadline = time.monotonic() + CHILD_MAX_S
     while time.monotonic() < deadline:
@@ -240,18 +243,19 @@ async def refused_after_s(endpoint: str, since: float) -> float:
             _, writer = await asyncio.open_connection(host, port)
         except ConnectionRefusedError:
             return time.monotonic() - since
-        except ConnectionError:  # taken by a listener that is on its way out
+        except ConnectionError:  # The listener accepted the connection while it was closing.
             continue
         writer.close()
         await asyncio.sleep(0.001)
-    raise Wrong(f"{endpoint} goes on listening after its process was killed")
+    raise Wrong(f"{endpoint} is still listening after its process was killed")
 
 
 async def die(of: Herd, number: int, sign: signal.Signals, report: Report) -> tuple[float, float]:
-    """One of three is killed or stopped.
+    """Start a third process and send it the given signal.
 
     Returns:
-        Ms until both others count it dead; of a kill, ms until its port refuses connects.
+        The milliseconds until both other nodes declare it dead, and the milliseconds until its port refuses connections
+        (0 unless the signal is SIGKILL).
     """
     victim = await of.start([f"victim-{number}"])
     others = [child for child in of.children if child is not victim]
@@ -261,16 +265,16 @@ async def die(of: Herd, number: int, sign: signal.Signals, report: Report) -> tu
     os.kill(victim.process.pid, sign)
     refused_s = await refused_after_s(endpoint, since) if sign is signal.SIGKILL else 0.0
     keys = [(child, (name, victim.names[0])) for child in others for name in child.names]
-    await until(lambda: all(key in child.died_at for child, key in keys), f"{victim.names[0]} is never counted dead")
+    await until(lambda: all(key in child.died_at for child, key in keys), f"{victim.names[0]} was not declared dead")
     await of.remove(victim)
-    report.count(f"counted dead after {sign.name}", len(keys), len(keys))
+    report.count(f"declared dead after {sign.name}", len(keys), len(keys))
     return 1e3 * (max(child.died_at[key] for child, key in keys) - since), 1e3 * refused_s
 
 
 async def measure_deaths(profile: str, sign: signal.Signals, rounds: int, report: Report) -> None:
-    """Some deaths, of a new process each."""
+    """Measure the detection time with a new victim process in each round."""
     killed = sign is signal.SIGKILL
-    measure = column(f"{sign.name} to dead", "port refuses" if killed else "promised", "ms")
+    measure = column(f"{sign.name} to dead", "port refuses" if killed else "profile timeouts", "ms")
     report.measures.append(measure)
     async with herd(profile) as of:
         for name in ("one", "two"):
@@ -282,15 +286,15 @@ async def measure_deaths(profile: str, sign: signal.Signals, rounds: int, report
 
 
 def promised_ms(profile: Profile, members: int) -> float:
-    """From the last sign of life to the death, where others have confirmed the suspicion."""
+    """Return the time from a node's last message until it is declared dead, if others confirm the suspicion."""
     return profile.silence_ms + profile.ping_ms + profile.suspicion_ms * max(1.0, math.log10(members))
 
 
-# --- what it costs to know ----------------------------------------------------------------------------------------
+# --- idle cost --------------------------------------------------------------------------------------------------------
 
 
 def beats_bytes_per_s(nodes: int, profile: Profile) -> float:
-    """What a node's beats alone take."""
+    """Return the bytes per second that one node sends as heartbeats."""
     life = Life(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
     beat = Heartbeat(1_000, nodes, (1 << 64) - 1, (1 << 64) - 1, 8, 0, 0)
     size = len(wire.encode(Frame(life, None, [beat]), wire.cluster_tag(CLUSTER))) + _FRAME_HEADER_BYTES
@@ -298,22 +302,22 @@ def beats_bytes_per_s(nodes: int, profile: Profile) -> float:
 
 
 async def watched(children: Sequence[Child], seconds: float) -> tuple[float, float]:
-    """Bytes and ms of CPU that a node of these processes takes per second, over so many seconds."""
+    """Sample the children for `seconds`. Return the bytes sent and CPU milliseconds, per node and second."""
     before = [await child.ask() for child in children]
     await asyncio.sleep(seconds)
     after = [await child.ask() for child in children]
     said = cpu = 0.0
     for was, now in zip(before, after, strict=True):
-        said += (now["said_bytes"] - was["said_bytes"]) / (now["at"] - was["at"])
+        said += (now["sent_bytes"] - was["sent_bytes"]) / (now["at"] - was["at"])
         cpu += 1e3 * (now["cpu_s"] - was["cpu_s"]) / (now["at"] - was["at"])
     nodes = sum(len(child.names) for child in children)
     return said / nodes, cpu / nodes
 
 
 async def measure_chatter(plan: Plan, profile: str, nodes: int, looks: int, report: Report) -> None:
-    """So many idle nodes, and one that is alone."""
-    chatter = column(f"chatter, {nodes} nodes", "beats alone", "bytes/s per node")
-    idle = column(f"idle cpu, {nodes} nodes", "one alone", "ms/s per node")
+    """Measure the traffic and CPU time of an idle cluster, with a single node as the CPU baseline."""
+    chatter = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
+    idle = column(f"idle cpu, {nodes} nodes", "single node", "ms/s per node")
     report.measures += [chatter, idle] if sys.platform == "linux" else [idle]
     async with herd(profile) as alone, herd(profile) as of:
         await alone.start(["alone"])
@@ -331,17 +335,17 @@ async def measure_chatter(plan: Plan, profile: str, nodes: int, looks: int, repo
             idle.subject.append(cpu)
             idle.baseline.append(cpu_alone)
         told = [await child.ask() for child in of.children]
-        report.count(f"still counted alive, {nodes} nodes", nodes * nodes, sum(sum(it["alive"]) for it in told))
+        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(it["alive"]) for it in told))
 
 
 # --- simulated ----------------------------------------------------------------------------------------------------
 
 
 def one_view(nodes: int, seed: int, profile: str, report: Report) -> tuple[float, float]:
-    """Virtual ms until so many simulated nodes believe the same, and seconds of CPU."""
+    """Return the virtual milliseconds and CPU seconds until the simulated nodes agree on the member list."""
     scene = Scene(nodes=nodes, hosts=nodes, profile=profile, seeds="first", idle=True)
     gc.collect()
-    gc.disable()  # what a world holds grows until its end
+    gc.disable()  # A simulation only grows until it ends, so collection would waste time.
     try:
         began_s = time.process_time()
         world = World(seed, loaded=False, scene=scene)
@@ -350,14 +354,14 @@ def one_view(nodes: int, seed: int, profile: str, report: Report) -> tuple[float
         taken_s = time.process_time() - began_s
     finally:
         gc.enable()
-    report.count(f"of one view, {nodes} simulated nodes", 1, not disagreement(world.living))
+    report.count(f"converged, {nodes} simulated nodes", 1, not disagreement(world.living))
     return world.now_us / 1e3, taken_s
 
 
 async def measure_views(profile: str, nodes: int, rounds: int, report: Report) -> None:
-    """So many simulated nodes, and three."""
-    virtual = column(f"one view, {nodes} simulated", "3 simulated", "virtual ms")
-    cpu = column(f"one view, {nodes} simulated", "3 simulated", "s of cpu")
+    """Compare the convergence of `nodes` simulated nodes with that of three."""
+    virtual = column(f"convergence, {nodes} simulated", "3 simulated", "virtual ms")
+    cpu = column(f"convergence, {nodes} simulated", "3 simulated", "s of cpu")
     report.measures += [virtual, cpu]
     for seed in range(rounds):
         for measures, count in (("subject", nodes), ("baseline", 3)):
@@ -366,16 +370,16 @@ async def measure_views(profile: str, nodes: int, rounds: int, report: Report) -
             getattr(cpu, measures).append(cpu_taken_s)
 
 
-# --- all of it ----------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str], report: Report) -> None:
-    """The parts that are asked for, in their order."""
+    """Run the selected parts in order."""
     if "kill" in parts:
         await measure_deaths(profile, signal.SIGKILL, plan.repeats, report)
     if "stop" in parts:
         await measure_deaths(profile, signal.SIGSTOP, 1 if quick else STOPS, report)
-    if "chatter" in parts:
+    if "idle" in parts:
         for nodes in (3, 10) if quick else CROWDS:
             await measure_chatter(plan, profile, nodes, 1 if quick else LOOKS, report)
     if "sim" in parts:
@@ -384,21 +388,21 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--profile", choices=PROFILES, help="of the nodes; default lan, quick fast")
-    made.add_argument("--only", action="append", choices=PARTS, help="this part; again for more; default: all")
-    made.add_argument("--be", action="append", metavar="NAME", help="be a process with nodes of these names")
-    made.add_argument("--folder", type=Path, help="runtime directory of that process")
+    made.add_argument("--profile", choices=PROFILES, help="timing profile; default: lan, or fast with --quick")
+    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
+    made.add_argument("--child", action="append", metavar="NAME", help="internal: run a node with this name")
+    made.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
     args = made.parse_args(argv)
     plan, profile = chosen(args), args.profile or ("fast" if args.quick else "lan")
-    if args.be is not None:
-        asyncio.run(be(args.be, str(args.folder), profile))
+    if args.child is not None:
+        asyncio.run(be(args.child, str(args.folder), profile))
         return 0
     parts: list[str] = args.only or list(PARTS)
     options = {"repeats": plan.repeats, "seconds": plan.seconds, "profile": profile, "only": parts}
-    report = Report("members: how soon a death is known to all, and what it costs to know", options)
+    report = Report("members: failure detection time and idle cost", options)
     return run(measure_all(plan, args.quick, profile, parts, report), report, args.json)
 
 

@@ -1,9 +1,11 @@
-"""What does a queued job cost in memory, and in passes of the garbage collector, next to its params in a deque?
+"""Measure the memory and garbage collection cost of queued jobs, compared with a deque of their arguments.
 
-Each figure comes from a process of its own, which starts a node, holds so many small jobs or only their params, and
-looks at its resident memory before and after. The baseline process starts the same node, so that what both import and
-collect is the same, and keeps the encoded params as `bytes` in a deque. `ready`: on a node with no workers. `delayed`:
-to run in an hour. A pass is `gc.collect()`, the median of several.
+Each value comes from a new process, which starts a node, enqueues small jobs, and compares its resident memory before
+and after. The baseline process also starts a node, so that both have the same imports and objects, but only keeps the
+encoded arguments as `bytes` in a deque.
+
+`ready` jobs wait on a node without workers. `delayed` jobs are due in an hour. `full gc pass` is the median duration of
+several `gc.collect()` calls.
 
     python -m bench.memory [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
@@ -35,18 +37,18 @@ PLAN = Plan(jobs=1_000_000, repeats=3, seconds=180)
 QUICK = Plan(jobs=30_000, repeats=3, seconds=10)
 BATCH = 1_000
 PASSES = 5
-"""Full passes of the collector, of which the median is taken; the first also takes what needs no more looking at."""
+"""Number of full collections whose median is reported. The first one also removes objects that need no tracking."""
 CHILD_MAX_S = 300.0
-"""After that a measuring process is ended, and the bench fails."""
+"""Time limit for a child process, after which it is killed and the benchmark fails."""
 
 HOLDERS = ("deque", "ready", "delayed")
 
 
-# --- in the process that holds them -------------------------------------------------------------------------------
+# --- child process ----------------------------------------------------------------------------------------------------
 
 
 def resident_bytes() -> int:
-    """Memory of this process that is in RAM."""
+    """Return the resident memory of this process."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except FileNotFoundError:  # not Linux
@@ -55,7 +57,7 @@ def resident_bytes() -> int:
 
 
 def pass_ms() -> float:
-    """How long the garbage collector takes to look at everything."""
+    """Return the median duration of a full garbage collection."""
     taken: list[float] = []
     for _ in range(PASSES):
         began = time.perf_counter()
@@ -65,7 +67,7 @@ def pass_ms() -> float:
 
 
 async def hold(holder: str, count: int, folder: Path) -> dict[str, float]:
-    """Hold so many jobs, and tell what that costs."""
+    """Hold `count` jobs, or only their arguments, and return what that costs."""
     node = zhero.Node([jobs.on_loop], cluster="bench", runtime_dir=folder, workers=0, max_jobs=2 * count + 1)
     async with node:
         kept: deque[bytes] = deque()
@@ -87,18 +89,18 @@ async def hold(holder: str, count: int, folder: Path) -> dict[str, float]:
         gc.collect()
         grown = resident_bytes() - before
         told = {"bytes": grown / count, "pass_ms": pass_ms(), "held": held}
-        told["given_up"] = await node.aclose(drain_timeout=0)
+        told["abandoned"] = await node.aclose(drain_timeout=0)
     return told
 
 
-# --- beside it ----------------------------------------------------------------------------------------------------
+# --- parent process ---------------------------------------------------------------------------------------------------
 
 
 async def measured(holder: str, count: int, report: Report) -> Sequence[float]:
-    """Bytes for each job, and ms of a pass, of a process that holds them.
+    """Return the bytes per job and the milliseconds per collection, measured in a new process.
 
     Raises:
-        Wrong: it did not tell.
+        BenchmarkError: The process failed.
     """
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         command = [sys.executable, "-m", "bench.memory", "--hold", holder, "--jobs", str(count), "--folder", folder]
@@ -107,12 +109,12 @@ async def measured(holder: str, count: int, report: Report) -> Sequence[float]:
         raise Wrong(f"{holder}: exit code {child.returncode}: {child.stderr.strip()}")
     told = json.loads(child.stdout)
     report.count(f"{holder}, held", count, told["held"])
-    report.count(f"{holder}, given up at the end", 0 if holder == "deque" else count, told["given_up"])
+    report.count(f"{holder}, abandoned at shutdown", 0 if holder == "deque" else count, told["abandoned"])
     return [told["bytes"], told["pass_ms"]]
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
-    """Both kinds of queued jobs, each beside a deque of its own."""
+    """Measure ready and delayed jobs, each against its own deque baseline."""
     baseline = partial(measured, "deque", plan.jobs, report)
     for holder in ("ready", "delayed"):
         columns = [column(f"{holder}: memory", "deque of bytes", "bytes/job")]
@@ -122,19 +124,17 @@ async def measure_all(plan: Plan, report: Report) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--hold", choices=HOLDERS, help="be the process that holds them")
-    made.add_argument("--folder", type=Path, help="runtime directory of that process")
+    made.add_argument("--hold", choices=HOLDERS, help="internal: run as the process that holds the jobs")
+    made.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
     args = made.parse_args(argv)
     plan = chosen(args)
     if args.hold is not None:
         print(json.dumps(asyncio.run(hold(args.hold, plan.jobs, args.folder))))
         return 0
-    report = Report(
-        "one node: memory and garbage collection of queued jobs, next to a deque of their params", asdict(plan)
-    )
+    report = Report("memory: the cost of queued jobs, compared with a deque of their arguments", asdict(plan))
     return run(measure_all(plan, report), report, args.json)
 
 

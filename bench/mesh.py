@@ -1,9 +1,8 @@
-"""How long do bare sockets take to connect all with all, as the nodes of a cluster do?
+"""The baseline of `bench.scale`: the time that plain ZeroMQ sockets need to form a full mesh.
 
-Each of so many "nodes" is a context with a ROUTER and a PUB that listen, encrypted like those of zhero, a DEALER to
-each other node and a SUB to all. Done is who has had a message over each. Nobody looks for anybody, and nothing is
-agreed upon.
-Baseline of `bench.scale`.
+Each "node" is a context with a listening ROUTER and PUB socket, one DEALER per other node, and one SUB connected to all
+others. The sockets are encrypted like those of zhero. A node is done when it has received a message on every
+connection. There is no discovery and no membership protocol.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from .processes import Child, start, within
 
 PUBLISH_MS = 100
 LIVES_MAX_S = 120.0
-"""Longer than any who asks waits."""
+"""Time after which a child process exits by itself. The parent stops waiting before then."""
 
 
 @dataclass(slots=True)
@@ -48,7 +47,10 @@ def _socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, keys: Sequence[s
 
 
 def be(first: int, count: int, keys: Sequence[str]) -> None:
-    """Be nodes: tell where they listen, connect to all that stdin names, tell when all are heard. Until killed."""
+    """Run `count` nodes until killed.
+
+    Report their endpoints, connect to the endpoints given on stdin, and report again when the mesh is complete.
+    """
     nodes: list[_Node] = []
     for number in range(first, first + count):
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -84,7 +86,7 @@ def be(first: int, count: int, keys: Sequence[str]) -> None:
 
 
 async def meet(count: int, per_process: int) -> float:
-    """Seconds from the start of the first process until all have heard all."""
+    """Return the seconds from the start of the first process until the mesh is complete."""
     keys = [key.decode() for key in zmq.curve_keypair()]
     began = time.perf_counter()
     async with AsyncExitStack() as stack:
@@ -93,7 +95,7 @@ async def meet(count: int, per_process: int) -> float:
             options = (str(first), str(min(per_process, count - first)), *keys)
             children.append(await start("bench.mesh", *options))
             stack.push_async_callback(children[-1].kill)
-        heard = await asyncio.gather(*(within(child.hear(), "a process does not listen") for child in children))
+        heard = await asyncio.gather(*(within(child.hear(), "a process did not start listening") for child in children))
         places = json.dumps([place for it in heard for place in it["at"]])
         await asyncio.gather(*(child.ask(places) for child in children))
     return time.perf_counter() - began

@@ -1,9 +1,10 @@
-"""How soon does each screen of the dashboard answer beside a full queue, and what does that cost the cluster?
+"""Measure the response time and CPU cost of each dashboard screen when the queue is full.
 
-Three processes, each a node that holds a third of the waiting jobs, of 500 tasks. One of them serves the dashboard. The
-baseline is a request to it that asks no node: `/live`. `CPU` is the time that one answer takes from all three.
+Three processes each run a node that holds a third of the waiting jobs, which belong to 500 tasks. All requests go to
+one node. The baseline is `/live`, which queries no node. `CPU` rows give the CPU time of all three processes for one
+response.
 
-    python -m bench.pages [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
+    python -m bench.dashboard [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ SCREENS = {
     "overview": "overview",
     "waiting jobs": "jobs?queue=global",
     "jobs of a task": "jobs?queue=global&task=task1",
-    "jobs with a text": "jobs?queue=global&text=nobody",
+    "text search": "jobs?queue=global&text=absent",
     "failed": "failed",
     "tasks": "tasks",
     "one task": "task?name=task1",
@@ -50,16 +51,16 @@ SCREENS = {
 }
 
 
-# --- in the processes of the cluster ------------------------------------------------------------------------------
+# --- child processes --------------------------------------------------------------------------------------------------
 
 
 async def keep(params: dict[str, int | str]) -> None:
-    """Never runs: the nodes have no workers."""
+    """Do nothing. The nodes have no workers, so this task never runs."""
 
 
 async def hold(folder: Path, count: int) -> None:
-    """Hold so many jobs and serve the dashboard, until nobody asks any more."""
-    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # in the end, the jobs are lost
+    """Hold `count` jobs and serve the dashboard until stdin closes."""
+    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # The jobs are dropped at shutdown on purpose.
     tasks = [zhero.task(name=f"task{number}")(keep) for number in range(TASKS)]
     loop = asyncio.get_running_loop()
     async with zhero.Node(tasks, cluster="bench", runtime_dir=folder, workers=0, data_dir="none") as node:
@@ -76,17 +77,17 @@ async def hold(folder: Path, count: int) -> None:
         await node.aclose(drain_timeout=0)
 
 
-# --- beside them --------------------------------------------------------------------------------------------------
+# --- parent process ---------------------------------------------------------------------------------------------------
 
 
 def fetch(url: str) -> bytes:
-    """One answer, whatever proxy the environment names."""
+    """Return the response body of `url`, ignoring any proxy set in the environment."""
     opened: bytes = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=PATIENCE_S).read()
     return opened
 
 
 async def answered(url: str, nodes: Sequence[Child]) -> Sequence[float]:
-    """How long an answer takes, and how much CPU time of all nodes."""
+    """Return the response time and the total CPU time of all nodes for one request, in milliseconds."""
     before = [(await node.ask("cpu"))["cpu_s"] for node in nodes]
     began = time.perf_counter()
     await asyncio.to_thread(fetch, url)
@@ -96,7 +97,7 @@ async def answered(url: str, nodes: Sequence[Child]) -> Sequence[float]:
 
 
 async def measure_all(plan: Plan, report: Report) -> None:
-    """Each screen in turn."""
+    """Start the cluster and measure each screen."""
     share = plan.jobs // NODES
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-"))
@@ -107,26 +108,26 @@ async def measure_all(plan: Plan, report: Report) -> None:
         url, *_ = [(await node.hear())["url"] for node in nodes]
         held = json.loads(fetch(f"{url}api/overview"))["queues"]["global"]
         if held != share * NODES:
-            raise Wrong(f"{held} jobs wait in place of {share * NODES}")
+            raise Wrong(f"expected {share * NODES} waiting jobs, found {held}")
         report.count("waiting jobs", share * NODES, held)
         for name, path in SCREENS.items():
-            columns = [column(name, "asks nobody", "ms"), column(f"{name}: CPU", "asks nobody", "ms")]
+            columns = [column(name, "GET /live", "ms"), column(f"{name}: CPU", "GET /live", "ms")]
             report.measures += columns
             of_screen, of_nobody = (partial(answered, url + it, nodes) for it in (f"api/{path}", "live"))
             await rounds(plan, columns, of_screen, of_nobody)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--hold", type=Path, help="be a node of the cluster with this runtime directory")
+    made.add_argument("--hold", type=Path, help="internal: run a node with this runtime directory")
     args = made.parse_args(argv)
     plan = chosen(args)
     if args.hold is not None:
         asyncio.run(hold(args.hold, plan.jobs))
         return 0
-    report = Report(f"the dashboard beside {plan.jobs:,} waiting jobs of {TASKS} tasks in 3 nodes", asdict(plan))
+    report = Report(f"dashboard: {plan.jobs:,} waiting jobs of {TASKS} tasks in 3 nodes", asdict(plan))
     return run(measure_all(plan, report), report, args.json)
 
 

@@ -1,4 +1,4 @@
-"""Other processes that a bench starts, asks and ends: one line of JSON each way over their standard streams."""
+"""Child processes of a benchmark. The parent writes commands to stdin and reads one line of JSON per reply."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from .measure import Wrong
 T = TypeVar("T")
 
 LINE_MAX_BYTES = 64 * 1024 * 1024
-"""Of one answer: the numbers of a million jobs."""
+"""Maximum size of one reply, enough for the numbers of a million jobs."""
 CHILD_MAX_S = 120.0
-"""After that whatever is waited for fails the bench."""
+"""Default time limit for a wait, after which the benchmark fails."""
 
 
 class Child:
-    """A process of this bench; it ends when its standard input does."""
+    """A child process that exits when its stdin closes."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
     async def hear(self) -> dict[str, Any]:
-        """The next line that it says."""
+        """Return the next message from the child."""
         assert self._process.stdout is not None
         line = await self._process.stdout.readline()
         if not line:
-            raise Wrong("a process has ended before its time")
+            raise Wrong("a child process exited unexpectedly")
         told: dict[str, Any] = json.loads(line)
         return told
 
     async def ask(self, what: str, max_s: float = CHILD_MAX_S) -> dict[str, Any]:
-        """Say a line to it, and hear the answer."""
+        """Send a command and return the reply."""
         assert self._process.stdin is not None
         self._process.stdin.write(what.encode() + b"\n")
-        return await within(self.hear(), f"no answer to {what}", max_s)
+        return await within(self.hear(), f"no reply to {what}", max_s)
 
     async def end(self) -> None:
-        """Let it end, or end it."""
+        """Close the child's stdin, and kill the child if it has not exited after five seconds."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
@@ -51,18 +51,18 @@ class Child:
             await self.kill()
 
     async def kill(self) -> None:
-        """SIGKILL; returns when it is gone."""
+        """Send SIGKILL and wait until the child has exited."""
         self._process.kill()
         await self._process.wait()
 
     @staticmethod
     def tell(what: dict[str, Any]) -> None:
-        """In the process itself: one line to whoever measures."""
+        """Send one message to the parent. Call this in the child process."""
         print(json.dumps(what), flush=True)
 
 
 async def start(module: str, *options: str) -> Child:
-    """Run a module of the bench beside this one."""
+    """Run a benchmark module in a child process."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", module, *options),
         stdin=asyncio.subprocess.PIPE,
@@ -73,10 +73,10 @@ async def start(module: str, *options: str) -> Child:
 
 
 async def within(waited_for: Awaitable[T], otherwise: str, max_s: float = CHILD_MAX_S) -> T:
-    """Wait for something that must happen.
+    """Return the result of `awaitable`, waiting at most `max_s` seconds.
 
     Raises:
-        Wrong: it does not, for too long.
+        BenchmarkError: The time limit passed. The exception carries `error_message`.
     """
     try:
         async with asyncio.timeout(max_s):
@@ -86,6 +86,6 @@ async def within(waited_for: Awaitable[T], otherwise: str, max_s: float = CHILD_
 
 
 def cpu_s() -> float:
-    """CPU time of this process so far, in all its threads."""
+    """Return the CPU time used so far by all threads of this process."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime + used.ru_stime

@@ -1,14 +1,12 @@
-"""What do more nodes bring, and what do they cost?
+"""Measure the benefit and the cost of adding nodes.
 
-Rows, each beside what it can best be compared with:
-
-- `cpu jobs`: jobs of 5 ms of CPU in child processes, on two nodes with one worker each; beside them one such node. A
-  third node, which runs nothing, enqueues them all. A ratio of 0.5 is twice as fast.
-- `one view`: real nodes that start at once, until each counts all alive; beside them bare sockets in as many processes
-  that connect all with all, encrypted as well (`bench.mesh`).
-- `chatter`: bytes that such an idle node hands to TCP per second; beside them its beats alone. Only on Linux.
-- `one view, simulated`: as in `bench.members`, for as many as `--nodes` says: virtual time, with all checks of the
-  simulator, which take CPU with the square of the nodes.
+- `cpu jobs`: jobs that use 5 ms of CPU time in child processes, on two nodes with one worker each. A third node without
+  workers enqueues them. Baseline: one such node, so a ratio of 0.5 is twice as fast.
+- `convergence`: the time until real nodes that start together all see each other as alive. Baseline: a full mesh of
+  encrypted sockets in the same number of processes (`bench.mesh`).
+- `idle traffic`: the bytes per second that an idle node sends (Linux only). Baseline: its heartbeats.
+- `convergence, N simulated`: as in `bench.members`, in virtual time, with the sizes given by `--nodes`. The CPU time of
+  the simulator's checkers grows with the square of the size.
 
     python -m bench.scale [--quick] [--json] [--jobs n] [--repeats n] [--seconds s] [--nodes n]... [--only part]...
 """
@@ -51,17 +49,17 @@ PROFILE = "lan"
 
 
 async def be(folder: str) -> None:
-    """A node with one worker, until killed."""
+    """Run a node with one worker until killed."""
     async with zhero.Node([burn], workers=1, cluster="bench", runtime_dir=folder):
         await asyncio.Event().wait()
 
 
 @contextlib.asynccontextmanager
 async def cluster(count: int) -> AsyncGenerator[zhero.Node]:
-    """So many processes with a node that runs jobs, and one here that does not."""
+    """Start `count` worker processes and yield a local node that has no workers."""
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         async with zhero.Node([burn], workers=0, cluster="bench", runtime_dir=folder) as node:
-            command = [sys.executable, "-m", "bench.scale", "--be", folder]
+            command = [sys.executable, "-m", "bench.scale", "--child", folder]
             children = [await asyncio.create_subprocess_exec(*command) for _ in range(count)]
             try:
                 async with asyncio.timeout(PATIENCE_S):
@@ -75,20 +73,20 @@ async def cluster(count: int) -> AsyncGenerator[zhero.Node]:
 
 
 async def burned(node: zhero.Node, name: str, jobs: int, report: Report) -> Sequence[float]:
-    """Ms per job, all enqueued together, until the last result is here."""
+    """Enqueue the jobs in one batch and return the milliseconds per job until all results have arrived."""
     began = time.perf_counter()
     made = await node.enqueue_many(burn, [{"seconds": JOB_S} for _ in range(jobs)])
     try:
         async with asyncio.timeout(PATIENCE_S):
             results = await asyncio.gather(*(job.result() for job in made))
     except TimeoutError:
-        raise Wrong(f"{name}: jobs still wait after {PATIENCE_S:g} s") from None
+        raise Wrong(f"{name}: jobs are unfinished after {PATIENCE_S:g} s") from None
     report.count(name, jobs, sum(turns > 0 for turns in results))
     return [(time.perf_counter() - began) / jobs * 1e3]
 
 
 async def measure_cpu(plan: Plan, report: Report) -> None:
-    """Two nodes, and one."""
+    """Compare two worker nodes with one."""
     measure = column("cpu jobs, 2 nodes", "1 node", "ms/job")
     report.measures.append(measure)
     async with cluster(2) as two, cluster(1) as one:
@@ -104,9 +102,9 @@ async def measure_cpu(plan: Plan, report: Report) -> None:
 
 
 async def measure_crowd(nodes: int, watched_s: float, report: Report) -> None:
-    """So many real nodes, and bare sockets."""
-    view = column(f"one view, {nodes} nodes", "bare sockets", "ms")
-    chatter = column(f"chatter, {nodes} nodes", "beats alone", "bytes/s per node")
+    """Measure the convergence time and idle traffic of a real cluster of `nodes` nodes."""
+    view = column(f"convergence, {nodes} nodes", "bare sockets", "ms")
+    chatter = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
     report.measures += [view, chatter] if sys.platform == "linux" else [view]
     view.baseline.append(await meet(nodes, NODES_PER_PROCESS) * 1e3)
     async with herd(PROFILE) as of:
@@ -120,22 +118,22 @@ async def measure_crowd(nodes: int, watched_s: float, report: Report) -> None:
         chatter.subject.append((await watched(of.children, watched_s))[0])
         chatter.baseline.append(beats_bytes_per_s(nodes, PROFILES[PROFILE]))
         told = [await child.ask() for child in of.children]
-        report.count(f"still counted alive, {nodes} nodes", nodes * nodes, sum(sum(it["alive"]) for it in told))
+        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(it["alive"]) for it in told))
 
 
 def measure_simulated(nodes: int, report: Report) -> None:
-    """So many simulated nodes, and three."""
-    virtual = column(f"one view, {nodes} simulated", "3 simulated", "virtual ms")
+    """Compare the convergence of `nodes` simulated nodes with that of three."""
+    virtual = column(f"convergence, {nodes} simulated", "3 simulated", "virtual ms")
     report.measures.append(virtual)
     virtual.subject.append(one_view(nodes, 0, PROFILE, report)[0])
     virtual.baseline.append(one_view(3, 0, PROFILE, report)[0])
 
 
-# --- all of it ----------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 async def measure_all(plan: Plan, quick: bool, parts: Sequence[str], simulated: Sequence[int], report: Report) -> None:
-    """The parts that are asked for, in their order."""
+    """Run the selected parts in order."""
     if "cpu" in parts:
         await measure_cpu(plan, report)
     for nodes in CROWDS[quick] if "real" in parts else ():
@@ -145,22 +143,24 @@ async def measure_all(plan: Plan, quick: bool, parts: Sequence[str], simulated: 
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
     made.add_argument(
-        "--nodes", action="append", type=int, help="simulated; again for more; default 100, 200; quick 50"
+        "--nodes", action="append", type=int, help="simulated cluster size (repeatable); default 100, 200; quick 50"
     )
-    made.add_argument("--only", action="append", choices=PARTS, help="this part; again for more; default: all")
-    made.add_argument("--be", type=Path, metavar="FOLDER", help="be a node that runs jobs")
+    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
+    made.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a worker node")
     args = made.parse_args(argv)
-    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # processes are killed here, and loops kept busy
-    if args.be is not None:
-        asyncio.run(be(str(args.be)))
+    logging.getLogger("zhero").setLevel(logging.CRITICAL)  # Kills and busy loops are expected here.
+    if args.child is not None:
+        asyncio.run(be(str(args.child)))
         return 0
     plan, parts = chosen(args), args.only or list(PARTS)
     simulated: Sequence[int] = args.nodes or SIMULATED[args.quick]
-    report = Report("scale: what more nodes bring and cost", {**asdict(plan), "nodes": list(simulated), "only": parts})
+    report = Report(
+        "scale: the benefit and cost of more nodes", {**asdict(plan), "nodes": list(simulated), "only": parts}
+    )
     return run(measure_all(plan, args.quick, parts, simulated, report), report, args.json)
 
 

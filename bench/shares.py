@@ -1,16 +1,19 @@
-"""Where does the time of a job go?
+"""Profile where the CPU time of a job is spent.
 
-One process enqueues, one runs, with a copy of each job, and both loops are profiled (`cProfile`). For each the CPU time
-that a job takes, and what share of the loop's own time is spent in which part:
+One process enqueues jobs; another runs them and is their backup. `cProfile` profiles both event loops. For each
+process, the output gives the CPU time per job and the share of the loop's time in each part:
 
-- `core`: the protocol: queues, copies, lending. `runtime`: sockets, turns and the executor.
-- `wire`: frames to bytes and back. `params`: the same for what callers hand over, and results.
-- `calls`: the public functions. `asyncio`, `zmq`, `python`: not this project's; `python` are built-in functions.
+- `core`: the protocol (queues, replication, assignment).
+- `runtime`: sockets, loop iterations and the executor.
+- `wire`: encoding and decoding frames.
+- `params`: encoding and decoding arguments and results.
+- `calls`: the public API.
+- `asyncio`, `zmq`, `python`: code outside zhero. `python` is built-in functions.
 
-A profiler makes small functions look dearer than they are, and all of it slower by half or more: shares are to be
-compared with one another, not with the other benches.
+The profiler exaggerates small functions and slows everything by half or more. Compare the shares with each other, not
+with the other benchmarks.
 
-    python -m bench.shares [--seconds s] [--only way]... [--functions]
+    python -m bench.cpu_profile [--seconds s] [--only mode]... [--functions]
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from .measure import Wrong, machine, machine_line
 from .processes import Child, start
 
 WAYS = ("many", "clients", "one")
-"""`enqueue_many` by 1,000; 500 callers that each await `enqueue`; one caller."""
+"""The enqueue modes: `enqueue_many` with 1,000 jobs, 500 callers that each await `enqueue`, and a single caller."""
 CALLERS = {"many": 2, "clients": 500, "one": 1}
 BATCH = 1_000
 WORKERS = 64
@@ -49,7 +52,7 @@ async def nothing(number: int) -> None:
 
 
 async def profiled(seconds: float, functions: bool) -> tuple[float, dict[str, float]]:
-    """CPU seconds of this process while its loop goes on, and seconds of the loop by part."""
+    """Profile the event loop for `seconds`. Return the CPU seconds of the process and the loop's seconds by part."""
     profile, began = cProfile.Profile(), time.process_time()
     profile.enable()
     await asyncio.sleep(seconds)
@@ -59,13 +62,13 @@ async def profiled(seconds: float, functions: bool) -> tuple[float, dict[str, fl
     spent: dict[str, float] = defaultdict(float)
     stats: dict[tuple[str, int, str], tuple[int, int, float, float, Any]] = vars(pstats.Stats(profile))["stats"]
     for (file, _, name), (_, _, own_s, _, _) in stats.items():
-        if "poll" not in name:  # it waits
+        if "poll" not in name:  # Time in poll is idle time.
             spent[part_of(file)] += own_s
     return time.process_time() - began, dict(spent)
 
 
 def part_of(file: str) -> str:
-    """Whose code that is."""
+    """Return the part to which a source file belongs."""
     path = Path(file)
     if "zhero" in path.parts:
         inside = path.parts[path.parts.index("zhero") + 1 :]
@@ -74,7 +77,7 @@ def part_of(file: str) -> str:
 
 
 async def be(folder: str, functions: bool) -> None:
-    """The node that runs jobs; with each line of stdin it profiles itself for so many seconds."""
+    """Run the worker node. Each line on stdin gives a number of seconds to profile."""
     loop, asked = asyncio.get_running_loop(), asyncio.Queue[str]()
     loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline()))
     async with zhero.Node([nothing], workers=WORKERS, cluster="bench", runtime_dir=folder):
@@ -84,7 +87,7 @@ async def be(folder: str, functions: bool) -> None:
 
 
 async def measure(way: str, seconds: float, functions: bool) -> None:
-    """Print the two lines of one way to enqueue."""
+    """Profile one enqueue mode and print a line for the producer and one for the worker."""
     done = 0
 
     async def many(node: zhero.Node) -> None:
@@ -104,7 +107,7 @@ async def measure(way: str, seconds: float, functions: bool) -> None:
 
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         async with zhero.Node([nothing], workers=0, cluster="bench", runtime_dir=folder) as node:
-            worker = await start("bench.shares", "--be", folder, *(["--functions"] if functions else []))
+            worker = await start("bench.shares", "--child", folder, *(["--functions"] if functions else []))
             callers: list[asyncio.Task[None]] = []
             try:
                 async with asyncio.timeout(PATIENCE_S):
@@ -115,9 +118,9 @@ async def measure(way: str, seconds: float, functions: bool) -> None:
                 before = done
                 told, (cpu_s, spent) = await asyncio.gather(worker.ask(str(seconds)), profiled(seconds, functions))
                 if done == before:
-                    raise Wrong(f"{way}: no job was taken in {seconds:g} s")
-                tell(f"{way}, who enqueues", done - before, cpu_s, spent)
-                tell(f"{way}, who runs", done - before, told["cpu_s"], told["spent"])
+                    raise Wrong(f"{way}: no job was accepted in {seconds:g} s")
+                tell(f"{way}, producer", done - before, cpu_s, spent)
+                tell(f"{way}, worker", done - before, told["cpu_s"], told["spent"])
             finally:
                 for caller in callers:
                     caller.cancel()
@@ -126,22 +129,22 @@ async def measure(way: str, seconds: float, functions: bool) -> None:
 
 
 def tell(who: str, jobs: int, cpu_s: float, spent: dict[str, float]) -> None:
-    """One line."""
+    """Print the CPU time per job and the share of each part."""
     whole = sum(spent.values())
     shares = ", ".join(f"{part} {own_s / whole:.0%}" for part, own_s in sorted(spent.items(), key=lambda it: -it[1]))
     print(f"{who:<22}{cpu_s / jobs * 1e6:>7,.0f} us of cpu/job   {shares}", flush=True)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     made = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("--seconds", type=float, default=4.0, help="how long each is profiled (4)")
-    made.add_argument("--only", action="append", choices=WAYS, help="this way; again for more; default: all")
-    made.add_argument("--functions", action="store_true", help="print the dearest functions, too")
-    made.add_argument("--be", metavar="FOLDER", help="be the node that runs jobs")
+    made.add_argument("--seconds", type=float, default=4.0, help="profiling time per mode; default: 4")
+    made.add_argument("--only", action="append", choices=WAYS, help="run only this mode (repeatable); default: all")
+    made.add_argument("--functions", action="store_true", help="also print the most expensive functions")
+    made.add_argument("--child", metavar="FOLDER", help="internal: run as the worker node")
     args = made.parse_args(argv)
-    if args.be is not None:
-        asyncio.run(be(args.be, args.functions))
+    if args.child is not None:
+        asyncio.run(be(args.child, args.functions))
         return 0
     print(machine_line(machine()))
     for way in args.only or WAYS:

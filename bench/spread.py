@@ -1,20 +1,23 @@
-"""How evenly is work spread over nodes, how soon does an urgent job start, and does each run once?
+"""Measure how evenly jobs are distributed and how soon urgent jobs start, and check that each job runs once.
 
-Real processes, none of which is killed (but in `all`). Rows, each beside what is promised or would be ideal:
+The nodes are real processes, and only `all` kills one. The baseline of a row is its limit or its ideal value. Parts:
 
-- `shares`: one of three processes enqueues 300 jobs of 10 ms, as a batch (full load) or one by one (low load), with
-  equal workers and with 1, 2 and 4; of each round the share that is furthest from fair, as a ratio to it.
-- `lone`: a periodic task that is alone; on how many of three processes its 30 rounds ran.
-- `flood`: one process has more jobs of 10 ms than can be run; until one job at another process, and one that becomes
-  due, have started.
-- `drain`: 100,000 jobs at one process, and nine more join; the share of each process of what ran after that, times ten.
-- `once`: 200,000 jobs, enqueued by three processes while others join and leave; microseconds per job, beside the same
-  on one process that is alone.
-- `all`: a job for all of five processes, of which one is killed and one blocked while another joins; until its end.
+- `shares`: one of three processes enqueues 300 jobs of 10 ms, as a batch (full load) or one by one (low load). The
+  nodes have equal numbers of workers, or 1, 2 and 4. Reports the share that is furthest from fair in each round, as a
+  ratio to the fair share.
+- `periodic`: the number of processes, out of three, that ran one of the 30 occurrences of a single periodic task.
+- `flood`: one process has more 10 ms jobs than the cluster can run. Reports the time until a job of another process,
+  and a job that becomes due, have started.
+- `drain`: one process holds 100,000 jobs and nine more join. Reports each process's share of the remaining jobs, as a
+  ratio to the fair share.
+- `once`: three processes enqueue 200,000 jobs while others join and leave. Reports the microseconds per job. Baseline:
+  a single node.
+- `all`: a broadcast to five processes, of which one is killed and one is blocked while another joins. Reports the time
+  until it finishes.
 
-A job that is lost or run twice fails the bench; a share beyond its bounds and a job that is late are wrong counts.
+The benchmark fails if a job is lost or runs twice. A share out of bounds or a late job is reported as a wrong count.
 
-    python -m bench.spread [--quick] [--json] [--repeats n] [--only part]... [--profile name]
+    python -m bench.distribution [--quick] [--json] [--repeats n] [--only part]... [--profile name]
 """
 
 from __future__ import annotations
@@ -30,16 +33,16 @@ from .measure import Plan, Report, Wrong, chosen, column, parser, run
 
 PLAN = Plan(jobs=200_000, repeats=20, seconds=0)
 QUICK = Plan(jobs=3_000, repeats=1, seconds=0)
-"""`jobs`: of `once`; half as many in `drain`, over ten processes (quick: four)."""
-PARTS = ("shares", "lone", "flood", "drain", "once", "all")
+"""Here `jobs` applies to `once`. `drain` uses half as many, on ten processes (four with `--quick`)."""
+PARTS = ("shares", "periodic", "flood", "drain", "once", "all")
 LONE_ROUNDS = 5
 ALL_ROUNDS = 5
 ALL_PROMISED_S = 3.5
-"""The parts take 1.5 s, and a loop is blocked for 2."""
+"""Time limit for the broadcast: its child jobs take 1.5 s, and one event loop is blocked for 2 s."""
 
 
 async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str], report: Report) -> None:
-    """The parts that are asked for, in their order."""
+    """Run the selected parts in order."""
 
     def tell(name: str, against: str, unit: str, it: spread.Spread, ideal: float) -> None:
         made = column(name, against, unit)
@@ -57,24 +60,24 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
                         it = await spread.shares(plan.repeats, workers, full=full, profile=profile)
                         load = "full" if full else "low"
                         words = "/".join(map(str, workers))
-                        tell(f"furthest share, {words}, {load} load", "fair", "of fair", it, 1)
-            case "lone":
+                        tell(f"least fair share, {words}, {load} load", "fair share", "ratio", it, 1)
+            case "periodic":
                 for _ in range(min(LONE_ROUNDS, plan.repeats)):
                     it = await spread.lone_rounds(profile)
-                    tell("processes with a round", "promised", "processes", it, 2)
+                    tell("processes that ran an occurrence", "minimum", "processes", it, 2)
             case "flood":
                 it = await spread.flood(plan.repeats, profile=profile)
-                tell("urgent beside a flood", "promised", "s", it, spread.PROMPT_S)
+                tell("urgent job during a flood", "limit", "s", it, spread.PROMPT_S)
             case "drain":
                 it = await spread.drain(plan.jobs // 2, 3 if quick else 9, profile=profile)
-                tell("share after joins", "fair", "of fair", it, 1)
+                tell("share after joins", "fair share", "ratio", it, 1)
             case "once":
                 alone = await spread.come_and_go(max(1_000, plan.jobs // 10), nodes=1, profile=profile)
                 it = await spread.come_and_go(plan.jobs, profile=profile)
-                tell("once, joins and leaves", "one alone", "us/job", it, alone.values[0])
+                tell("once, joins and leaves", "single node", "us/job", it, alone.values[0])
             case _:
                 it = await spread.everywhere(min(ALL_ROUNDS, plan.repeats), profile)
-                tell("all: end", "promised", "s", it, ALL_PROMISED_S)
+                tell("broadcast finished", "limit", "s", it, ALL_PROMISED_S)
 
     for part in parts:
         try:
@@ -84,15 +87,15 @@ async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--profile", choices=PROFILES, default="lan", help="of the nodes; default lan")
-    made.add_argument("--only", action="append", choices=PARTS, help="this part; again for more; default: all")
+    made.add_argument("--profile", choices=PROFILES, default="lan", help="timing profile; default: lan")
+    made.add_argument("--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all")
     args = made.parse_args(argv)
     plan, parts = chosen(args), args.only or list(PARTS)
     options = {"repeats": plan.repeats, "jobs": plan.jobs, "profile": args.profile, "only": parts}
-    report = Report("spread: who runs what, and how soon", options)
+    report = Report("distribution: where jobs run, and how soon", options)
     return run(measure_all(plan, args.quick, args.profile, parts, report), report, args.json)
 
 

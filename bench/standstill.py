@@ -1,6 +1,6 @@
-"""How long the event loop of this process stands still, and where.
+"""A monitor that measures how long the event loop is blocked, and by which calls.
 
-A timer of the loop asks to be called every ms, and looks how late it is: so late is any other callback of the program.
+A timer is scheduled every millisecond and records how late it fires. Any other callback would be equally late.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from typing import Any
 TICK_S = 0.001
 LOOK_EVERY_S = 0.002
 STANDS_S = 0.01
-"""A loop that is so late is looked at."""
+"""Delay after which the stack of the loop's thread is sampled."""
 FRAMES = 8
-"""The innermost ones that are told of a place."""
+"""Number of innermost frames reported for a stack."""
 
 
 class Standstill:
-    """Watches the running loop.
+    """A monitor for stalls of the running event loop.
 
     Args:
-        cpu: measure the CPU time of the loop's thread, which other programs on the machine do not lengthen.
-        where: look also where it stands, from another thread.
+        cpu: Measure the CPU time of the loop's thread, which does not depend on other programs on the machine.
+        where: Also sample the stack of the blocked loop from another thread.
     """
 
     def __init__(self, *, cpu: bool, where: bool) -> None:
@@ -37,26 +37,26 @@ class Standstill:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._wakes_at = 0.0
-        self._places: Counter[str] = Counter()  # in which it was seen since the last tick
+        self._places: Counter[str] = Counter()  # Stacks sampled since the last tick.
         self._ended = threading.Event()
         self._watcher = threading.Thread(target=self._look, daemon=True) if where else None
         self._pass_began = 0.0
         self.begin()
 
     def begin(self) -> None:
-        """Forget what was longest until now."""
+        """Reset the longest stall and the longest garbage collection."""
         self._worst_s = self._pass_s = 0.0
         self._worst_places: Counter[str] = Counter()
         self._before = self._clock()
 
     def told(self) -> dict[str, Any]:
-        """The longest since `begin`, and the longest pass of the garbage collector, in ms."""
+        """Return the longest stall and garbage collection since `begin`, in milliseconds, and the stall's stacks."""
         places = [f"{count}x {place}" for place, count in self._worst_places.most_common(3)]
         return {"ms": self._worst_s * 1e3, "collector_ms": self._pass_s * 1e3, "where": places}
 
     @contextlib.contextmanager
     def watching(self) -> Generator[None]:
-        """From here to the end."""
+        """Monitor the loop for the duration of the `with` block."""
         gc.callbacks.append(self._on_pass)
         if self._watcher is not None:
             self._watcher.start()
@@ -89,13 +89,13 @@ class Standstill:
     def _look(self) -> None:
         while not self._ended.wait(LOOK_EVERY_S):
             if time.perf_counter() > self._wakes_at + STANDS_S:
-                with contextlib.suppress(AttributeError):  # the calls have ended while they were looked at
+                with contextlib.suppress(AttributeError):  # A frame may finish while it is being read.
                     frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
                     self._places[_place(frames.get(self._thread))] += 1
 
 
 def _place(frame: FrameType | None) -> str:
-    """The innermost calls, the last one first."""
+    """Format the innermost frames of a stack, most recent call first."""
     calls: list[str] = []
     while frame is not None and len(calls) < FRAMES:
         code = frame.f_code

@@ -1,11 +1,13 @@
-"""How long from the start of a process to its first job, next to a bare Python that runs the same coroutine?
+"""Measure the time from the start of a process to its first job.
 
-Each figure is one process: the clock starts before it is made, and stops when the byte arrives that its job writes.
-Row `first job`: `import zhero`, a node, one job enqueued; the baseline imports asyncio and runs the coroutine. Row
-`import zhero`: the byte is written when the import is done; the baseline imports nothing but os, which every Python has
-loaded anyway. Modules are compiled in the round that warms up, into a folder of its own: as they are where zhero has
-been used once. Row `first job, journal`: the node makes a new journal; the baseline imports pyzmq, msgpack and sqlite3
-as well, so it is the least that such a node could take.
+Each value comes from a new process. The clock starts before the process is created and stops when it writes one byte.
+
+- `first job`: import zhero, start a node and run one job. Baseline: import asyncio and run the same coroutine.
+- `import zhero`: only the import. Baseline: import `os`, which Python has already loaded.
+- `first job, journal`: the node also creates a journal. The baseline also imports pyzmq, msgpack and sqlite3, which is
+  the minimum for such a node.
+
+The warm-up round compiles the modules into a temporary cache, as on a machine where zhero has run before.
 
     python -m bench.startup [--quick] [--json] [--repeats n] [--seconds s]
 """
@@ -28,7 +30,7 @@ from .measure import Plan, Report, Wrong, chosen, column, parser, rounds, run
 PLAN = Plan(jobs=1, repeats=31, seconds=60)
 QUICK = Plan(jobs=1, repeats=7, seconds=10)
 CHILD_MAX_S = 60.0
-"""After that a process that was started is ended, and the bench fails."""
+"""Time limit for a child process, after which it is killed and the benchmark fails."""
 
 MARK = b"!"
 JOB = """
@@ -74,13 +76,13 @@ os.write(1, b"!")
 
 
 async def started(name: str, program: str, cache: Path, report: Report) -> Sequence[float]:
-    """Ms from the start of a process that runs this program to its mark.
+    """Run `program` in a new process and return the milliseconds until it writes its mark.
 
     Args:
-        cache: folder of compiled modules.
+        cache: The directory for compiled modules.
 
     Raises:
-        Wrong: it did not end well.
+        BenchmarkError: The process exited with an error.
     """
     environment = {**os.environ, "PYTHONPYCACHEPREFIX": str(cache), "PYTHONDONTWRITEBYTECODE": ""}
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
@@ -101,7 +103,6 @@ async def started(name: str, program: str, cache: Path, report: Report) -> Seque
 
 
 async def measure_all(plan: Plan, cache: Path, report: Report) -> None:
-    """Each row beside its baseline."""
     for name, program, against, bare in (
         ("first job", NODE, "bare loop", BARE_LOOP),
         ("import zhero", IMPORT, "bare python", BARE),
@@ -114,11 +115,11 @@ async def measure_all(plan: Plan, cache: Path, report: Report) -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     args = parser(__doc__, PLAN, QUICK).parse_args(argv)
     plan = chosen(args)
-    report = Report("from the start of a process to its first job, next to a bare loop", asdict(plan))
+    report = Report("startup: the time from process start to the first job", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as cache:
         return run(measure_all(plan, Path(cache), report), report, args.json)
 

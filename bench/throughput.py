@@ -1,16 +1,15 @@
-"""How many jobs go through 1, 2 and 3 node processes, next to bare processes that move and run as many?
+"""Measure job throughput with 1, 2 and 3 node processes.
 
-The process that measures is the producer. Alone (`1 node`) it also runs the jobs; else it has no workers, and one or
-two other processes run them. `backups`: copies that have to exist before an enqueue returns.
+This process is the producer. With `1 node` it also runs the jobs; otherwise it has no workers, and one or two other
+processes run them. `backups` is the number of replicas that must exist before an enqueue returns. Rows:
 
-- `one by one`, `100 in flight`, `enqueue_many`: the queue is filled while jobs that hold every slot keep it from
-  running, so only enqueueing is in the figure: the call returns once what it promises holds.
-- `drain`: those are let go, until all have run.
-- `sustained`: `enqueue_many` and the runs at the same time, with at most `WINDOW` batches whose last job has not ended.
+- `one by one`, `100 in flight`, `enqueue_many`: fill the queue while blocking jobs occupy every slot, so that only
+  enqueueing is measured, including its durability guarantee.
+- `drain`: release the blocking jobs and wait until all jobs have run.
+- `sustained`: call `enqueue_many` while jobs run, with at most `WINDOW` unfinished batches.
 
-The baseline is `bench.baseline`: for one node a single loop that encodes, keeps, decodes and runs; else two processes
-with the same batching over DEALER and ROUTER. It keeps no promise, so it is what physics leaves, not what a queue could
-cost.
+The baseline comes from `bench.baseline`: a single loop for one node, and otherwise two processes with the same batching
+over DEALER and ROUTER sockets. It gives no guarantees, so it is a lower bound that no real queue reaches.
 
     python -m bench.throughput [--quick] [--json] [--jobs n] [--repeats n] [--seconds s] [--cpu]
                                [--nodes n]... [--backups n]...
@@ -41,23 +40,23 @@ PLAN = Plan(jobs=50_000, repeats=7, seconds=20)
 QUICK = Plan(jobs=5_000, repeats=3, seconds=1)
 CLUSTER = "bench"
 WORKERS = 8
-"""Slots of a node that runs jobs."""
+"""Number of slots on a node that runs jobs."""
 IN_FLIGHT = 100
-"""Callers that enqueue at the same time."""
+"""Number of concurrent callers."""
 BATCH = 1_000
 """Jobs in one `enqueue_many`."""
 WINDOW = 8
-"""Batches that are enqueued and have not all run."""
+"""Maximum number of unfinished batches."""
 SINGLES_SHARE = 5
-"""One in so many of the jobs of a round, where each waits for its own answer from another process."""
+"""Rows in which every enqueue waits for another process divide the number of jobs per round by this value."""
 LOOK_S = 0.002
 
 Fill = Callable[[int], Awaitable["zhero.Job[Any]"]]
-"""Enqueues so many jobs and returns the last."""
+"""A function that enqueues the given number of jobs and returns the last one."""
 
 
 class Gate:
-    """A task whose jobs hold slots until they are let go."""
+    """A task whose jobs occupy slots until the gate opens."""
 
     def __init__(self) -> None:
         self._opened = asyncio.Event()
@@ -77,7 +76,7 @@ class Gate:
 
 
 def made_node(name: str, folder: str, backups: int, gate: Gate, workers: int) -> zhero.Node:
-    """A node of the cluster that is measured."""
+    """Create a node of the benchmark cluster."""
     return zhero.Node(
         [jobs.on_loop, gate.task],
         name=name,
@@ -89,11 +88,11 @@ def made_node(name: str, folder: str, backups: int, gate: Gate, workers: int) ->
     )
 
 
-# --- a process that runs jobs -------------------------------------------------------------------------------------
+# --- worker process ---------------------------------------------------------------------------------------------------
 
 
 async def be_worker(name: str, folder: str, backups: int) -> None:
-    """Be a node with workers, and answer each line of stdin."""
+    """Run a node with workers and reply to each command on stdin."""
     logging.getLogger("zhero").setLevel(logging.ERROR)
     loop, asked, gate = asyncio.get_running_loop(), asyncio.Queue[str](), Gate()
     loop.add_reader(sys.stdin, lambda: asked.put_nowait(sys.stdin.readline().strip()))
@@ -112,13 +111,13 @@ async def be_worker(name: str, folder: str, backups: int) -> None:
 
 
 class Here:
-    """The same for the one node that is alone: its worker is this process."""
+    """A stand-in for a worker process, used when the producer's node runs the jobs itself."""
 
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
 
     async def ask(self, what: str) -> dict[str, Any]:
-        """As a `Child` would answer."""
+        """Handle a command and return the reply that a worker process would send."""
         if what == "close":
             self._gate.close()
         elif what == "open":
@@ -134,7 +133,7 @@ class Here:
 
 
 class Line:
-    """A producer, those who run its jobs, and bare processes beside them."""
+    """A producer, its workers, and the baseline that they are compared with."""
 
     def __init__(
         self, node: zhero.Node, gate: Gate, workers: Sequence[Child | Here], bare: baseline.Bare | None, cpu: bool
@@ -146,7 +145,7 @@ class Line:
         self._cpu = cpu
 
     async def measure(self, name: str, plan: Plan, report: Report) -> None:
-        """All rows of one shape."""
+        """Measure all rows for this cluster configuration."""
         against = "bare loop" if self._bare is None else "bare processes"
         unit = "us of cpu/job" if self._cpu else "us/job"
 
@@ -207,14 +206,17 @@ class Line:
         for first in range(0, count, BATCH):
             window.append((await self._enqueue(first, min(BATCH, count - first)))[-1])
             if len(window) >= WINDOW:
-                await within(window.pop(0).result(), "a batch does not run")
+                await within(window.pop(0).result(), "timed out waiting for a batch of jobs")
         await self._all_run(window[-1], count)
         taken = await self._clock() - began
         await self._take(count, report, name)
         return [1e6 * taken / count]
 
     async def _hold(self) -> None:
-        """Nothing else runs until the gate opens; who gets such a job is up to the node, so some get too many."""
+        """Occupy every slot until the gate opens.
+
+        The node decides which worker gets each blocking job, so extra jobs may be needed to fill all workers.
+        """
         for worker in self._workers:
             await worker.ask("close")
         wanted = WORKERS * len(self._workers)
@@ -223,13 +225,13 @@ class Line:
         until = time.monotonic() + CHILD_MAX_S
         while (held := sum([(await it.ask("look"))["holding"] for it in self._workers])) < wanted:
             if time.monotonic() > until:
-                raise Wrong(f"{held} of {wanted} slots are held")
+                raise Wrong(f"only {held} of {wanted} slots are occupied")
             await asyncio.sleep(0.05)
             if sum([(await it.ask("look"))["holding"] for it in self._workers]) == held:
                 await self._node.enqueue(self._gate.task)
 
     async def _all_run(self, last: zhero.Job[Any], count: int) -> None:
-        await within(last.result(), "jobs do not run")
+        await within(last.result(), "timed out waiting for the last job")
         until = time.monotonic() + CHILD_MAX_S
         while (found := sum([(await it.ask("look"))["run"] for it in self._workers])) < count:
             if time.monotonic() > until:
@@ -243,7 +245,7 @@ class Line:
         once = len(set(found) & set(range(count)))
         report.count(name, count, once)
         if len(found) > once:
-            report.count(f"{name}, again or not asked for", 0, len(found) - once)
+            report.count(f"{name}, duplicate or unexpected", 0, len(found) - once)
 
     # --- ways to fill ---------------------------------------------------------------------------------------------
 
@@ -276,21 +278,21 @@ class Line:
         return await self._node.enqueue_many(jobs.on_loop, batch)
 
 
-# --- all of it ----------------------------------------------------------------------------------------------------
+# --- measurements -----------------------------------------------------------------------------------------------------
 
 
 @contextlib.asynccontextmanager
 async def line(nodes: int, backups: int, cpu: bool) -> AsyncGenerator[Line]:
-    """So many node processes, this one included, that know one another."""
+    """Start a cluster of `nodes` processes, including this one, and yield its pipeline."""
     gate = Gate()
     async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-"))
         children: list[Child] = []
         for number in range(1, nodes):
-            options = ["--be", f"worker-{number}", "--folder", folder, "--backups", str(backups)]
+            options = ["--child", f"worker-{number}", "--folder", folder, "--backups", str(backups)]
             child = await start("bench.throughput", *options)
             stack.push_async_callback(child.end)
-            await within(child.hear(), "a worker does not start")
+            await within(child.hear(), "a worker did not start")
             children.append(child)
         bare = None
         if children:
@@ -302,14 +304,14 @@ async def line(nodes: int, backups: int, cpu: bool) -> AsyncGenerator[Line]:
         until = time.monotonic() + CHILD_MAX_S
         while sum(it.standing == "alive" for it in node.members()) < nodes:
             if time.monotonic() > until:
-                raise Wrong(f"{nodes} nodes do not find one another")
+                raise Wrong(f"{nodes} nodes did not form a cluster")
             await asyncio.sleep(0.05)
-        await asyncio.sleep(1)  # until copies are whole, and beats have told of slots
+        await asyncio.sleep(1)  # Let the replicas sync and the heartbeats announce free slots.
         yield Line(node, gate, children or [Here(gate)], bare, cpu)
 
 
 async def measure_all(plan: Plan, report: Report, nodes: Sequence[int], backups: Sequence[int], cpu: bool) -> None:
-    """Every shape that is asked for."""
+    """Measure each selected combination of nodes and backups."""
     for count in nodes:
         for copies in backups if count > 1 else [0]:
             name = "1 node" if count == 1 else f"{count} nodes, backups={copies}"
@@ -318,24 +320,28 @@ async def measure_all(plan: Plan, report: Report, nodes: Sequence[int], backups:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     made = parser(__doc__, PLAN, QUICK)
-    made.add_argument("--cpu", action="store_true", help="in CPU time of all processes: for a busy machine")
-    made.add_argument("--nodes", type=int, action="append", choices=(1, 2, 3), help="again for more; default: all")
-    made.add_argument("--backups", type=int, action="append", choices=(0, 1, 2), help="the same; default 0 and 1")
-    made.add_argument("--be", metavar="NAME", help="be a process with a node of this name")
-    made.add_argument("--folder", type=Path, help="runtime directory of that process")
+    made.add_argument("--cpu", action="store_true", help="measure CPU time of all processes; for a busy machine")
+    made.add_argument(
+        "--nodes", type=int, action="append", choices=(1, 2, 3), help="cluster size (repeatable); default: all"
+    )
+    made.add_argument(
+        "--backups", type=int, action="append", choices=(0, 1, 2), help="backups (repeatable); default: 0 and 1"
+    )
+    made.add_argument("--child", metavar="NAME", help="internal: run as a worker node with this name")
+    made.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
     args = made.parse_args(argv)
-    if args.be is not None:
-        asyncio.run(be_worker(args.be, str(args.folder), args.backups[0]))
+    if args.child is not None:
+        asyncio.run(be_worker(args.child, str(args.folder), args.backups[0]))
         return 0
     plan = chosen(args)
     nodes: list[int] = args.nodes or ([1, 2] if args.quick else [1, 2, 3])
     backups: list[int] = args.backups or ([1] if args.quick else [0, 1])
     options = {**asdict(plan), "workers": WORKERS, "in_flight": IN_FLIGHT, "batch": BATCH, "window": WINDOW}
     report = Report(
-        "throughput: the cost of a job through 1 to 3 node processes, next to bare processes",
+        "throughput: the cost of a job with 1 to 3 node processes, compared with bare processes",
         {**options, "nodes": nodes, "backups": backups, "cpu": args.cpu},
     )
     return run(measure_all(plan, report, nodes, backups, args.cpu), report, args.json)

@@ -1,14 +1,14 @@
-"""What does a request pay for the job that it enqueues, and what is lost when the server is reloaded under load?
+"""Measure what enqueueing adds to a web request, and check that a reload under load loses no job.
 
-FastAPI under `uvicorn --workers 3` gets 200 requests a second, each on a connection of its own and at its own time,
-however long others take. Every second one enqueues a job, and the baseline are those between them, which do all but
-that. A round is one part of the whole time. In the middle of it the server is told to reload (SIGHUP). Jobs are held by
-two workers and in the journal before the request is answered, as in any application.
+FastAPI under `uvicorn --workers 3` receives 200 requests per second. Each uses a new connection and is sent on
+schedule, however long the others take. Every second request enqueues a job; the others are the baseline. As in any
+application, a job is stored on two workers and in the journal before the response is sent. The run is divided into
+rounds, and the server is reloaded (SIGHUP) halfway through.
 
-What was accepted and has not run is lost, and the bench fails. A server that ends a worker may reset connections whose
-request it has not read: how many requests got no answer is told, and why.
+The benchmark fails if an accepted job never runs. When the server stops a worker, it may reset connections whose
+request it has not read. The report gives the number of unanswered requests and the reasons.
 
-    python -m bench.web [--quick] [--json] [--jobs requests a second] [--repeats n] [--seconds s]
+    python -m bench.web [--quick] [--json] [--jobs requests-per-second] [--repeats n] [--seconds s]
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .processes import within
 
 PLAN = Plan(jobs=200, repeats=12, seconds=60)
 QUICK = Plan(jobs=100, repeats=2, seconds=6)
-"""`jobs`: requests a second."""
+"""Here `jobs` is the number of requests per second."""
 WORKERS = 3
 START_S = 60.0
 REQUEST_S = 30.0
@@ -39,7 +39,7 @@ ROOT = Path(__file__).parents[1]
 
 
 class Site:
-    """The server, and how it is asked."""
+    """The uvicorn server under test, with a minimal HTTP client."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -53,7 +53,7 @@ class Site:
         (self._folder / "run").mkdir(mode=0o700)
         own = {"PYTHONPATH": str(ROOT), "BENCH_MARKS": str(self.marks), "ZHERO_RUNTIME_DIR": str(self._folder / "run")}
         server = ("uvicorn", "--workers", str(WORKERS), "--port", str(self._port), "--log-level", "warning")
-        patient = ("--timeout-worker-healthcheck", str(round(START_S)))  # a busy machine needs long for a new worker
+        patient = ("--timeout-worker-healthcheck", str(round(START_S)))  # A new worker starts slowly on a busy machine.
         with (self._folder / "log").open("w") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", *server, *patient, "bench.web_app:app"),
@@ -63,7 +63,7 @@ class Site:
                 stderr=log,
             )
         try:
-            await within(self._until_together(), "the workers do not work together", START_S)
+            await within(self._until_together(), "the workers did not form a cluster", START_S)
         except BaseException:
             await self.__aexit__()
             raise
@@ -72,17 +72,17 @@ class Site:
     async def __aexit__(self, *_: object) -> None:
         if self._process.returncode is None:
             self._process.terminate()
-        await within(self._process.wait(), "the server does not end", START_S)
+        await within(self._process.wait(), "the server did not exit", START_S)
 
     def reload(self) -> None:
         """Begin to replace all workers."""
         self._process.send_signal(signal.SIGHUP)
 
     async def ask(self, path: str) -> dict[str, int]:
-        """One request.
+        """Send a GET request and return the JSON response.
 
         Raises:
-            OSError, ValueError, asyncio.IncompleteReadError: it was not answered.
+            OSError, ValueError, asyncio.IncompleteReadError: The request failed.
         """
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
         try:
@@ -91,17 +91,17 @@ class Site:
         finally:
             writer.close()
         if b" 200 " not in head.partition(b"\r\n")[0]:
-            raise ValueError(f"answered with {head[:80]!r}")
+            raise ValueError(f"unexpected response {head[:80]!r}")
         answer: dict[str, int] = json.loads(body)
         return answer
 
     async def seen(self) -> dict[int, int]:
-        """Workers that answer now -> how many each believes there are."""
+        """Return the number of live members that each responding worker sees, by process id."""
         told = [await self.ask("members") for _ in range(4 * WORKERS)]
         return {it["pid"]: it["number"] for it in told}
 
     async def workers(self) -> set[int]:
-        """Those that answer now, if all are there and know one another."""
+        """Return the process ids of the responding workers if each sees a full cluster, or else an empty set."""
         try:
             seen = await self.seen()
         except (OSError, ValueError):
@@ -116,12 +116,12 @@ class Site:
     async def _until_together(self) -> None:
         while not await self.workers():
             if self._process.returncode is not None:
-                raise Wrong(f"the server has ended: {self.last_words}")
+                raise Wrong(f"the server exited: {self.last_words}")
             await asyncio.sleep(LOOK_S)
 
 
 class Load:
-    """Requests at a steady rate, whatever becomes of them."""
+    """A load generator that sends requests at a fixed rate without waiting for responses."""
 
     def __init__(self, site: Site, per_second: int) -> None:
         self._site = site
@@ -132,7 +132,7 @@ class Load:
         self._taken_ms: dict[str, list[float]] = {"enqueue": [], "plain": []}
 
     async def go_on(self, seconds: float) -> list[float]:
-        """For so long. Returns: the median of those that enqueue, and of the others, in ms."""
+        """Send requests for `seconds`. Return the median milliseconds with an enqueue and without one."""
         self._taken_ms = {"enqueue": [], "plain": []}
         next_s = time.perf_counter()
         until_s = next_s + seconds
@@ -160,17 +160,17 @@ class Load:
 
     @property
     def asked(self) -> int:
-        """So many requests were made."""
+        """The number of requests sent so far."""
         return self._asked
 
 
 async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
-    """All rounds, with a reload in the middle."""
+    """Run all rounds and reload the server halfway through."""
     measure: Measure = column("request, p50", "without a job", "ms")
     report.measures.append(measure)
     async with Site(folder) as site:
         load = Load(site, plan.jobs)
-        await load.go_on(plan.seconds / plan.repeats)  # warms up
+        await load.go_on(plan.seconds / plan.repeats)  # Warm-up round.
         before = await site.workers()
         for number in range(plan.repeats):
             if number == plan.repeats // 2:
@@ -179,7 +179,7 @@ async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
             measure.subject.append(enqueues)
             measure.baseline.append(others)
         try:
-            await within(_until_replaced(site, before), "the workers are not replaced", START_S)
+            await within(_until_replaced(site, before), "the workers were not replaced", START_S)
         except Wrong as error:
             raise Wrong(f"{error}: before {before}, now {await site.seen()}\n{site.last_words}") from None
         await within(_until_run(site, load), "accepted jobs have not run", START_S)
@@ -204,11 +204,11 @@ def _marks(site: Site) -> list[int]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
     args = parser(__doc__, PLAN, QUICK).parse_args(argv)
     plan = chosen(args)
-    report = Report("a request that enqueues a job, next to one that does not; with a reload", asdict(plan))
+    report = Report("web: requests with and without an enqueue, across a reload", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         return run(measure_all(plan, Path(folder), report), report, args.json)
 

@@ -1,6 +1,6 @@
-"""The application that `bench.web` asks: one route enqueues a job, and the other does all else that the first does.
+"""The application that `bench.web` measures. Two routes are identical except that one enqueues a job.
 
-Each job leaves its number in the file that `BENCH_MARKS` names, as whoever counts is another process.
+Each job writes its number to the file named by `BENCH_MARKS`, because another process counts the runs.
 """
 
 from __future__ import annotations
@@ -36,5 +36,5 @@ async def plain(number: int) -> dict[str, int]:
 
 @app.get("/members")
 async def members(node: Node) -> dict[str, int]:
-    """The workers that serve, as this one believes, and which it is."""
+    """Return this worker's process id and the number of live members that it sees."""
     return {"number": sum(it.standing == "alive" for it in node.members()), "pid": os.getpid()}

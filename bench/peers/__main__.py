@@ -1,4 +1,4 @@
-"""See the docstring of the package."""
+"""The command line of `python -m bench.peers`. The package docstring describes the benchmark."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ from .tables import Results, as_json, measures, text
 
 PLAN = Plan(jobs=2_000, repeats=3, seconds=2)
 QUICK = Plan(jobs=200, repeats=1, seconds=0.4)
-"""`jobs`: those that are due later; `seconds`: about how long a system sustains its jobs in each round."""
+"""Here `jobs` is the number of delayed jobs, and `seconds` is the approximate length of the `sustained` row."""
 AMOUNTS = {False: (100, 0.05, 2.0), True: (20, 0.04, 1.0)}
-"""Quick or not -> jobs whose start is timed, seconds between them, how far ahead delayed ones are due."""
+"""By `--quick`: the number of jobs whose start is timed, the seconds between them, and the delay of delayed jobs."""
 KILL_JOBS = {False: 1_000, True: 400}
 KILL_LIMIT_S = {False: 90.0, True: 3.0}
 NOT_HERE = 3
-"""Exit code when what is needed is not on this machine: nothing was measured, and nothing is wrong with zhero."""
+"""Exit code for a missing prerequisite. Nothing was measured, and zhero did not fail."""
 
 
 async def measure_all(
     systems: Sequence[System], pythons: dict[str, str], plan: Plan, args: argparse.Namespace, results: Results
 ) -> None:
-    """All turns of all systems, then the kills; what fails of one is told, and the others go on."""
+    """Run all rounds for all systems, then the kill trials. Record a system's failure and continue."""
     amounts = Amounts(plan.seconds, *AMOUNTS[args.quick][:2], plan.jobs, AMOUNTS[args.quick][2])
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         for number in range(plan.repeats):
-            first = number * len(systems) // plan.repeats  # each round begins with another one
+            first = number * len(systems) // plan.repeats  # Start each round with a different system.
             for system in [*systems[first:], *systems[:first]]:
                 told(f"round {number + 1} of {plan.repeats}: {system.name}")
                 place = Path(folder, f"{number}-{system.name.replace(' ', '-')}")
@@ -57,7 +57,7 @@ async def measure_all(
 async def kill_all(
     systems: Sequence[System], pythons: dict[str, str], args: argparse.Namespace, folder: Path, results: Results
 ) -> None:
-    """One kill each. They work one after another, and wait for what is stranded together."""
+    """Run one kill trial per system. The trials run jobs one at a time, but wait for stranded jobs together."""
     turn_of = asyncio.Lock()
 
     async def one(system: System) -> None:
@@ -74,12 +74,11 @@ async def kill_all(
 
 
 def told(what: str) -> None:
-    """Where we are, for those who wait."""
     print(what, file=sys.stderr, flush=True)
 
 
 def usable(systems: Sequence[System], root: Path, results: Results) -> tuple[list[System], dict[str, str]]:
-    """Those that can be run here, with their interpreters."""
+    """Install the systems if needed. Return those that can run here, and their interpreters by name."""
     found: list[System] = []
     pythons: dict[str, str] = {}
     for system in systems:
@@ -94,22 +93,22 @@ def usable(systems: Sequence[System], root: Path, results: Results) -> tuple[lis
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Measure and tell; returns the exit code."""
+    """Run the benchmark, print its report and return the exit code."""
     assert question is not None
     made = parser(question, PLAN, QUICK)
-    made.add_argument("--only", action="append", choices=NAMES, help="this system; again for more; zhero always is")
+    made.add_argument("--only", action="append", choices=NAMES, help="run only zhero and this system (repeatable)")
     made.add_argument(
-        "--kill-limit", type=float, help="s to wait for what is stranded; 0: no kill; default 90, quick 3"
+        "--kill-limit", type=float, help="seconds to wait for stranded jobs; 0 skips the kill; default 90, quick 3"
     )
-    made.add_argument("--environments", type=Path, default=ROOT, help="where the peers are installed, once")
-    made.add_argument("--prepare", action="store_true", help="install them, and no more")
+    made.add_argument("--environments", type=Path, default=ROOT, help="directory for the peers' environments")
+    made.add_argument("--prepare", action="store_true", help="install the peers and exit")
     args = made.parse_args(argv)
     if args.kill_limit is None:
         args.kill_limit = KILL_LIMIT_S[args.quick]
     plan = chosen(args)
     wanted = [it for it in SYSTEMS if not args.only or it.name in (*args.only, SYSTEMS[0].name)]
     report = Report(
-        "peers: the same job through other task queues",
+        "peers: the same job on other task queues",
         {"jobs": plan.jobs, "repeats": plan.repeats, "seconds": plan.seconds, "systems": [it.name for it in wanted]},
     )
     results = Results(args.kill_limit)
@@ -132,7 +131,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     print(json.dumps(as_json(results, report), indent=2) if args.json else text(results, report))
     own = [why for it in SYSTEMS if not it.broker for why in results.failed.get(it.name, [])]
     for line in (*report.wrong, *own):
-        print(f"wrong: {line}", file=sys.stderr)
+        print(f"failed: {line}", file=sys.stderr)
     return 1 if report.wrong or own else 0
 
 

@@ -1,4 +1,4 @@
-"""An environment for each peer, made once and kept."""
+"""Virtual environments for the peers. Each is created once and reused."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import zhero
+
 from .systems import System
 
 ROOT = Path(__file__).parents[1] / ".peers"
-"""Where they are kept, unless said otherwise."""
+"""Default directory for the environments."""
 INSTALL_MAX_S = 300.0
 _READY = ".ready"
-"""File made last in an environment: what is installed in it, so that one broken off is made again."""
+"""File that lists the installed packages. It is written last, so that an interrupted installation is repeated."""
 _VERSIONS = (
     "import json, importlib.metadata as m;"
     "print(json.dumps({d.metadata['Name'].lower(): d.version for d in m.distributions()}))"
@@ -24,11 +26,11 @@ _VERSIONS = (
 
 
 class Unusable(Exception):
-    """A peer can't be run here; says why."""
+    """An error that explains why a peer cannot run on this machine."""
 
 
 def pythons() -> Iterator[str]:
-    """Interpreters that may be here, the own one first."""
+    """Yield candidate interpreters, starting with the current one."""
     yield sys.executable
     for minor in range(12, 16):
         if found := shutil.which(f"python3.{minor}"):
@@ -38,28 +40,28 @@ def pythons() -> Iterator[str]:
 
 
 def python_of(least: tuple[int, int]) -> str:
-    """An interpreter of at least this version.
+    """Return an interpreter of at least the given version.
 
     Raises:
-        Unusable: there is none.
+        PeerUnavailable: No such interpreter is installed.
     """
     for candidate in pythons():
         code = f"import sys; sys.exit(sys.version_info < {least!r})"
-        # A shim of a version manager is there also for versions that are not.
+        # Run the candidate, because a version manager has shims even for versions that are not installed.
         try:
             asked = subprocess.run([candidate, "-c", code], capture_output=True, timeout=60, check=False)
         except OSError:
             continue
         if asked.returncode == 0:
             return candidate
-    raise Unusable(f"needs Python {least[0]}.{least[1]}, and there is none here")
+    raise Unusable(f"needs Python {least[0]}.{least[1]}, which is not installed")
 
 
 def prepared(system: System, root: Path) -> str:
-    """The interpreter of a system's environment, which is made if it isn't there.
+    """Return the interpreter of a system's environment, creating the environment if needed.
 
     Raises:
-        Unusable: it can't be.
+        PeerUnavailable: The environment cannot be created.
     """
     if not system.packages:
         return sys.executable
@@ -81,29 +83,33 @@ def _told(command: list[str]) -> None:
     try:
         ended = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_MAX_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise Unusable(f"can't be installed: {error}") from error
+        raise Unusable(f"installation failed: {error}") from error
     if ended.returncode:
-        raise Unusable(f"can't be installed: {last_line(ended.stderr)}")
+        raise Unusable(f"installation failed: {last_line(ended.stderr)}")
 
 
 def last_line(said: str) -> str:
-    """What a program that failed said last."""
+    """Return the last non-empty line of a program's output."""
     lines = [line.strip() for line in said.splitlines() if line.strip()]
-    return lines[-1] if lines else "it said nothing"
+    return lines[-1] if lines else "no output"
 
 
 def versions(system: System, python: str) -> str:
-    """Of a system's packages, in words for the table."""
+    """Return the names and versions of a system's packages as one line."""
+    if not system.packages:
+        # zhero runs from this source tree. The metadata of an editable install keeps the version that it had when it
+        # was installed.
+        return f"zhero {zhero.__version__}"
     asked = subprocess.run([python, "-c", _VERSIONS], capture_output=True, text=True, timeout=60, check=False)
     found: dict[str, str] = json.loads(asked.stdout or "{}")
-    names = [package.split("[")[0].lower() for package in system.packages] or ["zhero"]
+    names = [package.split("[")[0].lower() for package in system.packages]
     return ", ".join(f"{name} {found[name]}" for name in names if name in found)
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Variables for a process that runs in an environment of its own: nothing of ours leaks into it.
+    """Return the environment variables for a peer's process, without this process's Python settings.
 
-    Modules are compiled once, as where anything has been used before: those of peers were when they were installed.
+    Bytecode caching is enabled, so that zhero is compiled only once. The peers were compiled at installation.
     """
     ours = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "__PYVENV_LAUNCHER__", "PYTHONDONTWRITEBYTECODE")
     return {**{name: value for name, value in os.environ.items() if name not in ours}, **more}

@@ -1,9 +1,11 @@
-"""The same kill for all: one of two workers is killed in the middle of 1,000 jobs of 10 ms.
+"""The kill trial: one of two workers is killed while they run 1,000 jobs of 10 ms.
 
-All processes of that worker get SIGKILL at once. What it was running, and what it had fetched, is **stranded**: what it
-was running until it starts again elsewhere; what it had fetched can be told only by its end, if that comes more than a
-second after everything else was done. What has not ended after a limit counts as lost, although a system may bring
-it back later: its own documentation says when, and the table says the limit.
+All processes of that worker get SIGKILL at once. The jobs that it was running or had prefetched are *stranded*. A
+running job is stranded until it starts again elsewhere. A prefetched job can be recognized only because it finishes
+more than a second after all other work.
+
+A job that has not finished at the time limit counts as lost, although the system may recover it later. The report
+states the limit, and each system's documentation states its recovery time.
 """
 
 from __future__ import annotations
@@ -22,19 +24,20 @@ from .systems import System
 
 SLOTS = 4
 QUIET_S = 1.0
-"""When nothing has ended for so long, what ends after it was stranded."""
+"""A job that finishes after this much time without any other job finishing counts as stranded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a kill cost.
+    """The result of a kill trial.
 
     Attributes:
-        running: jobs that the killed worker was running.
-        lost: jobs that have not ended at the limit.
-        again: jobs that started more than once.
-        stranded: jobs that started again, or ended, only when somebody had noticed, or never.
-        stranded_s: the longest of those that did, from the kill; 0: none did.
+        jobs: Number of jobs in the trial.
+        running: Number of jobs that the killed worker was running.
+        lost: Number of jobs that had not finished at the time limit.
+        again: Number of jobs that started more than once.
+        stranded: Number of jobs that restarted or finished only after the kill was detected, or never.
+        stranded_s: Longest time from the kill until a stranded job recovered, or 0 if none did.
     """
 
     jobs: int
@@ -46,10 +49,10 @@ class Outcome:
 
 
 def judged(marks: Sequence[Mark], jobs: int, killed_at: float, victim: frozenset[int]) -> Outcome:
-    """What the marks of a run say.
+    """Compute the outcome of a kill trial from its marks.
 
     Args:
-        victim: ids of the processes that were killed.
+        victim: The ids of the killed processes.
     """
     starts = Counter(mark.number for mark in marks if not mark.end)
     ended = sorted((mark.at, mark.number) for mark in marks if mark.end)
@@ -83,13 +86,13 @@ def judged(marks: Sequence[Mark], jobs: int, killed_at: float, victim: frozenset
 async def strike(
     system: System, python: str, folder: Path, jobs: int, limit_s: float, turn_of: asyncio.Lock
 ) -> Outcome:
-    """Kill a worker and see what becomes of its jobs.
+    """Kill a worker and return what happened to its jobs.
 
     Args:
-        turn_of: held while work is done, not while what is stranded is waited for.
+        work_lock: A lock that is held while jobs run, and released while waiting for stranded jobs.
 
     Raises:
-        Wrong: there was nothing to kill.
+        BenchmarkError: The workers did not run jobs before the kill.
     """
     folder.mkdir(mode=0o700)
     async with Stage(system, python, folder, slots=SLOTS, long=True) as stage:
@@ -111,7 +114,8 @@ async def _until_killed(stage: Stage, jobs: int) -> tuple[float, frozenset[int]]
     ordered = asyncio.create_task(stage.order("work", first=0, count=jobs))
     try:
         victim = stage.workers[0]
-        if not await stage.reach(2 * jobs // 3, PATIENCE_S):  # two marks each: a third of them has run
+        # Each job leaves two marks, so this waits for a third of the jobs.
+        if not await stage.reach(2 * jobs // 3, PATIENCE_S):
             raise Wrong(f"{stage.system.name}: {stage.count()} marks of {jobs} jobs after {PATIENCE_S:g} s")
         processes = frozenset(
             process for process in {mark.process for mark in stage.marks()} if session_of(process) == victim.pid
@@ -125,7 +129,7 @@ async def _until_killed(stage: Stage, jobs: int) -> tuple[float, frozenset[int]]
 
 
 async def _both_run(stage: Stage) -> None:
-    """Until both workers have run jobs."""
+    """Enqueue warm-up jobs until both workers have run some."""
     until, first = time.monotonic() + PATIENCE_S, 0
     while time.monotonic() < until:
         await stage.order("work", first=first, count=WARM_UP)
@@ -137,7 +141,7 @@ async def _both_run(stage: Stage) -> None:
 
 
 async def _until_quiet(stage: Stage, jobs: int, killed_at: float, limit_s: float) -> None:
-    """Until all has ended, or nothing has happened for a while."""
+    """Wait until all jobs have finished, no mark has appeared for `QUIET_S`, or the time limit has passed."""
     count, since = stage.count(), time.monotonic()
     while not _all_ended(stage, jobs) and time.monotonic() < min(since + QUIET_S, killed_at + limit_s):
         await asyncio.sleep(0.05)

@@ -1,16 +1,16 @@
-"""What is measured of each system, a turn at a time.
+"""The measurements of one round for one system.
 
-A turn starts all of a system anew: its Redis, its producer, its worker. What is measured is a cost; jobs per second are
-shown of it in tables. Rows:
+Each round starts a new Redis server, producer and worker. All values are costs; the tables convert some to jobs per
+second. Rows:
 
-- `first job`: a job waits, a worker is started; ms from then to the start of the job. Alone: from the start of the
-  process.
-- `sustained`: one producer enqueues by the call for many jobs while one worker runs them; us per job from the first
-  call to the start of the last job.
-- `clients`: the same by 500 clients, each of which awaits one call after another.
-- `start`: ms from a call to the start of its job, one now and then, nothing else to do.
-- `late`: ms after it was due that a job starts, all enqueued one after another for a while ahead.
-- `memory`: bytes per queued job, in Redis, or in each of the processes that hold it.
+- `first job`: the time from starting a worker until a waiting job starts. For a single process, the time from its
+  start.
+- `sustained`: the time per job while one producer enqueues in bulk and one worker runs the jobs, from the first call
+  until the last job starts.
+- `500 clients`: the same with 500 clients that each await one enqueue at a time.
+- `start`: the time from an enqueue call until the job starts, on an idle system.
+- `late`: how long after their due time delayed jobs start. They are enqueued one by one with the same delay.
+- `memory`: the bytes per queued job, in Redis or in each process that holds the job.
 """
 
 from __future__ import annotations
@@ -41,23 +41,25 @@ UNITS = {
     FIRST: "ms",
     MEMORY: "bytes/job",
 }
-"""Row -> unit of its cost."""
+"""The unit of each row."""
 CLIENT_COUNT = 500
 PATIENCE_S = 60.0
-"""How long jobs may stay undone before a row is given up."""
+"""Time to wait for the jobs of a row before it fails."""
 WARM_UP = 50
 LATE_LEAST_MS = 0.001
-"""What is not late at all, or early, counts as this: a ratio needs something."""
+"""Lower bound for lateness. Punctual and early jobs count as this value, because ratios need a positive number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Amounts:
-    """How much is measured in a turn.
+    """The size of one round.
 
     Attributes:
-        seconds: about how long jobs are enqueued and run in `sustained`; in `clients` half of it.
-        starts, gap_s: jobs of `start`, and the time from one to the next.
-        later, ahead_s: jobs of `late`, and how far ahead they are due.
+        seconds: Approximate duration of the `sustained` row. The `500 clients` row uses half as many jobs.
+        starts: Number of jobs in the `start` row.
+        gap_s: Average time between those jobs.
+        later: Number of jobs in the `late` row.
+        ahead_s: Delay of those jobs.
     """
 
     seconds: float
@@ -69,20 +71,24 @@ class Amounts:
 
 @dataclass(slots=True)
 class Turn:
-    """What one turn gave: row -> cost; and what has to be told besides."""
+    """The results of one round for one system.
+
+    Attributes:
+        figures: The cost for each row.
+        counted: The number of jobs enqueued and of marks found, for each row.
+        early: Number of delayed jobs that started before they were due.
+    """
 
     figures: dict[str, float] = field(default_factory=dict[str, float])
     counted: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
-    """Row -> jobs that were to run, and marks that were found."""
     early: int = 0
-    """Delayed jobs that started before they were due."""
 
 
 async def take(system: System, python: str, folder: Path, amounts: Amounts) -> Turn:
-    """One turn of one system.
+    """Run one round for one system.
 
     Raises:
-        Wrong: it does not run.
+        BenchmarkError: The system did not run its jobs.
     """
     turn = Turn()
     (folder / "run").mkdir(mode=0o700)
@@ -113,7 +119,7 @@ async def take(system: System, python: str, folder: Path, amounts: Amounts) -> T
 
 
 async def first_job(stage: Stage) -> float:
-    """Ms from the start of a worker to its first job, or of all that there is."""
+    """Return the milliseconds from starting the worker (or the only process) until its first job starts."""
     began = time.monotonic()
     await stage.start_producer()
     await stage.order("many", first=0, count=1)
@@ -129,30 +135,30 @@ async def first_job(stage: Stage) -> float:
 
 
 async def enqueued(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: int) -> float:
-    """Us per job, from the first call to the start of the last job."""
+    """Return the microseconds per job, from the first enqueue call until the last job starts."""
     answer = await ran(stage, turn, row, count, do, **what)
     began: float = answer["began"]
     return (max(mark.at for mark in stage.marks()) - began) / count * 1e6
 
 
 async def spans_ms(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: float) -> Sequence[float]:
-    """Ms from the moment that the producer tells of a job to the start of the job.
+    """Return the milliseconds from each job's enqueue time or due time until its start.
 
     Raises:
-        Wrong: another job has run.
+        BenchmarkError: A job from an earlier row ran.
     """
     answer = await ran(stage, turn, row, count, do, **what)
     marks = stage.marks()
     if any(mark.number >= count for mark in marks):
-        raise Wrong(f"{stage.system.name}, {row}: a job of the row before has run late, or twice")
+        raise Wrong(f"{stage.system.name}, {row}: a job from the previous row ran late or twice")
     return [(mark.at - answer["at"][mark.number]) * 1e3 for mark in marks]
 
 
 async def ran(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: float) -> dict[str, Any]:
-    """Have jobs enqueued and wait until each has run.
+    """Send an enqueue command, wait until all its jobs have run, and return the producer's reply.
 
     Raises:
-        Wrong: they have not, after so long.
+        BenchmarkError: Some jobs had not run after `TIMEOUT_S`.
     """
     stage.wipe()
     answer = await stage.order(do, first=0, count=count, **what)
@@ -164,7 +170,7 @@ async def ran(stage: Stage, turn: Turn, row: str, count: int, do: str, **what: f
 
 
 async def memory(stage: Stage, jobs: int) -> float:
-    """Bytes that a queued job takes where it is held."""
+    """Return the bytes that one copy of a queued job uses."""
     await stage.start_producer()
     if not stage.system.broker:
         await stage.start_worker()
@@ -177,7 +183,7 @@ async def memory(stage: Stage, jobs: int) -> float:
 
 
 async def held_bytes(stage: Stage) -> int:
-    """Of all that hold jobs."""
+    """Return the memory used by Redis, or by all zhero processes together."""
     if stage.system.broker:
         return await stage.redis_bytes()
     assert stage.producer is not None

@@ -1,7 +1,7 @@
-"""The processes of one system: its Redis, the producer, workers; and the marks that its jobs leave.
+"""The processes of one system (Redis, producer and workers) and the marks that its jobs leave.
 
-All are children in sessions of their own, so that all of a worker can be killed at once, as a container is, and nothing
-outlives the stage: `close` kills each session that was opened.
+The producer and each worker run in their own session, so all processes of a worker can be killed at once, like a
+container. `Deployment.close` kills every session, so no process outlives the deployment.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ ADAPTERS = Path(__file__).parent / "adapters"
 ROOT = Path(__file__).parents[2]
 START_MAX_S = 30.0
 ANSWER_MAX_S = 120.0
-"""After that an order has failed."""
+"""Time limit for a command to the producer."""
 NO_REDIS = (
-    "redis-server is not on this machine, and the peers need one: install it (apt-get install redis-server, "
-    "brew install redis). It is started here on a port of loopback, and stopped; no service has to run."
+    "redis-server is not on this machine, and the peers need it. Install it (apt-get install redis-server or "
+    "brew install redis). The benchmark starts and stops its own server on loopback, so no service has to run."
 )
 
 _SOME_REDIS = "redis://127.0.0.1:1/0"
 _commands: dict[tuple[str, str, str, str], list[str]] = {}
-"""Module, what is started, slots, long jobs -> the command, with `_SOME_REDIS` where the Redis is named."""
+"""Cached command lines by (module, command name, slots, long jobs), with a placeholder for the Redis URL."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """What a job has left: at its start, and long ones at their end too."""
+    """The record that a job writes when it starts. Long jobs write another when they finish."""
 
     number: int
     process: int
@@ -50,7 +50,7 @@ class Mark:
 
 
 def marks_of(read: bytes) -> list[Mark]:
-    """All whole marks in the bytes of a file."""
+    """Parse the contents of a marks file, ignoring an incomplete last mark."""
     whole = len(read) - len(read) % MARK.size
     return [
         Mark(-number - 1 if number < 0 else number, process, at, number < 0)
@@ -59,10 +59,10 @@ def marks_of(read: bytes) -> list[Mark]:
 
 
 def redis_program() -> str:
-    """Where Redis is.
+    """Return the path of the Redis or Valkey server.
 
     Raises:
-        Wrong: nowhere.
+        BenchmarkError: Neither is installed.
     """
     found = shutil.which("redis-server") or shutil.which("valkey-server")
     if found is None:
@@ -71,16 +71,16 @@ def redis_program() -> str:
 
 
 def used_memory(info: str) -> int:
-    """Bytes that Redis says it uses, out of its answer to INFO."""
+    """Return the `used_memory` value from a Redis INFO reply."""
     for line in info.splitlines():
         name, _, value = line.partition(":")
         if name == "used_memory":
             return int(value)
-    raise Wrong("Redis does not say how much memory it uses")
+    raise Wrong("the Redis INFO reply has no used_memory field")
 
 
 def resident_bytes(process: int) -> int:
-    """Memory of a process that is in RAM."""
+    """Return the resident memory of the process with the given id."""
     if sys.platform == "linux":
         return int(Path(f"/proc/{process}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     asked = subprocess.run(["ps", "-o", "rss=", "-p", str(process)], capture_output=True, text=True, check=True)
@@ -88,13 +88,13 @@ def resident_bytes(process: int) -> int:
 
 
 class Stage:
-    """One system, from its Redis to its marks.
+    """A running instance of one system.
 
     Args:
-        python: interpreter of its environment.
-        folder: its own, and empty.
-        slots: jobs that a worker is to run at once.
-        long: its jobs take time, so workers should not fetch many.
+        python: The interpreter of the system's environment.
+        folder: An empty directory for this deployment.
+        slots: Number of jobs that a worker runs at once.
+        long: Whether the jobs take time, so that workers should prefetch few of them.
     """
 
     def __init__(self, system: System, python: str, folder: Path, slots: int = 8, long: bool = False) -> None:
@@ -108,7 +108,8 @@ class Stage:
         self._redis: asyncio.subprocess.Process | None = None
         self._port = 0
         self._log = (folder / "log").open("ab")
-        self._producer_log = (folder / "producer.log").open("ab")  # its last words are an answer, so nobody else's
+        # The producer has its own log, because its last line is used as the error message.
+        self._producer_log = (folder / "producer.log").open("ab")
         self._sessions: list[asyncio.subprocess.Process] = []
         self._environment = environment(
             BENCH_MARKS=str(self.marks_file),
@@ -135,32 +136,32 @@ class Stage:
     # --- processes ------------------------------------------------------------------------------------------------
 
     async def start_producer(self) -> None:
-        """The process that enqueues."""
+        """Start the process that enqueues jobs."""
         self.producer = await self._spawn(["producer.py", self.system.module], told=True)
 
     async def start_worker(self) -> asyncio.subprocess.Process:
-        """One more worker."""
+        """Start another worker."""
         return await self.spawn_worker(await asyncio.to_thread(self.worker_command))
 
     async def spawn_worker(self, command: list[str]) -> asyncio.subprocess.Process:
-        """One more worker, by a command that is known already."""
+        """Start another worker with a command line from `worker_command`."""
         worker = await self._spawn(command)
         self.workers.append(worker)
         return worker
 
     async def start_beside(self) -> None:
-        """What the system needs beside its workers."""
-        if command := await asyncio.to_thread(self._command, "BESIDE"):
+        """Start the system's auxiliary process, such as a scheduler, if it has one."""
+        if command := await asyncio.to_thread(self._command, "AUXILIARY"):
             await self._spawn(command)
 
     def worker_command(self) -> list[str]:
-        """How a worker is started: asked of the adapter, which takes as long as to import it."""
+        """Return the command line of a worker. The first call is slow, because it imports the adapter."""
         return self._command("WORKER")
 
     def _command(self, name: str) -> list[str]:
         key = (self.system.module, name, self._environment["BENCH_SLOTS"], self._environment["BENCH_LONG"])
         if key not in _commands:
-            code = f"import json, {self.system.module} as it; print(json.dumps(getattr(it, {name!r}, [])))"
+            code = f"import json, {self.system.module} as m; print(json.dumps(getattr(m, {name!r}, [])))"
             asked = subprocess.run(
                 [self._python, "-c", code],
                 env={**self._environment, "BENCH_REDIS": _SOME_REDIS},
@@ -191,7 +192,7 @@ class Stage:
         return made
 
     async def kill(self, child: asyncio.subprocess.Process) -> None:
-        """All processes of its session, at once."""
+        """Kill all processes in the child's session at once."""
         try:
             os.killpg(child.pid, signal.SIGKILL)
         except ProcessLookupError:
@@ -199,7 +200,7 @@ class Stage:
         await child.wait()
 
     async def close(self) -> None:
-        """Kill what is left of all of it."""
+        """Kill all remaining processes and close the logs."""
         for child in reversed(self._sessions):
             await self.kill(child)
         self._sessions.clear()
@@ -210,13 +211,13 @@ class Stage:
         self._log.close()
         self._producer_log.close()
 
-    # --- orders ---------------------------------------------------------------------------------------------------
+    # --- commands -----------------------------------------------------------------------------------------------------
 
     async def order(self, do: str, **what: Any) -> dict[str, Any]:
-        """Have the producer do something, and wait until it has.
+        """Send a command to the producer and return its reply.
 
         Raises:
-            Wrong: it ended, or takes too long.
+            BenchmarkError: The producer exited or did not reply in time.
         """
         assert self.producer is not None
         assert self.producer.stdin is not None
@@ -226,33 +227,33 @@ class Stage:
             async with asyncio.timeout(ANSWER_MAX_S):
                 line = await self.producer.stdout.readline()
         except TimeoutError:
-            raise Wrong(f"{self.system.name}: {do} takes longer than {ANSWER_MAX_S:g} s") from None
+            raise Wrong(f"{self.system.name}: {do} took longer than {ANSWER_MAX_S:g} s") from None
         if not line:
             words = last_line((self._folder / "producer.log").read_text(errors="replace"))
-            raise Wrong(f"{self.system.name}: its producer has ended: {words}")
+            raise Wrong(f"{self.system.name}: the producer exited: {words}")
         answer: dict[str, Any] = json.loads(line)
         return answer
 
     def said(self) -> str:
-        """What its processes said last."""
+        """Return the last line that the workers or Redis logged."""
         return last_line((self._folder / "log").read_text(errors="replace"))
 
     # --- marks ----------------------------------------------------------------------------------------------------
 
     def count(self) -> int:
-        """Marks so far."""
+        """Return the number of marks so far."""
         return os.stat(self.marks_file).st_size // MARK.size
 
     def marks(self) -> list[Mark]:
-        """All marks so far."""
+        """Return all marks so far."""
         return marks_of(self.marks_file.read_bytes())
 
     def wipe(self) -> None:
-        """Forget the marks so far. Only while nothing runs."""
+        """Delete all marks. Call this only while no job is running."""
         os.truncate(self.marks_file, 0)
 
     async def reach(self, count: int, within_s: float) -> bool:
-        """Wait until there are so many marks; False: there are not, after so long."""
+        """Wait for `count` marks and return whether they appeared within `within_s` seconds."""
         until = time.monotonic() + within_s
         while self.count() < count:
             if time.monotonic() > until:
@@ -281,11 +282,11 @@ class Stage:
                 return
             except OSError:
                 if self._redis.returncode is not None or time.monotonic() > until:
-                    raise Wrong(f"redis-server does not start: {self.said()}") from None
+                    raise Wrong(f"redis-server did not start: {self.said()}") from None
                 await asyncio.sleep(0.01)
 
     async def redis_bytes(self) -> int:
-        """Memory that Redis uses."""
+        """Return the memory that Redis uses."""
         return used_memory(await self._asked("INFO memory"))
 
     async def _asked(self, command: str) -> str:
@@ -299,7 +300,7 @@ class Stage:
 
 
 def free_port() -> int:
-    """A port of loopback that is free now."""
+    """Return a loopback port that is currently free."""
     with socket.socket() as one:
         one.bind(("127.0.0.1", 0))
         port: int = one.getsockname()[1]
@@ -307,7 +308,7 @@ def free_port() -> int:
 
 
 def session_of(process: int) -> int:
-    """The session of a process, which is the id of the child that began it; 0: it is gone."""
+    """Return the session id of a process, which is the id of the session leader, or 0 if the process is gone."""
     try:
         return os.getsid(process)
     except ProcessLookupError:

@@ -1,4 +1,4 @@
-"""Who takes part, and what each promises."""
+"""The systems under comparison and their guarantees."""
 
 from __future__ import annotations
 
@@ -6,24 +6,24 @@ from dataclasses import dataclass
 
 REDIS_ONLY = "Redis, in memory, one copy"
 BASELINE = "zhero"
-"""All ratios are to this one."""
+"""The system that all ratios refer to."""
 
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """One that takes part.
+    """A task queue in one configuration.
 
     Attributes:
-        module: its adapter.
-        packages: what pip installs for it; none: it runs where the bench runs.
-        python: the least version that it needs.
-        rate: about what it sustains, in jobs per second: how many jobs make a measure long enough.
-        held: where a job is from the moment it is accepted.
-        acknowledged: when it is taken off the queue, and so what a kill can cost.
-        acks: a job is acknowledged only after its run.
-        broker: it needs a Redis.
-        alone: there is no worker beside the producer.
-        journal: each of its processes keeps one.
+        module: The name of its adapter module.
+        packages: The packages that pip installs. If empty, the system runs in the benchmark's own environment.
+        rate: Its approximate jobs per second, used to size the measurements.
+        held: Where an accepted job is stored.
+        acknowledged: When a job is removed from the queue, which determines what a kill can lose.
+        acks: Whether a job is acknowledged only after it has run.
+        python: The minimum Python version.
+        broker: Whether it needs Redis.
+        alone: Whether the producer runs the jobs itself, without a separate worker.
+        journal: Whether each process has a journal.
     """
 
     name: str

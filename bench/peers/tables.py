@@ -1,4 +1,4 @@
-"""What a run of all systems came to, for people and for programs."""
+"""The results of a comparison, formatted as text tables or JSON."""
 
 from __future__ import annotations
 
@@ -12,14 +12,23 @@ from .rows import CLIENTS, FIRST, LATE_P50, LATE_P99, MEMORY, START_P50, START_P
 from .systems import BASELINE, SYSTEMS, System
 
 RATES = (SUSTAINED, CLIENTS)
-"""Rows that people read in jobs per second."""
+"""Rows that the text tables show as jobs per second."""
 ALONE = "zhero alone"
 
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """What zhero wants to be. With `times`: so many times less than the best peer; without: a cost, `miss` None is that
-    of the best peer."""
+    """A performance target for zhero.
+
+    Attributes:
+        question: The label in the report.
+        row: The row that is evaluated.
+        subject: The zhero configuration that is evaluated.
+        goal: The target value.
+        miss: The threshold beyond which the goal counts as missed. None means the cost of the best peer.
+        times: If true, `goal` and `miss` are factors by which zhero beats the best peer. If false, they are costs.
+        acks: Whether to compare only with peers that acknowledge a job after it has run.
+    """
 
     question: str
     row: str
@@ -28,11 +37,10 @@ class Goal:
     miss: float | None
     times: bool = True
     acks: bool = False
-    """Only peers that acknowledge after the run are compared."""
 
 
 JOURNAL_SHARE = 0.8
-"""With a journal, so much of each goal."""
+"""Factor applied to each speed goal when zhero uses a journal."""
 _SPEED = (
     Goal("sustained, two processes", SUSTAINED, BASELINE, 16, 10, acks=True),
     Goal("sustained, 500 clients", CLIENTS, BASELINE, 10, 5, acks=True),
@@ -60,13 +68,13 @@ GOALS = (
 
 @dataclass(slots=True)
 class Results:
-    """All of one run.
+    """The results of one run. Each dictionary is keyed by system name.
 
     Attributes:
-        turns: system -> its turns, one a round; None: it failed in that round.
-        kills: system -> what the kill cost.
-        versions: system -> what was installed.
-        failed: system -> why it, or a part of it, is not in the tables.
+        turns: The result of each round, or None for a round that failed.
+        kills: The outcome of the kill trial.
+        versions: The installed package versions.
+        failed: The reasons why results are missing.
     """
 
     kill_limit_s: float
@@ -79,11 +87,11 @@ class Results:
         self.failed.setdefault(system, []).append(why)
 
     def costs(self, system: str, row: str) -> list[float | None]:
-        """One a round; None: there is none."""
+        """Return the cost in each round, or None for a round without a value."""
         return [None if turn is None else turn.figures.get(row) for turn in self.turns.get(system, [])]
 
     def pairs(self, row: str, one: str, other: str) -> tuple[list[float], list[float]]:
-        """The costs of two systems in the rounds that both have."""
+        """Return the costs of two systems for the rounds in which both have a value."""
         both = zip(self.costs(one, row), self.costs(other, row), strict=False)
         kept = [(mine, its) for mine, its in both if mine is not None and its is not None]
         return [mine for mine, _ in kept], [its for _, its in kept]
@@ -92,13 +100,13 @@ class Results:
         return [cost for cost in self.costs(system, row) if cost is not None]
 
     def best(self, row: str, acks: bool) -> str | None:
-        """The peer with the least median cost."""
+        """Return the name of the peer with the lowest median cost."""
         peers = [it.name for it in SYSTEMS if it.broker and (it.acks or not acks) and self.known(it.name, row)]
         return min(peers, key=lambda name: Spread.of(self.known(name, row)).median, default=None)
 
 
 def measures(results: Results) -> list[Measure]:
-    """Each row of zhero beside each of the others."""
+    """Return one measure for each row and each other system, with zhero as the subject."""
     found: list[Measure] = []
     for row, unit in UNITS.items():
         for system in SYSTEMS:
@@ -109,7 +117,7 @@ def measures(results: Results) -> list[Measure]:
 
 
 def reached(results: Results, goal: Goal) -> dict[str, Any] | None:
-    """How a goal came out; None: nothing was measured for it."""
+    """Return the evaluation of a goal, or None if the measurements that it needs are missing."""
     best = results.best(goal.row, goal.acks)
     own = results.known(goal.subject, goal.row)
     if not own or (best is None and (goal.times or goal.miss is None)):
@@ -138,7 +146,7 @@ def reached(results: Results, goal: Goal) -> dict[str, Any] | None:
 
 
 def as_json(results: Results, report: Report) -> dict[str, Any]:
-    """Everything, with every round."""
+    """Return the full results as a JSON object, including every round."""
     return {
         **report.as_json(),
         "systems": {
@@ -155,7 +163,7 @@ def as_json(results: Results, report: Report) -> dict[str, Any]:
 
 
 def text(results: Results, report: Report) -> str:
-    """For people."""
+    """Format the results as text tables."""
     shown = [it for it in SYSTEMS if it.name in results.versions]
     parts = [f"{report.question}\n{machine_line(report.machine)}", _promises(shown, results)]
     parts += [part for row in UNITS if (part := _row(row, shown, results))]
@@ -171,12 +179,12 @@ def text(results: Results, report: Report) -> str:
 def _promises(shown: Sequence[System], results: Results) -> str:
     rows = [["system", "versions", "a job is held in", "acknowledged"]]
     rows += [[it.name, results.versions[it.name], it.held, it.acknowledged] for it in shown]
-    return aligned(rows, 4) + "\nRedis keeps nothing on disk here: what it holds is gone when it is."
+    return aligned(rows, 4) + "\nRedis runs without persistence here: its jobs are lost if it stops."
 
 
 def _row(row: str, shown: Sequence[System], results: Results) -> str | None:
     unit = "jobs/s" if row in RATES else UNITS[row]
-    rows = [[f"{row}, {unit}", "median", "min..max", "zhero is", "min..max"]]
+    rows = [[f"{row}, {unit}", "median", "min..max", "zhero better by", "min..max"]]
     for system in shown:
         known = results.known(system.name, row)
         if not known:
@@ -197,17 +205,17 @@ def _row(row: str, shown: Sequence[System], results: Results) -> str | None:
 
 
 def _kills(shown: Sequence[System], results: Results) -> str:
-    rows = [["one of two workers killed", "jobs", "was running", "lost", "run twice", "stranded", "for s, the longest"]]
+    rows = [["one of two workers killed", "jobs", "was running", "lost", "run twice", "stranded", "longest delay, s"]]
     for system in shown:
         if it := results.kills.get(system.name):
             waited = f"over {results.kill_limit_s:g}" if it.lost else short(it.stranded_s)
             cells = (it.jobs, it.running, it.lost, it.again, it.stranded)
             rows.append([system.name, *(f"{cell:,}" for cell in cells), waited if it.stranded else "-"])
-    return aligned(rows, 1) + f"\nLost: not ended {results.kill_limit_s:g} s after the kill."
+    return aligned(rows, 1) + f"\nLost: not finished {results.kill_limit_s:g} s after the kill."
 
 
 def _goals(goals: Sequence[dict[str, Any]]) -> str:
-    rows = [["goal", "wanted", "a miss", "got", "min..max", "verdict", "zhero", "best peer"]]
+    rows = [["goal", "target", "miss threshold", "measured", "min..max", "result", "zhero", "best peer"]]
     for told in goals:
         mark, got = "x" if told["times"] else "", told["got"]
         peer = f"{told['best_peer']} {short(told['best_peers'])} {told['unit']}" if told["best_peer"] else ""
@@ -227,7 +235,7 @@ def _goals(goals: Sequence[dict[str, Any]]) -> str:
 
 
 def aligned(rows: Sequence[Sequence[str]], left: int) -> str:
-    """Columns under one another; the first so many begin at the left."""
+    """Format rows as a table. The first `left` columns are left-aligned, and the others right-aligned."""
     widths = [max(len(row[place]) for row in rows) for place in range(len(rows[0]))]
     lines: list[str] = []
     for row in rows:

@@ -1,4 +1,4 @@
-"""Each bench runs, counts right, and tells its figures in one form. What the figures are is not looked at."""
+"""Tests that the benchmarks run, count correctly and share one report format. Timings are not checked."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ DELAYED = [
     ("enqueue", "no journal"),
     ("memory", "no journal"),
     ("on disk", "in memory"),
-    ("late beside 5,000, p50", "beside none"),
-    ("late beside 5,000, p99", "beside none"),
+    ("lateness with 5,000 waiting, p50", "empty queue"),
+    ("lateness with 5,000 waiting, p99", "empty queue"),
     ("load 5,000", "read the files"),
     ("memory, loaded", "enqueued"),
 ]
@@ -69,31 +69,31 @@ THROUGHPUT = [
 
 MEMBERS = [
     ("SIGKILL to dead", "port refuses"),
-    ("SIGSTOP to dead", "promised"),
+    ("SIGSTOP to dead", "profile timeouts"),
     *(
         (f"{what}, {nodes} nodes", against)
         for nodes in (3, 10)
-        for what, against in (("chatter", "beats alone"), ("idle cpu", "one alone"))
+        for what, against in (("idle traffic", "heartbeats only"), ("idle cpu", "single node"))
         if what == "idle cpu" or sys.platform == "linux"
     ),
-    ("one view, 50 simulated", "3 simulated"),
-    ("one view, 50 simulated", "3 simulated"),
+    ("convergence, 50 simulated", "3 simulated"),
+    ("convergence, 50 simulated", "3 simulated"),
 ]
 LATENCY = [
     *(
         (f"{place}, {state}: to {what}, {share}", against)
         for place, against in (
             ("same node", "bare task"),
-            ("other process, 0 copies", "tcp"),
-            ("other process, 1 copy", "tcp"),
+            ("other process, backups=0", "tcp"),
+            ("other process, backups=1", "tcp"),
         )
         for state in ("idle", "half load")
         for what in ("start", "result")
         for share in ("p50", "p99")
     ),
-    ("late, p50", "bare timer"),
-    ("late, p99", "bare timer"),
-    ("one instant: the last one", "bare timer"),
+    ("lateness, p50", "bare timer"),
+    ("lateness, p99", "bare timer"),
+    ("all due at once: last start", "bare timer"),
     ("steal", "tcp"),
 ]
 CURVE = [
@@ -105,11 +105,11 @@ CURVE = [
 ]
 BY_DOOR = [(f"{door}, {callers}", "task.enqueue") for callers in ("1 caller", "200 callers") for door in DOORS]
 CPU_JOBS = [("cpu jobs, 2 nodes", "1 node")]
-PAGES = [(name, "asks nobody") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
+PAGES = [(name, "GET /live") for screen in SCREENS for name in (screen, f"{screen}: CPU")]
 CROWD = [
-    ("one view, 10 nodes", "bare sockets"),
-    *([("chatter, 10 nodes", "beats alone")] if sys.platform == "linux" else []),
-    ("one view, 20 simulated", "3 simulated"),
+    ("convergence, 10 nodes", "bare sockets"),
+    *([("idle traffic, 10 nodes", "heartbeats only")] if sys.platform == "linux" else []),
+    ("convergence, 20 simulated", "3 simulated"),
 ]
 
 
@@ -144,7 +144,7 @@ def bench(script: str, *options: str) -> subprocess.CompletedProcess[str]:
         ),
     ],
 )
-def test_a_bench_tells_its_figures(
+def test_benchmark_prints_valid_json_report(
     script: str, options: list[str], expected: list[tuple[str, str]], rounds: int
 ) -> None:
     ended = bench(script, "--json", *options)
@@ -164,8 +164,8 @@ def test_a_bench_tells_its_figures(
         assert count["counted"] == count["expected"], name
 
 
-def test_every_run_is_counted() -> None:
-    """Of each measure, in the round that warms up and in the two after it."""
+def test_local_benchmark_counts_every_run() -> None:
+    """The counts include the warm-up round and the two measured rounds."""
     ended = bench("local", "--json", "--jobs", "100", "--repeats", "2")
     counts = {name: count["counted"] for name, count in json.loads(ended.stdout)["counts"].items()}
     assert counts == {
@@ -185,35 +185,35 @@ def test_every_run_is_counted() -> None:
     }
 
 
-def test_the_time_of_a_job_is_told_by_part_of_the_code() -> None:
+def test_cpu_profile_reports_time_by_part() -> None:
     ended = bench("shares", "--seconds", "0.3", "--only", "many")
     assert ended.returncode == 0, ended.stderr
     _, *lines = ended.stdout.splitlines()
-    assert [line.partition("  ")[0] for line in lines] == ["many, who enqueues", "many, who runs"]
+    assert [line.partition("  ")[0] for line in lines] == ["many, producer", "many, worker"]
     for line in lines:
         shares = {part: int(share) for part, share in re.findall(r"(\w+) (\d+)%", line)}
         assert shares["core"] > 0
         assert 90 <= sum(shares.values()) <= 110
 
 
-def test_people_get_a_table() -> None:
+def test_default_output_is_a_text_table() -> None:
     ended = bench("startup", "--repeats", "1")
     assert (ended.returncode, ended.stderr) == (0, "")
     assert "first job" in ended.stdout
     assert "counted: 12 of 12" in ended.stdout
 
 
-def test_each_kill_is_counted_and_a_part_can_be_had_alone() -> None:
+def test_only_kill_runs_one_part_and_counts_each_kill() -> None:
     ended = bench("members", "--quick", "--json", "--repeats", "2", "--only", "kill")
     assert (ended.returncode, ended.stderr) == (0, "")
     told = json.loads(ended.stdout)
     (measure,) = told["measures"]
     assert (measure["name"], measure["rounds"]) == ("SIGKILL to dead", 2)
-    assert told["counts"] == {"counted dead after SIGKILL": {"expected": 4, "counted": 4}}
+    assert told["counts"] == {"declared dead after SIGKILL": {"expected": 4, "counted": 4}}
     assert told["options"]["profile"] == "fast"
 
 
-# --- the counts themselves ----------------------------------------------------------------------------------------
+# --- counting runs ----------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture(autouse=True)
@@ -232,13 +232,13 @@ def no_marks() -> Iterator[None]:
         ([0, 1, 2], []),
         ([2, 0, 1], []),
         ([0, 2], ["runs: 2 instead of 3"]),
-        ([0, 1, 1, 2], ["runs, again or not asked for: 1 instead of 0"]),
-        ([0, 1, 1], ["runs: 2 instead of 3", "runs, again or not asked for: 1 instead of 0"]),
-        ([0, 1, 2, 7], ["runs, again or not asked for: 1 instead of 0"]),
+        ([0, 1, 1, 2], ["runs, duplicate or unexpected: 1 instead of 0"]),
+        ([0, 1, 1], ["runs: 2 instead of 3", "runs, duplicate or unexpected: 1 instead of 0"]),
+        ([0, 1, 2, 7], ["runs, duplicate or unexpected: 1 instead of 0"]),
     ],
 )
 @pytest.mark.parametrize("in_file", [False, True])
-def test_what_is_lost_and_what_runs_twice_is_noticed(
+def test_marks_detect_lost_and_duplicate_runs(
     found: list[int], wrong: list[str], in_file: bool, tmp_path: Path
 ) -> None:
     file = tmp_path / "marks" if in_file else None
@@ -252,11 +252,11 @@ def test_what_is_lost_and_what_runs_twice_is_noticed(
     marks = Marks(report, "runs", file)
     marks.take(3)
     assert report.wrong == wrong
-    marks.take(0)  # nothing of it is left for the next round
+    marks.take(0)  # The previous check cleared the marks.
     assert report.wrong == wrong
 
 
-def test_jobs_that_never_run_fail_a_bench(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_missing_runs_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "PATIENCE_S", 0.01)
     jobs.marks.append(0)
     with pytest.raises(Wrong, match="runs: 1 of 2 jobs"):

@@ -1,7 +1,4 @@
-"""The bench of other task queues, as far as it needs none of them: what it reads, judges and tells.
-
-With a `redis-server` on the machine it would also start one; here it is told that there is none.
-"""
+"""Tests of `bench.peers` that need neither Redis nor another task queue."""
 
 from __future__ import annotations
 
@@ -15,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import zhero
 from bench.measure import Report, Wrong
 from bench.peers import __main__ as peers
 from bench.peers import environments, stage
@@ -31,35 +29,40 @@ DEAD, ALIVE = 11, 12
 DEAD_ONES = frozenset({DEAD})
 
 
-# --- what is read -------------------------------------------------------------------------------------------------
+# --- parsing ----------------------------------------------------------------------------------------------------------
 
 
-def test_marks_are_read_back_and_a_torn_one_is_left_out() -> None:
+def test_parsing_marks_ignores_incomplete_last_mark() -> None:
     written = MARK.pack(7, DEAD, 1.5) + MARK.pack(-8, DEAD, 2.5)
     whole = [Mark(7, DEAD, 1.5, end=False), Mark(7, DEAD, 2.5, end=True)]
     assert marks_of(written) == whole
     assert marks_of(written + MARK.pack(9, DEAD, 3.5)[:-1]) == whole
 
 
-def test_what_redis_says_of_its_memory_is_read() -> None:
+def test_used_memory_is_parsed_from_redis_info() -> None:
     assert used_memory("# Memory\r\nused_memory:1048576\r\nused_memory_human:1.00M\r\n") == 1_048_576
-    with pytest.raises(Wrong, match="does not say"):
+    with pytest.raises(Wrong, match="no used_memory field"):
         used_memory("# Memory\r\n")
 
 
-def test_the_last_that_a_program_said_is_what_is_told() -> None:
+def test_last_line_skips_blank_lines() -> None:
     assert environments.last_line("one\n\n  two  \n\n") == "two"
-    assert environments.last_line("") == "it said nothing"
+    assert environments.last_line("") == "no output"
 
 
-# --- a kill -------------------------------------------------------------------------------------------------------
+def test_zhero_version_comes_from_the_source_tree(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zhero, "__version__", "9.9.9")
+    assert environments.versions(SYSTEMS[0], sys.executable) == "zhero 9.9.9"
+
+
+# --- kill trial -------------------------------------------------------------------------------------------------------
 
 
 def marks(*of: tuple[int, int, float, bool]) -> list[Mark]:
     return [Mark(number, process, at, end) for number, process, at, end in of]
 
 
-def test_a_job_that_starts_again_elsewhere_was_stranded_until_then() -> None:
+def test_interrupted_job_is_stranded_until_it_restarts() -> None:
     found = marks(
         (0, DEAD, 1.0, False),
         (0, DEAD, 1.1, True),
@@ -72,22 +75,22 @@ def test_a_job_that_starts_again_elsewhere_was_stranded_until_then() -> None:
     assert judged(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=0, again=1, stranded=1, stranded_s=0.25)
 
 
-def test_what_ends_long_after_all_else_was_stranded_with_the_dead() -> None:
+def test_job_finishing_long_after_the_others_is_stranded() -> None:
     found = marks((0, ALIVE, 2.1, False), (0, ALIVE, 2.2, True), (1, ALIVE, 62.0, False), (1, ALIVE, 62.1, True))
     assert judged(found, 2, 2.0, DEAD_ONES) == Outcome(
         2, running=0, lost=0, again=0, stranded=1, stranded_s=pytest.approx(60.1)
     )
 
 
-def test_what_never_ends_is_lost_and_counted_once() -> None:
+def test_unfinished_job_is_counted_as_lost_once() -> None:
     found = marks((0, DEAD, 1.9, False), (1, ALIVE, 1.9, False), (1, ALIVE, 2.0, True))
     assert judged(found, 3, 2.0, DEAD_ONES) == Outcome(3, running=1, lost=2, again=0, stranded=2, stranded_s=0.0)
 
 
-# --- what is not here ---------------------------------------------------------------------------------------------
+# --- missing prerequisites --------------------------------------------------------------------------------------------
 
 
-def test_without_redis_it_says_how_to_get_one() -> None:
+def test_missing_redis_prints_install_instructions() -> None:
     ended = subprocess.run(
         [sys.executable, "-m", "bench.peers", "--quick"],
         cwd=ROOT,
@@ -102,16 +105,14 @@ def test_without_redis_it_says_how_to_get_one() -> None:
     assert "apt-get install redis-server" in ended.stderr
 
 
-def test_a_peer_that_needs_another_python_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_python_version_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(environments, "pythons", lambda: iter([sys.executable, str(tmp_path / "none")]))
     assert environments.python_of((3, 11)) == sys.executable
     with pytest.raises(environments.Unusable, match=r"needs Python 9\.1"):
         environments.python_of((9, 1))
 
 
-def test_a_peer_that_cannot_be_installed_is_reported_and_the_others_go_on(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_failed_peer_installation_is_reported_without_raising(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def fails(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
         return subprocess.CompletedProcess(command, 1, "", "ERROR: no network\n")
 
@@ -121,11 +122,11 @@ def test_a_peer_that_cannot_be_installed_is_reported_and_the_others_go_on(
     monkeypatch.setattr(environments.subprocess, "run", fails)
     found, _ = peers.usable([celery], tmp_path, results)
     assert found == []
-    assert results.failed == {"Celery": ["can't be installed: ERROR: no network"]}
-    assert "Celery: can't be installed: ERROR: no network" in text(results, Report("question", {}))
+    assert results.failed == {"Celery": ["installation failed: ERROR: no network"]}
+    assert "Celery: installation failed: ERROR: no network" in text(results, Report("question", {}))
 
 
-# --- what is told -------------------------------------------------------------------------------------------------
+# --- reports ----------------------------------------------------------------------------------------------------------
 
 
 def results_of_two() -> Results:
@@ -144,7 +145,8 @@ def results_of_two() -> Results:
     return results
 
 
-def test_ratios_are_taken_within_rounds_and_goals_against_the_best_that_acknowledges() -> None:
+def test_report_compares_by_round_and_with_best_eligible_peer() -> None:
+    """Throughput goals consider only peers that acknowledge a job after it has run."""
     results = results_of_two()
     found = {(measure.name, measure.against): measure for measure in measures(results)}
     assert found[SUSTAINED, "ardiq"].as_json()["ratio"]["median"] == 0.05
@@ -158,19 +160,19 @@ def test_ratios_are_taken_within_rounds_and_goals_against_the_best_that_acknowle
     assert json.loads(json.dumps(told)) == told
 
 
-def test_people_are_told_all_of_it() -> None:
+def test_text_report_shows_guarantees_rates_and_kills() -> None:
     said = text(results_of_two(), Report("question", {}))
-    assert "Redis keeps nothing on disk" in said
+    assert "Redis runs without persistence" in said
     assert "50,000..100,000" in said
     assert "over 5" in said
     assert "MISSED" not in said
 
 
-# --- zhero itself takes its turn ----------------------------------------------------------------------------------
+# --- running zhero ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["zhero", "zhero alone", "zhero journal"])
-def test_zhero_takes_its_turn_like_any_other(name: str, tmp_path: Path) -> None:
+def test_zhero_adapter_completes_a_round(name: str, tmp_path: Path) -> None:
     system = next(system for system in SYSTEMS if system.name == name)
     amounts = Amounts(seconds=0.02, starts=3, gap_s=0.01, later=20, ahead_s=0.3)
     tmp_path.chmod(0o700)
@@ -180,7 +182,7 @@ def test_zhero_takes_its_turn_like_any_other(name: str, tmp_path: Path) -> None:
     assert all(cost > 0 for cost in turn.figures.values())
 
 
-def test_a_stage_leaves_no_process_behind(tmp_path: Path) -> None:
+def test_closed_deployment_leaves_no_processes(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
 
     async def main() -> list[int]:
@@ -188,7 +190,7 @@ def test_a_stage_leaves_no_process_behind(tmp_path: Path) -> None:
             await it.start_producer()
             await it.start_worker()
             assert it.producer is not None
-            with pytest.raises(Wrong, match="an order that nobody knows"):
+            with pytest.raises(Wrong, match="unknown command"):
                 await it.order("dance")
             return [it.producer.pid, it.workers[0].pid]
 

@@ -1,4 +1,4 @@
-"""ardiq: its loop and its calls to Redis are in Rust; acknowledged after the run."""
+"""Adapter for ardiq, whose worker loop and Redis calls are written in Rust. Jobs are acknowledged after they run."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ async def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """`enqueue_many`, 500 jobs a time."""
+    """A producer that uses `enqueue_many` with 500 jobs per call."""
 
     async def open(self) -> None:
-        pass  # it connects by itself
+        pass  # ardiq connects automatically.
 
     async def one(self, number: int) -> None:
         await no_op.enqueue(to=TO, number=number)

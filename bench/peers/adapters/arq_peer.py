@@ -1,4 +1,4 @@
-"""arq: results not kept, the queue looked at every 10 ms (0.5 s unless set), 100 jobs at once."""
+"""Adapter for arq. It stores no results, polls every 10 ms (the default is 0.5 s) and runs 100 jobs at once."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def work(ctx: dict, to: str, number: int) -> None:
 
 
 class WorkerSettings:
-    functions = [no_op, work]  # noqa: RUF012 - read as arq wants it
+    functions = [no_op, work]  # noqa: RUF012 - arq expects a class attribute
     redis_settings = RedisSettings.from_dsn(REDIS)
     max_jobs = SLOTS if LONG else 100
     poll_delay = 0.01
@@ -32,7 +32,7 @@ class WorkerSettings:
 
 
 class Producer:
-    """Every call is a round trip; for many jobs, so many of them under way at once."""
+    """A producer that makes one round trip per job. Bulk enqueues keep `AT_ONCE` calls in flight."""
 
     async def open(self) -> None:
         self._pool = await create_pool(RedisSettings.from_dsn(REDIS))

@@ -1,4 +1,4 @@
-"""Celery: prefork, acknowledged after the run, no results, no events, no gossip; fetches ahead only for short jobs."""
+"""Adapter for Celery: prefork pool, late acks, and no results, events or gossip. It prefetches only short jobs."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """Every call is one round trip: there is none for many jobs over Redis. One producer is kept for all."""
+    """A producer that makes one round trip per job, because Celery has no bulk call for Redis.
+
+    Bulk and delayed enqueues reuse one Celery producer.
+    """
 
     def open(self) -> None:
         self._producer = app.amqp.producer_pool.acquire(block=True)

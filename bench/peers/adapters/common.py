@@ -1,8 +1,7 @@
-"""What all adapters share: where Redis is, how many jobs at once, and the marks that jobs leave.
+"""Settings and helpers shared by all adapters.
 
-Runs in the environment of each peer, so it needs nothing but the standard library. A mark is one `write` of fixed size
-to a file opened for appending: it costs every system the same, is never torn, and is still there when its writer has
-been killed.
+This module runs in each peer's environment, so it uses only the standard library. A mark is one fixed-size `write` to a
+file opened for appending. It costs the same in every system, is never torn, and survives a kill of the writer.
 """
 
 from __future__ import annotations
@@ -16,25 +15,25 @@ from collections.abc import Awaitable, Callable, Iterable
 REDIS = os.environ.get("BENCH_REDIS", "redis://127.0.0.1:6379")
 MARKS = os.environ.get("BENCH_MARKS", os.devnull)
 SLOTS = int(os.environ.get("BENCH_SLOTS", "8"))
-"""Jobs that a worker is to run at the same time, where it can run several."""
+"""Number of jobs that a worker runs at once, if it supports concurrency."""
 LONG = os.environ.get("BENCH_LONG") == "1"
-"""The jobs are not no-ops: a worker had better not fetch many ahead."""
+"""Whether the jobs take time, so that a worker should prefetch few of them."""
 WORK_S = 0.010
 TO = "ann@example.com"
 AT_ONCE = 100
-"""Calls under way at the same time where a peer has no call for many jobs."""
+"""Number of concurrent enqueue calls for a peer that has no bulk call."""
 
 BATCHES_AT_ONCE = 2
-"""The same where it has one: the next batch is made while the last is on its way."""
+"""Number of concurrent bulk calls. The next batch is built while the previous one is in flight."""
 
 MARK = struct.Struct("<qqd")
-"""Number of the job, id of the process, seconds of the monotonic clock, which all processes of a machine share."""
+"""Layout of a mark: job number, process id, and seconds on the monotonic clock that all processes share."""
 
 _descriptor: int | None = None
 
 
 def mark(number: int) -> None:
-    """A job has started. Also after a fork: a file opened for appending may be shared."""
+    """Record that a job has started. This is safe after a fork, because the file is opened for appending."""
     global _descriptor
     if _descriptor is None:
         _descriptor = os.open(MARKS, os.O_WRONLY | os.O_APPEND)
@@ -42,12 +41,12 @@ def mark(number: int) -> None:
 
 
 def mark_end(number: int) -> None:
-    """A job is done."""
+    """Record that a job has finished."""
     mark(-number - 1)
 
 
 async def in_batches(numbers: Iterable[int], size: int, put: Callable[[list[int]], Awaitable[object]]) -> None:
-    """Enqueue by the call for many jobs, so many a time, with `BATCHES_AT_ONCE` calls under way."""
+    """Call `put` with batches of `size` numbers, keeping `BATCHES_AT_ONCE` calls in flight."""
     every = list(numbers)
     left = (every[start : start + size] for start in range(0, len(every), size))  # shared by all callers
 

@@ -1,4 +1,4 @@
-"""Dramatiq: one process of threads, acknowledged after the run."""
+"""Adapter for Dramatiq, with one multi-threaded worker process. Jobs are acknowledged after they run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """Every call is one round trip: a group is sent one message after another too."""
+    """A producer that makes one round trip per job. A Dramatiq group also sends its messages one by one."""
 
     def open(self) -> None:
         broker.client.ping()

@@ -1,4 +1,4 @@
-"""Huey: threads, blocking reads, no results. A job is taken out of Redis before it runs."""
+"""Adapter for Huey, with threads, blocking reads and no results. A job is removed from Redis before it runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """Every call is one round trip."""
+    """A producer that makes one round trip per job."""
 
     def open(self) -> None:
         huey.storage.conn.ping()

@@ -1,11 +1,13 @@
-"""The process that enqueues: does what it is told by lines of JSON, and answers each with one.
+"""The producer process. It reads one JSON command per line from stdin and writes one JSON reply for each.
 
     python producer.py MODULE
 
-Orders: `many` (count), `clients` (count, clients), `paced` (count, gap_s), `later` (count, span_s), `work` (count),
-`meet` (count: of processes that are to know one another, where they have to). Numbers of jobs start at `first`. An
-answer has `began` and `ended`, in seconds of the monotonic clock, and for `paced` and `later` also `at`: when each call
-was made, or what was asked for is due.
+The commands and their arguments are `many` (count), `clients` (count, clients), `paced` (count, gap_s), `later` (count,
+span_s), `work` (count) and `meet` (count). `meet` waits until `count` processes have formed a cluster, if the system
+needs one. Job numbers start at `first`.
+
+A reply has `began` and `ended`, in seconds on the monotonic clock. Its list `at` holds the time of each call for
+`paced`, and each due time for `later`.
 """
 
 from __future__ import annotations
@@ -20,17 +22,17 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 THREADS = 40
-"""In which the calls of clients are made where a peer's are blocking ones, as web frameworks do."""
+"""Size of the thread pool for peers whose enqueue call blocks. Web frameworks use such a pool too."""
 
 
 async def done(result: object) -> None:
-    """A call of an adapter, which is a coroutine or is over already."""
+    """Await the result of an adapter call if the adapter is asynchronous."""
     if inspect.isawaitable(result):
         await result
 
 
 async def clients(producer: object, first: int, count: int, clients: int) -> None:
-    """So many clients, each of which awaits its call before it makes the next."""
+    """Enqueue `count` jobs from concurrent clients that each await one call at a time."""
     numbers = iter(range(first, first + count))  # shared by all
     if inspect.iscoroutinefunction(producer.one):
 
@@ -51,7 +53,7 @@ async def clients(producer: object, first: int, count: int, clients: int) -> Non
 
 
 async def obey(producer: object, order: dict) -> dict:
-    """One order; what is answered."""
+    """Run one command and return its reply."""
     first, count = order.get("first", 0), order.get("count", 0)
     at: list[float] = []
     began = time.monotonic()
@@ -76,7 +78,7 @@ async def obey(producer: object, order: dict) -> dict:
             if meet := getattr(producer, "meet", None):
                 await meet(count)
         case what:
-            raise ValueError(f"an order that nobody knows: {what}")
+            raise ValueError(f"unknown command: {what}")
     return {"began": began, "ended": time.monotonic(), "at": at}
 
 

@@ -1,4 +1,4 @@
-"""RQ: a worker that does not fork for each job, with its scheduler; no results, an abandoned job may be retried."""
+"""Adapter for RQ, with a non-forking worker and its scheduler. It stores no results and may retry abandoned jobs."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """`enqueue_many`, 500 jobs a time."""
+    """A producer that uses `enqueue_many` with 500 jobs per call."""
 
     def open(self) -> None:
-        import rq_peer  # jobs are named by the module of their function, and this one may be called otherwise
+        # RQ names a job by its function's module, and this file may have been loaded under another name.
+        import rq_peer
 
         self._tasks = rq_peer
         self._queue = Queue("bench", connection=Redis.from_url(REDIS))

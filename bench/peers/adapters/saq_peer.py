@@ -1,4 +1,4 @@
-"""SAQ: nothing kept of a finished job, up to three attempts."""
+"""Adapter for SAQ. It does not store finished jobs and makes up to three attempts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ settings = {"queue": queue, "functions": [no_op, work], "concurrency": SLOTS if 
 
 
 class Producer:
-    """Every call is a round trip; for many jobs, so many of them under way at once."""
+    """A producer that makes one round trip per job. Bulk enqueues keep `AT_ONCE` calls in flight."""
 
     async def open(self) -> None:
         await queue.connect()

@@ -1,4 +1,4 @@
-"""streaQ: Redis streams, results not kept, silent."""
+"""Adapter for streaQ, which uses Redis streams. Results and task logging are disabled."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """`enqueue_many`, 500 jobs a time."""
+    """A producer that uses `enqueue_many` with 500 jobs per call."""
 
     async def open(self) -> None:
         self._entered = worker.__aenter__()

@@ -1,4 +1,4 @@
-"""Taskiq: Redis streams, acknowledged after the run, one process; a scheduler of its own for what is due later."""
+"""Adapter for Taskiq: Redis streams, acks after the run, one worker process, and a scheduler for delayed jobs."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ WORKER = [
     *("--max-async-tasks", str(SLOTS if LONG else 100), "--max-prefetch", "0" if LONG else "100"),
     *("--ack-type", "when_executed"),
 ]
-BESIDE = ["-m", "taskiq", "scheduler", "taskiq_peer:scheduler", "--log-level", "ERROR", "--update-interval", "1"]
-"""A process that stands beside the worker."""
+AUXILIARY = ["-m", "taskiq", "scheduler", "taskiq_peer:scheduler", "--log-level", "ERROR", "--update-interval", "1"]
+"""Command line of the scheduler process, which runs in addition to the worker."""
 
 
 @broker.task
@@ -35,7 +35,7 @@ async def work(to: str, number: int) -> None:
 
 
 class Producer:
-    """Every call is a round trip; for many jobs, so many of them under way at once."""
+    """A producer that makes one round trip per job. Bulk enqueues keep `AT_ONCE` calls in flight."""
 
     async def open(self) -> None:
         await broker.startup()

@@ -1,4 +1,4 @@
-"""zhero: a producer that runs nothing and workers, each holding copies for the others; or one process alone."""
+"""Adapter for zhero: a producer and worker nodes that back each other up, or a single process that does both."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def node(workers: int) -> zhero.Node:
 
 
 class Producer:
-    """`enqueue_many`, 1,000 jobs a time."""
+    """A producer that uses `enqueue_many` with 1,000 jobs per call."""
 
     async def open(self) -> None:
         self._node = node(SLOTS if ALONE else 0)
@@ -64,7 +64,7 @@ class Producer:
             await asyncio.sleep(0.01)
 
     async def close(self) -> None:
-        pass  # the jobs are done, and nobody is left to hand anything to
+        pass  # All jobs have finished, and no node remains to receive a handoff.
 
 
 async def run() -> None:
