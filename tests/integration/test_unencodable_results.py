@@ -39,12 +39,12 @@ def test_unencodable_result_causes_no_retry_or_dead_letter(tmp_path: Path) -> No
                 await asyncio.sleep(0.01)
             job = await create_user.on(first).enqueue("ann")
             with pytest.raises(
-                zhero.JobFailed, match=r"has done its work, and has no result: .*type User can't be sent"
+                zhero.JobFailed, match=r"succeeded, but its result is not available: .*type User cannot be sent"
             ):
                 await job.result(timeout=30)
             assert (await first.failed_jobs(), created) == ({}, ["ann"])
             outcomes = await (await open_everywhere.on(first).enqueue()).outcomes(timeout=30)
-            assert "type User can't be sent" in str(outcomes["other"].error)
+            assert "type User cannot be sent" in str(outcomes["other"].error)
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
@@ -64,4 +64,4 @@ def test_unencodable_return_annotation_logs_a_warning(caplog: pytest.LogCaptureF
             zhero.task(function)
     told = [record.getMessage() for record in caplog.records]
     assert [text.split(":")[0] for text in told] == ["! task numbers", "! task user", "! task maybe"]
-    assert "it returns Iterator, which can't be sent" in told[0]
+    assert "return type Iterator cannot be encoded" in told[0]

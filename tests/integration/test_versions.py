@@ -116,8 +116,8 @@ def test_next_protocol_version_is_refused_and_both_nodes_log_why(caplog: pytest.
     async def work() -> None:
         async with zhero.Node([double], cluster=CLUSTER, name="one", profile="fast") as one:
             with other_build(NEXT) as child:
-                why = await told(child, "no neighbour")
-                assert "protocol version 1 was spoken, 2 is understood" in why or "version 2 was spoken" in why
+                why = await told(child, "rejected by peer")
+                assert "protocol version 1, but this process supports 2" in why or "uses protocol version 2" in why
                 async with asyncio.timeout(PATIENCE_S):  # Either node may detect the mismatch first.
                     while "version" not in caplog.text or "WireVersion" not in (await one.stats()).dropped:
                         await asyncio.sleep(0.05)
@@ -131,7 +131,7 @@ def test_client_error_names_the_nodes_protocol_version() -> None:
     async def work() -> None:
         with other_build(NEXT) as child:
             await told(child, "members 1")
-            with pytest.raises(NotReached, match=r"version 1 was spoken, 2 is understood|version 2 was spoken"):
+            with pytest.raises(NotReached, match=r"version 1, but this process supports 2|uses protocol version 2"):
                 async with zhero.Client(CLUSTER):
                     pass
 
@@ -151,7 +151,7 @@ if "cron" in sys.argv:
 
     @zhero.task(cron="* * * * *", announce=False)
     def minutely() -> None:
-        print("round", zhero.current().number, flush=True)
+        print("occurrence", zhero.current().number, flush=True)
 
     tasks.append(minutely)
 node = zhero.Node(tasks, cluster="versions-test", name=sys.argv[1], profile="fast", solo_after=0.5)
@@ -199,26 +199,26 @@ class Member:
 
     @property
     def rounds(self) -> list[int]:
-        return [int(line.split()[1]) for line in self.lines if line.startswith("round ")]
+        return [int(line.split()[1]) for line in self.lines if line.startswith("occurrence ")]
 
 
 def test_member_without_cron_support_preserves_cron_schedules(tmp_path: Path) -> None:
     released = released_zhero(tmp_path / "released")
     with ExitStack() as stack:
         first = Member(stack, tmp_path, "first", "cron")
-        first.has_said("round")
+        first.has_said("occurrence")
         old = Member(stack, tmp_path, "old", **released)
-        first.has_said("· joined old")
+        first.has_said("· member joined node=old")
         for _ in range(3):  # Let the old member replicate the schedule.
-            first.has_said("round", after=len(first.lines))
+            first.has_said("occurrence", after=len(first.lines))
         first.process.kill()
         old.has_said("· owner old")
         last = Member(stack, tmp_path, "last", "cron")
-        last.has_said("· joined old")
+        last.has_said("· member joined node=old")
         assert old.process.stdin is not None
         old.process.stdin.close()
-        last.has_said("round")
-        last.has_said("round", after=len(last.lines))
+        last.has_said("occurrence")
+        last.has_said("occurrence", after=len(last.lines))
         cut = first.rounds[-1:]  # The kill may have come before this run's finish was replicated.
         rounds = first.rounds + [it for it in last.rounds if it not in cut]
         assert rounds == sorted(set(rounds))
@@ -236,7 +236,7 @@ def test_old_owner_allows_pauses_but_not_runtime_schedules(tmp_path: Path) -> No
             assert (await node.job(job.id)).state == "ready"
             await node.resume("double")
             assert await job.result(PATIENCE_S) == 42
-            with pytest.raises(zhero.ParamsInvalid, match=r"a node of zhero 0\.1\.0, .*: upgrade it first"):
+            with pytest.raises(zhero.ParamsInvalid, match=r"runs zhero 0\.1\.0, .*: upgrade it first"):
                 await node.plan("often", "double", {"number": 1}, frequency=1000)
             assert old.process.stdin is not None
             old.process.stdin.close()

@@ -42,7 +42,14 @@ SPECS = (
     TaskSpec("sweep", "all", frequency_ms=700, fixed_rate=True, reenqueue_on_error=False),
 )
 LIMITS = Limits(jobs_max=12, dead_max_count=2, results_max_count=4, ids_max_count=2, id_ttl_ms=2000)
-STATES = {"delayed": "waits", "ready": "waits", "lent": "lent", "running": "lent", "spread": "spread", "dead": "dead"}
+STATES = {
+    "delayed": "waiting",
+    "ready": "waiting",
+    "lent": "assigned",
+    "running": "assigned",
+    "spread": "broadcast",
+    "dead": "dead",
+}
 
 
 @dataclass
@@ -51,7 +58,7 @@ class Known:
 
     task: str
     slice: str
-    state: str = "waits"
+    state: str = "waiting"
     not_before_ms: int = 0
     attempt: int = 0
     tries: int = 0
@@ -60,7 +67,7 @@ class Known:
 
     @property
     def is_whole(self) -> bool:
-        return self.task == "clean" and self.parent is None and self.state == "waits" and not self.attempt
+        return self.task == "clean" and self.parent is None and self.state == "waiting" and not self.attempt
 
 
 class Jobs(RuleBasedStateMachine):
@@ -99,7 +106,7 @@ class Jobs(RuleBasedStateMachine):
 
     def is_ready(self, known: Known) -> bool:
         due = known.not_before_ms <= self.node.now_ms
-        return known.state == "waits" and due and known.task in self.tasks
+        return known.state == "waiting" and due and known.task in self.tasks
 
     def judge(self) -> None:
         """Update the model after a step, and check the jobs that have started.
@@ -108,12 +115,12 @@ class Jobs(RuleBasedStateMachine):
         """
         for job, known in list(self.known.items()):
             due = known.not_before_ms <= self.node.now_ms
-            if known.parent is not None and known.state == "waits" and due and known.task not in self.tasks:
+            if known.parent is not None and known.state == "waiting" and due and known.task not in self.tasks:
                 self.close(job)  # Only this member may run the child job.
         for job, known in list(self.known.items()):
             if known.is_whole and self.is_ready(known):
                 if self.capacity:
-                    known.state = "spread"
+                    known.state = "broadcast"
                     self.known[part_id(job, ME.life.node)] = Known("clean", known.slice, parent=job)
                 else:
                     del self.known[job]
@@ -124,10 +131,10 @@ class Jobs(RuleBasedStateMachine):
             known = self.known[run.job]
             assert self.is_ready(known)
             assert run.header.task == known.task
-            known.state = "lent"
+            known.state = "assigned"
             known.attempt += 1
             assert (run.attempt, run.tries) == (known.attempt, known.tries + 1)
-        held = sum(known.state == "lent" for known in self.known.values())
+        held = sum(known.state == "assigned" for known in self.known.values())
         assert held <= max(self.capacity, self.held_before)
         self.held_before = held
         if held < self.capacity:
@@ -168,29 +175,29 @@ class Jobs(RuleBasedStateMachine):
             self.known.update((job, Known(task, where, not_before_ms=not_before_ms)) for job in jobs)
         self.judge()
 
-    @precondition(lambda self: self.has("waits", "lent", "spread", "dead"))
+    @precondition(lambda self: self.has("waiting", "assigned", "broadcast", "dead"))
     @rule(choice=st.integers(0, 99))
     def enqueue_again(self, choice: int) -> None:
-        job = self.pick(choice, "waits", "lent", "spread", "dead")
+        job = self.pick(choice, "waiting", "assigned", "broadcast", "dead")
         if "mail" in self.tasks:
             assert self.node.ask(Enqueue("mail", [(job, NO_PARAMS)])) == Accepted([job])
         self.judge()
 
-    @precondition(lambda self: self.has("lent"))
+    @precondition(lambda self: self.has("assigned"))
     @rule(choice=st.integers(0, 99))
     def start(self, choice: int) -> None:
-        self.node.started(self.pick(choice, "lent"))
+        self.node.started(self.pick(choice, "assigned"))
         self.judge()
 
-    @precondition(lambda self: self.has("lent"))
+    @precondition(lambda self: self.has("assigned"))
     @rule(choice=st.integers(0, 99), verdict=st.sampled_from(Verdict), delay_ms=st.sampled_from([1, 60]))
     def finish(self, choice: int, verdict: Verdict, delay_ms: int) -> None:
-        job = self.pick(choice, "lent")
+        job = self.pick(choice, "assigned")
         known = self.known[job]
         again = verdict in (Verdict.RETRY, Verdict.SNOOZE) and not known.cancel_asked
         self.node.finished(job, verdict, delay_ms=delay_ms)
         if again:
-            known.state, known.not_before_ms = "waits", self.node.now_ms + delay_ms + 1
+            known.state, known.not_before_ms = "waiting", self.node.now_ms + delay_ms + 1
             known.tries += verdict is Verdict.RETRY
         elif verdict is Verdict.DEAD:
             self.die(job)
@@ -198,14 +205,14 @@ class Jobs(RuleBasedStateMachine):
             self.close(job)
         self.judge()
 
-    @precondition(lambda self: self.has("waits", "lent", "spread", "dead"))
+    @precondition(lambda self: self.has("waiting", "assigned", "broadcast", "dead"))
     @rule(choice=st.integers(0, 99))
     def cancel(self, choice: int) -> None:
-        job = self.pick(choice, "waits", "lent", "spread", "dead")
+        job = self.pick(choice, "waiting", "assigned", "broadcast", "dead")
         state = self.known[job].state
         answer = self.node.ask(Cancel(job))
-        touched = [part_id(job, ME.life.node)] if state == "spread" else [job]
-        waits = state != "dead" and self.known[touched[0]].state == "waits"
+        touched = [part_id(job, ME.life.node)] if state == "broadcast" else [job]
+        waits = state != "dead" and self.known[touched[0]].state == "waiting"
         assert answer == (Did(False) if state == "dead" else Did(True) if waits else None)
         if waits:
             self.close(touched[0])
@@ -220,7 +227,7 @@ class Jobs(RuleBasedStateMachine):
         job = self.pick(choice, "dead")
         assert self.node.ask(Retry(job)) == Did(True)
         known = self.known.pop(job)
-        known.state, known.tries, known.not_before_ms, known.cancel_asked = "waits", 0, 0, False
+        known.state, known.tries, known.not_before_ms, known.cancel_asked = "waiting", 0, 0, False
         self.known[job] = known
         self.judge()
 

@@ -194,7 +194,7 @@ def test_diverged_shards_merge_without_losing_jobs(
             assert job in after, (job, states, over)
 
 
-rounds = st.tuples(st.integers(2, 4), st.sampled_from(["ended", "waits", "begun"]))
+rounds = st.tuples(st.integers(2, 4), st.sampled_from(["finished", "waiting", "started"]))
 """The number and the state of a schedule's last occurrence."""
 
 
@@ -203,9 +203,9 @@ def with_round(home: Life, number: int, state: str) -> ShardLog:
     job = round_id("tick", number)
     log.append(Planned("tick", 100, False, number - 1, 1_000 + number))
     log.append(Advanced(Header("tick"), job, number, 1_000 + number, 0))
-    if state != "waits":
+    if state != "waiting":
         log.append(Lent([job], home))
-    if state == "ended":
+    if state == "finished":
         log.append(Done([job], [SUCCEEDED], 1_050))
     return log
 
@@ -222,14 +222,14 @@ def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
         shard = log.shard
         shard.check()
         assert shard.plans["tick"].number == number
-        if behind[1] == "waits" and behind[0] < number:
-            goes_on = [] if state == "ended" else [round_id("tick", number)]
+        if behind[1] == "waiting" and behind[0] < number:
+            goes_on = [] if state == "finished" else [round_id("tick", number)]
             assert list(shard.live()) == goes_on
             assert shard.plans["tick"].running == (goes_on or [NO_JOB])[0]
 
 
 def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
-    log, ahead = with_round(A, 2, "begun"), with_round(B, 4, "ended")
+    log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = round_id("tick", 2)
@@ -243,7 +243,7 @@ def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
 
 @pytest.mark.parametrize("how", ["worker is gone", "worker lacks the job"])
 def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> None:
-    log, ahead = with_round(A, 2, "begun"), with_round(B, 4, "ended")
+    log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = round_id("tick", 2)

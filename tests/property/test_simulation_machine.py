@@ -43,24 +43,24 @@ class AnyWorld(RuleBasedStateMachine):
 
     @initialize(seed=st.integers(0, 10))
     def begin(self, seed: int) -> None:
-        self.world = World(seed, loaded=False)
-        self.do(self.world.start)
+        self.simulation = World(seed, loaded=False)
+        self.do(self.simulation.start)
 
     def do(self, act: Any) -> None:
         """Run an action. If it violates an invariant, attach the trace to the error."""
         try:
             act()
         except BrokenPromise as broken:
-            broken.tell(self.world.story)
+            broken.tell(self.simulation.story)
             raise
 
     def ask(self, call: Call) -> Any:
         ref: list[int] = []
-        self.do(lambda: ref.append(self.world.local.ask(call)))
-        return self.world.local.answers.get(ref[0])
+        self.do(lambda: ref.append(self.simulation.local.ask(call)))
+        return self.simulation.local.answers.get(ref[0])
 
     def pass_time(self, span_ms: int) -> None:
-        self.do(lambda: self.world.run_until(self.world.now_us + span_ms * 1000))
+        self.do(lambda: self.simulation.run_until(self.simulation.now_us + span_ms * 1000))
 
     @rule(
         target=jobs,
@@ -71,7 +71,7 @@ class AnyWorld(RuleBasedStateMachine):
         params=st.sampled_from(PARAMS),
     )
     def enqueue(self, task: str, count: int, delay_ms: int, priority: int | None, params: bytes) -> Any:
-        ids = self.world.local.ids()
+        ids = self.simulation.local.ids()
         jobs = [(ids.take(), params) for _ in range(count)]
         answer = self.ask(Enqueue(task, jobs, priority, None, delay_ms))
         return multiple(*answer.jobs[:2]) if isinstance(answer, Accepted) else multiple()
@@ -97,34 +97,34 @@ class AnyWorld(RuleBasedStateMachine):
 
     @rule(task=st.sampled_from(ROUNDS), delay_ms=SPANS_MS)
     def schedule(self, task: str, delay_ms: int) -> None:
-        self.ask(Enqueue(task, [(self.world.local.ids().take(), PARAMS[0])], delay_ms=delay_ms))
+        self.ask(Enqueue(task, [(self.simulation.local.ids().take(), PARAMS[0])], delay_ms=delay_ms))
 
     @rule(which=st.integers(0, 30))
     def cancel_the_round_to_come(self, which: int) -> None:
-        rounds = self.world.node.plans.next_rounds()
+        rounds = self.simulation.node.plans.next_rounds()
         if rounds:
             self.ask(Cancel(rounds[which % len(rounds)][1]))
 
     @rule()
     def reload(self) -> None:
-        self.do(lambda: self.world.node.define(self.world.workload.reload()))
+        self.do(lambda: self.simulation.node.define(self.simulation.workload.reload()))
 
     @rule(slots=st.integers(0, 3))
     def resize(self, slots: int) -> None:
-        self.do(lambda: self.world.node.executor.resize(slots))
+        self.do(lambda: self.simulation.node.executor.resize(slots))
 
-    @precondition(lambda self: not self.world.node.is_stopped)
+    @precondition(lambda self: not self.simulation.node.is_stopped)
     @rule(span_ms=st.sampled_from([10, 3000, 60_000]))
     def pause(self, span_ms: int) -> None:
-        self.world.node.loop.pause(span_ms)
+        self.simulation.node.loop.pause(span_ms)
 
     @rule(span_ms=SPANS_MS)
     def let_time_pass(self, span_ms: int) -> None:
         self.pass_time(span_ms)
 
     def teardown(self) -> None:
-        if hasattr(self, "world"):
-            self.do(self.world.settle)
+        if hasattr(self, "simulation"):
+            self.do(self.simulation.settle)
 
 
 PLACES = st.integers(0, 2)
@@ -142,8 +142,8 @@ class AnyCluster(RuleBasedStateMachine):
         seed=st.integers(0, 10), knows=st.sampled_from(["all", "first"]), profile=st.sampled_from(["lan", "fast"])
     )
     def begin(self, seed: int, knows: Any, profile: str) -> None:
-        self.world = World(seed, loaded=False, scene=Scene(nodes=3, hosts=3, seeds=knows, profile=profile))
-        self.do(self.world.start)
+        self.simulation = World(seed, loaded=False, scene=Scene(nodes=3, hosts=3, seeds=knows, profile=profile))
+        self.do(self.simulation.start)
         self.let_time_pass(1500)
 
     def do(self, act: Any) -> None:
@@ -151,11 +151,11 @@ class AnyCluster(RuleBasedStateMachine):
         try:
             act()
         except BrokenPromise as broken:
-            broken.tell(self.world.story)
+            broken.tell(self.simulation.story)
             raise
 
     def on_living(self, which: int, act: Any) -> None:
-        node = self.world.places[which].living
+        node = self.simulation.places[which].living
         if node is not None:
             self.do(lambda: act(node))
 
@@ -165,12 +165,12 @@ class AnyCluster(RuleBasedStateMachine):
 
     @rule(which=PLACES)
     def restart(self, which: int) -> None:
-        if self.world.places[which].living is None:
-            self.do(lambda: self.world.start_at(self.world.places[which]))
+        if self.simulation.places[which].living is None:
+            self.do(lambda: self.simulation.start_at(self.simulation.places[which]))
 
     @rule(which=PLACES)
     def leave(self, which: int) -> None:
-        place = self.world.places[which]
+        place = self.simulation.places[which]
         if place.living is not None and place.local is not None:
             ask = place.local.ask
             self.do(lambda: ask(Leave(0)))
@@ -186,19 +186,23 @@ class AnyCluster(RuleBasedStateMachine):
     @rule(one=PLACES, other=PLACES)
     def cut_one_way(self, one: int, other: int) -> None:
         if one != other:
-            self.world.ways.cut(self.world.places[one].name, self.world.places[other].name)
+            self.simulation.ways.cut(self.simulation.places[one].name, self.simulation.places[other].name)
 
     @rule(one=PLACES, other=PLACES)
     def heal(self, one: int, other: int) -> None:
-        self.do(lambda: self.world.ways.heal(self.world.places[one].name, self.world.places[other].name))
+        self.do(lambda: self.simulation.ways.heal(self.simulation.places[one].name, self.simulation.places[other].name))
 
     @rule(one=PLACES, other=PLACES)
     def lose_connections(self, one: int, other: int) -> None:
         if one != other:
-            self.do(lambda: self.world.network.lose(self.world.places[one].name, self.world.places[other].name))
+            self.do(
+                lambda: self.simulation.network.lose(
+                    self.simulation.places[one].name, self.simulation.places[other].name
+                )
+            )
 
     def ask(self, which: int, call: Call) -> None:
-        place = self.world.places[which]
+        place = self.simulation.places[which]
         if place.living is not None and place.local is not None:
             ask = place.local.ask
             self.do(lambda: ask(call))
@@ -212,8 +216,8 @@ class AnyCluster(RuleBasedStateMachine):
         params=st.sampled_from(PARAMS),
     )
     def enqueue(self, which: int, task: str, count: int, delay_ms: int, params: bytes) -> Any:
-        local = self.world.places[which].local
-        if local is None or self.world.places[which].living is None:
+        local = self.simulation.places[which].local
+        if local is None or self.simulation.places[which].living is None:
             return multiple()
         jobs = [(local.ids().take(), params) for _ in range(count)]
         self.ask(which, Enqueue(task, jobs, delay_ms=delay_ms))
@@ -239,11 +243,11 @@ class AnyCluster(RuleBasedStateMachine):
 
     @rule(span_ms=st.sampled_from([1, 100, 1500, 10_000]))
     def let_time_pass(self, span_ms: int) -> None:
-        self.do(lambda: self.world.run_until(self.world.now_us + span_ms * 1000))
+        self.do(lambda: self.simulation.run_until(self.simulation.now_us + span_ms * 1000))
 
     def teardown(self) -> None:
-        if hasattr(self, "world"):
-            self.do(self.world.settle)
+        if hasattr(self, "simulation"):
+            self.do(self.simulation.settle)
 
 
 def _thorough(examples: int, steps: int, *, shrinks: bool) -> settings:

@@ -101,7 +101,7 @@ def in_order(shard: Shard) -> dict[str, Any]:
         for queue in ("ready", "delayed")
     }
     remembered = {job: (shard.memory.outcome(job), shard.memory.parts(job)) for job in shard.memory.jobs()}
-    return seen | queued | {"records": sorted(seen["records"], key=attrgetter("job")), "remembered": remembered}
+    return seen | queued | {"records": sorted(seen["records"], key=attrgetter("job")), "results": remembered}
 
 
 TestSnapshots = Snapshots.TestCase

@@ -597,7 +597,7 @@ def test_tables_allow_extra_and_missing_optional_columns() -> None:
         Reported(STREAM, [replace(REPORT, delay_ms=0, rests=False)] * 2, 3)
     ]
     del row[3][0][2][3:]
-    with pytest.raises(wire.WireInvalid, match="Finished: no table"):
+    with pytest.raises(wire.WireInvalid, match="Finished: expected a table"):
         wire.decode(bytes_of(row), TAG)
 
 
@@ -719,12 +719,12 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
 @pytest.mark.parametrize(
     ("message", "change", "where"),
     [
-        (ENQUEUE, put(0, value=99), "unknown kind"),
-        (ENQUEUE, put(0, value=32), "unknown kind"),  # A call is not a message.
-        (ENQUEUE, put(0, value="1"), "unknown kind"),
-        (ENQUEUE, put(0, value=True), "unknown kind"),
-        (ENQUEUE, put(0, value=[]), "unknown kind"),
-        (ENQUEUE, put(2, 0, value=65), "Request.call: unknown kind"),  # An answer is not a call.
+        (ENQUEUE, put(0, value=99), "unknown type id"),
+        (ENQUEUE, put(0, value=32), "unknown type id"),  # A call is not a message.
+        (ENQUEUE, put(0, value="1"), "unknown type id"),
+        (ENQUEUE, put(0, value=True), "unknown type id"),
+        (ENQUEUE, put(0, value=[]), "unknown type id"),
+        (ENQUEUE, put(2, 0, value=65), "Request.call: unknown type id"),  # An answer is not a call.
         (ENQUEUE, put(1, value="1"), "Request.ref"),
         (ENQUEUE, put(1, value=True), "Request.ref"),
         (ENQUEUE, put(1, value=1.0), "Request.ref"),
@@ -734,11 +734,11 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
         (ENQUEUE, put(2, value=[32]), "Enqueue"),
         (ENQUEUE, put(2, 1, value=b"bytes"), "Enqueue.task"),
         (ENQUEUE, put(2, 2, value={}), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 2, value=[b""]), "Enqueue.jobs: no table"),
+        (ENQUEUE, put(2, 2, value=[b""]), "Enqueue.jobs: expected a table"),
         (ENQUEUE, put(2, 2, 0, value=[b"j" * 16]), "Enqueue.jobs"),
         (ENQUEUE, put(2, 2, 0, value=b"j" * 16), "Enqueue.jobs"),
-        (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x20" + b"k" * 16 + b"\x00"), "no run of ids"),
-        (ENQUEUE, put(2, 2, 0, value=b"\xff" * 16 + b"\x01"), "no run of ids"),
+        (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x20" + b"k" * 16 + b"\x00"), "invalid run of ids"),
+        (ENQUEUE, put(2, 2, 0, value=b"\xff" * 16 + b"\x01"), "invalid run of ids"),
         (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x00"), "columns of different lengths"),
         (ENQUEUE, put(2, 2, 0, value=b"j" * 16 + b"\x02"), "columns of different lengths"),
         (ENQUEUE, put(2, 2, 0, value=b""), "columns of different lengths"),
@@ -751,7 +751,7 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
         (ENQUEUE, put(2, 6, value=None), "Enqueue.keyed"),
         (REFUSED, put(2, 1, value="because"), "Refused.why"),
         (REFUSED, put(2, 1, value=[]), "Refused.why"),
-        (ENDED, put(2, 2, 2, value=1), "Failure: no array"),
+        (ENDED, put(2, 2, 2, value=1), "Failure: expected an array"),
         (ENDED, put(2, 3, value={}), "Ended.parts"),
         (ENDED, put(2, 3, 0, value=None), "PartEnded"),
         (ENDED, put(2, 3, 0, 0, 0, value=None), "Member.life"),

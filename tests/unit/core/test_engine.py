@@ -104,7 +104,7 @@ def test_local_jobs_send_no_messages() -> None:
 @pytest.mark.parametrize(
     ("call", "why"),
     [
-        (Enqueue("nobody", [(A, NO_PARAMS)]), Refusal.UNKNOWN_TASK),
+        (Enqueue("unknown", [(A, NO_PARAMS)]), Refusal.UNKNOWN_TASK),
         (mail(), Refusal.TOO_LARGE),
         (mail(A, B, JobId(3), JobId(4)), Refusal.TOO_LARGE),
         (mail(A, size=101), Refusal.TOO_LARGE),
@@ -478,7 +478,7 @@ def test_random_client_requests_never_raise() -> None:
         job = rng.choice(jobs)
         calls: list[Call] = [
             Enqueue(
-                rng.choice(("mail", "clean", "tick", "nobody")),
+                rng.choice(("mail", "clean", "tick", "unknown")),
                 [(rng.choice(jobs), bytes(rng.randint(0, 3))) for _ in range(rng.randint(0, 3))],
                 rng.choice((None, 5, -100, 1000)),
                 rng.choice((None, False)),
@@ -489,8 +489,8 @@ def test_random_client_requests_never_raise() -> None:
             Retry(job),
             Discard(job),
             AwaitResult(job),
-            StopTask(rng.choice(("tick", "mail", "nobody"))),
-            StartTask(rng.choice(("tick", "mail", "nobody"))),
+            StopTask(rng.choice(("tick", "mail", "unknown"))),
+            StartTask(rng.choice(("tick", "mail", "unknown"))),
             Leave(0),
         ]
         ref = rng.randint(1, 3)

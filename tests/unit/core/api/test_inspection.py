@@ -87,7 +87,7 @@ def test_listing_supports_a_task_filter_and_a_limit() -> None:
     answer = node.ask(ListJobs("mail", limit=2))
     assert isinstance(answer, Listed)
     assert (len(answer.jobs), answer.total) == (2, 4)
-    assert node.jobs("nobody") == []
+    assert node.jobs("unknown") == []
 
 
 def test_dead_letters_are_listed_separately() -> None:

@@ -161,7 +161,7 @@ def test_invalid_call_is_refused_without_forwarding() -> None:
     cluster, _, b, _ = three()
     said = len(cluster.frames)
     for call, why in (
-        (Enqueue("nobody", [(JobId(1), NO_PARAMS)], delay_ms=5), Refusal.UNKNOWN_TASK),
+        (Enqueue("unknown", [(JobId(1), NO_PARAMS)], delay_ms=5), Refusal.UNKNOWN_TASK),
         (Enqueue("t", [], delay_ms=5), Refusal.TOO_LARGE),
         (Enqueue("t", [(JobId(1), NO_PARAMS)], delay_ms=-1), Refusal.PARAMS_INVALID),
     ):
