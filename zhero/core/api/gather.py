@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dataclasses import field, replace
 from itertools import zip_longest
-from operator import attrgetter
 
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
@@ -70,7 +69,7 @@ class _Question:
         if call.limit:
             after = call.after  # Members of zhero 0.1.0 apply neither this cursor nor the filters.
             jobs = [it for it in jobs if (after is None or it.place > after) and is_wanted(it, call)]
-            jobs.sort(key=attrgetter("place"))
+            jobs.sort(key=lambda it: it.place)
         return Listed(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.silent))
 
 
