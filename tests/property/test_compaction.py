@@ -16,7 +16,7 @@ from hypothesis.stateful import rule
 
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_plans
-from zhero.core.journal import compaction as folding
+from zhero.core.journal import compaction
 from zhero.core.journal.compaction import Compaction
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
@@ -32,7 +32,7 @@ NAMED_MAX = 60
 @pytest.fixture(autouse=True, scope="module")
 def _small() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
     """Shrink the chunks to a few jobs, and a rewrite to its smallest step per compaction."""
-    with patch.multiple(folding, PORTION_BYTES=100, SLACK_BYTES=0, STEP_COUNT=2, AGAIN_FACTOR=0, RECORD_BYTES=20):
+    with patch.multiple(compaction, PORTION_BYTES=100, SLACK_BYTES=0, STEP_COUNT=2, AGAIN_FACTOR=0, RECORD_BYTES=20):
         yield
 
 
