@@ -29,17 +29,17 @@ from zhero.codec import encodings, records
 # Imitate a later build of this protocol version: each record has two more fields, and each table one more column.
 # Encoders are compiled on first use, so only that of the frame exists so far.
 assert records._record.cache_info().currsize == 1
-rows_of, table = encodings._rows_of, encodings.table
+field_getter, table = encodings._field_getter, encodings.table
 
 def rows_with_more(names):
-    rows = rows_of(names)
+    rows = field_getter(names)
     return lambda value: [*rows(value), {"new": [1]}, None]
 
 def table_with_more(*args):
     form = table(*args)
     return form._replace(pack=lambda value: [*form.pack(value), [1] * len(value)] if value else [])
 
-encodings._rows_of, encodings.table = rows_with_more, table_with_more
+encodings._field_getter, encodings.table = rows_with_more, table_with_more
 """
 NEXT = """
 import zhero.codec.frames
@@ -147,7 +147,7 @@ tasks = []
 if "cron" in sys.argv:
     from zhero.runtime import cron
 
-    cron.following = lambda text, after_ms: (after_ms // 1000 + 1) * 1000  # One occurrence per second.
+    cron.next_occurrence_ms = lambda text, after_ms: (after_ms // 1000 + 1) * 1000  # One occurrence per second.
 
     @zhero.task(cron="* * * * *", announce=False)
     def minutely() -> None:

@@ -32,7 +32,7 @@ NAMED_MAX = 60
 @pytest.fixture(autouse=True, scope="module")
 def _small() -> Iterator[None]:  # pyright: ignore[reportUnusedFunction]
     """Shrink the chunks to a few jobs, and a rewrite to its smallest step per compaction."""
-    with patch.multiple(compaction, PORTION_BYTES=100, SLACK_BYTES=0, STEP_COUNT=2, AGAIN_FACTOR=0, RECORD_BYTES=20):
+    with patch.multiple(compaction, CHUNK_BYTES=100, SLACK_BYTES=0, BATCH_COUNT=2, REWRITE_FACTOR=0, RECORD_BYTES=20):
         yield
 
 

@@ -284,7 +284,10 @@ def copy_by_entries(log: ShardLog) -> Shard:
 
 def look(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard. Starts are left out, because no entry records them."""
-    seen = {name: getattr(shard, name) for name in ("ready", "delayed", "parts", "plans", "rounds", "keyed", "bytes")}
+    seen = {
+        name: getattr(shard, name)
+        for name in ("ready", "delayed", "broadcasts", "schedules", "occurrences", "keyed", "bytes")
+    }
     for name, records in (("records", shard.peek()), ("dead", shard.dead)):
         seen[name] = [
             replace(record, started_at_ms=0, state=State.LENT if record.state is State.RUNNING else record.state)

@@ -65,7 +65,7 @@ class Snapshots(Jobs):
         super().__init__()
         self.telling: list[Telling] = []
         for log in self.node.engine.shards:
-            for name in ("apply", "join"):
+            for name in ("apply", "extend_last_put"):
                 setattr(log.shard, name, partial(self.take, log, getattr(log.shard, name)))
 
     def take(self, log: ShardLog, take: Callable[[Entry], None], entry: Entry) -> None:

@@ -508,10 +508,10 @@ def test_unknown_fields_are_ignored() -> None:
     row = row_of(frame)
     row.append("new in the frame")
     message = row[3][0]
-    message.append("new in Response")
+    message.append("new in the response")
     answer = message[2]
-    answer.append("new in Ended")
-    answer[3][0].append({"new": "in PartEnded"})
+    answer.append("new in the answer")
+    answer[3][0].append({"new": "in the child result"})
     answer[2].append(["new in Outcome"])
     assert wire.decode(bytes_of(row), TAG) == frame
 
@@ -597,7 +597,7 @@ def test_tables_allow_extra_and_missing_optional_columns() -> None:
         Reported(STREAM, [replace(REPORT, delay_ms=0, rests=False)] * 2, 3)
     ]
     del row[3][0][2][3:]
-    with pytest.raises(wire.WireInvalid, match="Finished: expected a table"):
+    with pytest.raises(wire.WireInvalid, match="RunReport: expected a table"):
         wire.decode(bytes_of(row), TAG)
 
 
@@ -724,13 +724,13 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
         (ENQUEUE, put(0, value="1"), "unknown type id"),
         (ENQUEUE, put(0, value=True), "unknown type id"),
         (ENQUEUE, put(0, value=[]), "unknown type id"),
-        (ENQUEUE, put(2, 0, value=65), "Request.call: unknown type id"),  # An answer is not a call.
-        (ENQUEUE, put(1, value="1"), "Request.ref"),
-        (ENQUEUE, put(1, value=True), "Request.ref"),
-        (ENQUEUE, put(1, value=1.0), "Request.ref"),
-        (ENQUEUE, put(1, value=None), "Request.ref"),
-        (ENQUEUE, put(2, value=[]), "Request.call"),
-        (ENQUEUE, put(2, value={}), "Request.call"),
+        (ENQUEUE, put(2, 0, value=65), "ClientRequest.call: unknown type id"),  # An answer is not a call.
+        (ENQUEUE, put(1, value="1"), "ClientRequest.ref"),
+        (ENQUEUE, put(1, value=True), "ClientRequest.ref"),
+        (ENQUEUE, put(1, value=1.0), "ClientRequest.ref"),
+        (ENQUEUE, put(1, value=None), "ClientRequest.ref"),
+        (ENQUEUE, put(2, value=[]), "ClientRequest.call"),
+        (ENQUEUE, put(2, value={}), "ClientRequest.call"),
         (ENQUEUE, put(2, value=[32]), "Enqueue"),
         (ENQUEUE, put(2, 1, value=b"bytes"), "Enqueue.task"),
         (ENQUEUE, put(2, 2, value={}), "Enqueue.jobs"),
@@ -749,14 +749,14 @@ DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_0
         (ENQUEUE, put(2, 3, value="high"), "Enqueue.priority"),
         (ENQUEUE, put(2, 4, value=1), "Enqueue.announce"),
         (ENQUEUE, put(2, 6, value=None), "Enqueue.keyed"),
-        (REFUSED, put(2, 1, value="because"), "Refused.why"),
-        (REFUSED, put(2, 1, value=[]), "Refused.why"),
+        (REFUSED, put(2, 1, value="because"), "Refused.reason"),
+        (REFUSED, put(2, 1, value=[]), "Refused.reason"),
         (ENDED, put(2, 2, 2, value=1), "Failure: expected an array"),
-        (ENDED, put(2, 3, value={}), "Ended.parts"),
-        (ENDED, put(2, 3, 0, value=None), "PartEnded"),
-        (ENDED, put(2, 3, 0, 0, 0, value=None), "Member.life"),
-        (ENDED, put(2, 3, 0, 0, 0, value=[b"n" * 16, 1]), "Member.life"),
-        (ENDED, put(2, 3, 0, 0, 0, 0, value=b"n" * 17), "Member.life"),
+        (ENDED, put(2, 3, value={}), "JobResult.children"),
+        (ENDED, put(2, 3, 0, value=None), "ChildResult"),
+        (ENDED, put(2, 3, 0, 0, 0, value=None), "MemberInfo.incarnation"),
+        (ENDED, put(2, 3, 0, 0, 0, value=[b"n" * 16, 1]), "MemberInfo.incarnation"),
+        (ENDED, put(2, 3, 0, 0, 0, 0, value=b"n" * 17), "MemberInfo.incarnation"),
         (LISTED, put(2, 1, 2, 0, value="some"), "JobInfo.scope"),
         (LISTED, put(2, 1, 3, 0, value=3), "JobInfo.state"),
         (LISTED, put(2, 1, 3, value=["ready", "ready"]), "columns of different lengths"),

@@ -18,21 +18,32 @@ from zhero.codec import frames as wire
 from zhero.core.schema.requests import AwaitResult, Ended
 
 WAS = {
-    "memory": {"call": 81, "settle": 320, "encode": 110, "decode": 242, "receive": 269, "started": 8, "finished": 15},
+    "memory": {
+        "call": 81,
+        "process_pending": 320,
+        "encode": 110,
+        "decode": 242,
+        "receive": 269,
+        "handle_started": 8,
+        "handle_finished": 15,
+    },
     "journal": {
         "call": 82,
-        "settle": 683,
+        "process_pending": 683,
         "encode": 127,
         "decode": 293,
         "receive": 312,
-        "persisted": 51,
-        "started": 8,
-        "finished": 15,
+        "handle_persisted": 51,
+        "handle_started": 8,
+        "handle_finished": 15,
     },
 }
 """The calls of both nodes by stage. A stage is one engine input, without the `process_pending` that follows it."""
 STAGES = {
-    **{f"Engine.{it}": it for it in ("call", "receive", "persisted", "started", "finished", "settle")},
+    **{
+        f"Engine.{it}": it
+        for it in ("call", "receive", "handle_persisted", "handle_started", "handle_finished", "process_pending")
+    },
     "encode": "encode",
     "decode": "decode",
 }

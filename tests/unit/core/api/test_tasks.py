@@ -114,7 +114,7 @@ def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytes
     cluster = formed("a", "b", "c")
     with monkeypatch.context() as later_version:
         # A newer version hashes options that this one does not decode.
-        later_version.setattr(roster, "hash_of", lambda *_: 42)
+        later_version.setattr(roster, "hash_task_table", lambda *_: 42)
         redefine(cluster.peers["b"], TICK)
     cluster.run(5_000)
     a = cluster.peers["a"]

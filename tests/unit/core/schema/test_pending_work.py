@@ -60,7 +60,7 @@ def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
     assert asked
 
 
-@pytest.mark.parametrize("item", ["receipts", "loans", "journal"])
+@pytest.mark.parametrize("item", ["acks", "assignments", "journal"])
 def test_check_detects_a_missing_dirty_flag(item, monkeypatch):
     cluster = formed("a", "b", disks=True)
     monkeypatch.setattr(Agenda, item, property(lambda self: False, lambda self, value: None))
