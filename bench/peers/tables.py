@@ -78,7 +78,7 @@ class Results:
     """
 
     kill_limit_s: float
-    turns: dict[str, list[Turn | None]] = field(default_factory=dict[str, "list[Turn | None]"])
+    turns: dict[str, list[Turn | None]] = field(default_factory=dict[str, list[Turn | None]])
     kills: dict[str, Outcome] = field(default_factory=dict[str, Outcome])
     versions: dict[str, str] = field(default_factory=dict[str, str])
     failed: dict[str, list[str]] = field(default_factory=dict[str, "list[str]"])

@@ -584,9 +584,8 @@ class Loans:
         Raises:
             Bug: Assignments are miscounted, or pending work is not flagged and would never be done.
         """
-        flow_control = self.flow_control
-        left = (self._begun, self._progress, self._reports, self._waits, self._late)
-        left += (flow_control.waiting, flow_control.throttled)
+        flow = self.flow_control
+        left = (self._begun, self._progress, self._reports, self._waits, self._late, flow.waiting, flow.throttled)
         if any(left) and not (self._agenda.loans or self._agenda.cluster):
             raise Bug(f"assignments have pending work that is not flagged: {left}")
         counts: dict[Life, int] = {}
