@@ -43,7 +43,7 @@ from zhero.codec import frames as wire
 from zhero.core.limits import PROFILES, Profile
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.values import Life, NodeId
+from zhero.core.schema.values import Incarnation, NodeId
 from zhero.sim.judges.members import disagreement
 from zhero.sim.scene import Scene
 from zhero.sim.world import World
@@ -295,7 +295,7 @@ def promised_ms(profile: Profile, members: int) -> float:
 
 def beats_bytes_per_s(nodes: int, profile: Profile) -> float:
     """Return the bytes per second that one node sends as heartbeats."""
-    life = Life(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
+    life = Incarnation(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
     beat = Heartbeat(1_000, nodes, (1 << 64) - 1, (1 << 64) - 1, 8, 0, 0)
     size = len(wire.encode(Frame(life, None, [beat]), wire.cluster_tag(CLUSTER))) + _FRAME_HEADER_BYTES
     return size * (nodes - 1) * 1000 / profile.beat_ms

@@ -37,32 +37,32 @@ from .codec import frames as wire
 from .core.lazy_dataclass import dataclass
 from .core.schema.messages import Frame, Message, Rejected
 from .core.schema.requests import (
-    TO_ALL,
+    NOTIFICATION_REF,
+    AbandonRequest,
     Answer,
-    AskStats,
-    AskStatus,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
+    ClientRequest,
+    ClientResponse,
     CountJobs,
-    Discard,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    GiveUp,
+    GetStats,
+    GetStatus,
     Hello,
-    Listed,
+    JobList,
     ListJobs,
     PauseJobs,
     Refusal,
     Refused,
-    Request,
-    Response,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
     Welcome,
 )
-from .core.schema.values import JobInfo, Life
+from .core.schema.values import Incarnation, JobInfo
 from .errors import NotReached, NotRunning, ParamsInvalid
 from .hub import Hub
 from .runtime.batching import Batch, Waiter, fail, likeness
@@ -75,9 +75,9 @@ from .tasks.job import refuse_on_a_loop
 from .tasks.middleware import Around, around_enqueues, of_hub
 from .views.log import told_by_others
 
-ONCE = (Retry, Discard, StopTask, StartTask)
+ONCE = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
 """Calls that are never resent, because the reply to a repeat would differ from the first reply."""
-SLOW = (AwaitResult, Cancel)
+SLOW = (AwaitResult, CancelJob)
 """Calls whose reply arrives only when a job finishes."""
 REPEAT_SLOW_S = 20.0
 """The resend interval of long calls. It is below the default `result_ttl`, so that a lost reply can be repeated."""
@@ -87,7 +87,7 @@ GREETINGS_MAX = 3
 RECONNECT_SLOW_S = 30.0
 """How long a long call waits while no node replies, unless the client's timeout is longer. Covers a restart."""
 
-_IDEMPOTENT = (*SLOW, AskStats, AskStatus, CountJobs, FindJob, ListJobs, PauseJobs)
+_IDEMPOTENT = (*SLOW, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
 _SEARCH_PAUSE_S = 0.2
 """Pause before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
@@ -225,7 +225,7 @@ class Client(Hub):
         )
         self._timeout_s = timeout
         self._cluster = self.settings.as_cluster()
-        self._me: Life  # set on opening: an identity created before a fork would be shared by all children
+        self._me: Incarnation  # set on opening: an identity created before a fork would be shared by all children
         self._ref = 0
         self._waiters: dict[int, _Waiter] = {}
         # enqueues from other threads, which the loop may not have seen yet
@@ -241,7 +241,7 @@ class Client(Hub):
         self._lost: Connection | None = None  # its node is stopping or silent: prefer another
         self._gone: Connection | None = None  # its node has exited: send nothing
         # nodes that refused a call because they are stopping
-        self._leaving: deque[Life | None] = deque(maxlen=_LEAVING_MAX_COUNT)
+        self._leaving: deque[Incarnation | None] = deque(maxlen=_LEAVING_MAX_COUNT)
         self._heard_at_s = 0.0  # when any node last replied
         self._search: asyncio.Task[None] | None = None
         self._looks: set[asyncio.Task[None]] = set()
@@ -265,7 +265,7 @@ class Client(Hub):
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
-        self._me = Life(new_id(self._cluster.id_prefix), time.time_ns() // 1_000_000, 0)
+        self._me = Incarnation(new_id(self._cluster.id_prefix), time.time_ns() // 1_000_000, 0)
         refuse_while_imported()
         refuse_greenlets()
         self.renew_ids()
@@ -370,7 +370,7 @@ class Client(Hub):
         for ref, waiter in self._waiters.items():
             if waiter.connection is old and isinstance(waiter.call, SLOW):
                 waiter.connection = self._connection
-                self._say(self._connection, [Request(ref, waiter.call)])
+                self._say(self._connection, [ClientRequest(ref, waiter.call)])
         self._let_go(old)
 
     def _let_go(self, connection: Connection) -> None:
@@ -378,7 +378,7 @@ class Client(Hub):
         if connection is not self._connection and all(it.connection is not connection for it in self._waiters.values()):
             connection.close(0)
 
-    async def _find(self, excluded: Collection[Life | None] = ()) -> tuple[Connection, Welcome]:
+    async def _find(self, excluded: Collection[Incarnation | None] = ()) -> tuple[Connection, Welcome]:
         """Connect to the first candidate that replies and is not excluded. Raise `NotReached` if there is none."""
         doors = await self._doors()
         until = self._loop.time() + self._timeout_s
@@ -428,7 +428,7 @@ class Client(Hub):
 
     async def _greet(self, door: _Door, within_s: float) -> tuple[Connection, Welcome]:
         endpoint = door.endpoint
-        met: asyncio.Future[tuple[Life, Welcome]] = self._loop.create_future()
+        met: asyncio.Future[tuple[Incarnation, Welcome]] = self._loop.create_future()
         leaves = False
 
         def hear(frame: Frame) -> None:
@@ -436,10 +436,10 @@ class Client(Hub):
             for message in frame.messages:
                 if isinstance(message, Welcome) and not met.done():
                     met.set_result((frame.sender, message))
-                elif isinstance(message, Response):
-                    leaves = leaves or message.ref == TO_ALL
+                elif isinstance(message, ClientResponse):
+                    leaves = leaves or message.ref == NOTIFICATION_REF
                 elif isinstance(message, Rejected):
-                    refuse(told_by_others(message.why))
+                    refuse(told_by_others(message.reason))
 
         def refuse(why: str) -> None:
             if not met.done():
@@ -595,7 +595,7 @@ class Client(Hub):
                 if not _is_safe_elsewhere(call) or self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
                     raise
                 continue
-            if not (isinstance(answer, Refused) and answer.why is Refusal.LEAVING):
+            if not (isinstance(answer, Refused) and answer.reason is Refusal.LEAVING):
                 return answer
             if connection.peer not in self._leaving:
                 self._leaving.append(connection.peer)
@@ -623,9 +623,9 @@ class Client(Hub):
             # Small enqueues share a frame. Queries do not, because a node replies to one frame with one frame, and
             # their replies might not fit.
             if self._accepting > 1 and type(call) is Enqueue and _is_small(call):
-                connection.send_soon(Request(ref, call))
+                connection.send_soon(ClientRequest(ref, call))
             else:
-                self._say(connection, [Request(ref, call)])
+                self._say(connection, [ClientRequest(ref, call)])
             return await waiter.future
         finally:
             self._accepting -= is_enqueue
@@ -633,7 +633,7 @@ class Client(Hub):
             waiter.timer.cancel()
             if self._connection is not None:
                 if waiter.future.cancelled():
-                    self._say(waiter.connection, [GiveUp(ref)])
+                    self._say(waiter.connection, [AbandonRequest(ref)])
                 self._let_go(waiter.connection)
 
     def _repeat_later(self, ref: int, call: Call, until_s: float) -> asyncio.TimerHandle:
@@ -647,10 +647,10 @@ class Client(Hub):
             return
         try:
             if not isinstance(waiter.call, SLOW) and self._loop.time() >= until_s:
-                self._say(waiter.connection, [GiveUp(ref)])
+                self._say(waiter.connection, [AbandonRequest(ref)])
                 raise NotReached(f"node {self._node.member.name} did not reply in time")
             if not isinstance(waiter.call, ONCE):
-                self._say(waiter.connection, [Request(ref, waiter.call)])
+                self._say(waiter.connection, [ClientRequest(ref, waiter.call)])
         except Exception as error:  # raised in the waiting caller
             fail(waiter.future, error)
         else:
@@ -679,15 +679,15 @@ class Client(Hub):
     def _hear(self, frame: Frame) -> None:
         self._unanswered, self._heard_at_s = 0, self._loop.time()
         for message in frame.messages:
-            if isinstance(message, Response) and message.ref == TO_ALL:
+            if isinstance(message, ClientResponse) and message.ref == NOTIFICATION_REF:
                 if self._connection is not None and self._connection.peer == frame.sender:
                     self._lost = self._connection  # the node is stopping: send later calls to another
-            elif isinstance(message, Response) and message.ref in self._waiters:
+            elif isinstance(message, ClientResponse) and message.ref in self._waiters:
                 self._take(self._waiters[message.ref], message)
 
-    def _take(self, waiter: _Waiter, response: Response) -> None:
+    def _take(self, waiter: _Waiter, response: ClientResponse) -> None:
         answer = response.answer
-        if isinstance(answer, Listed):
+        if isinstance(answer, JobList):
             waiter.parts += answer.jobs
             answer = replace(answer, jobs=waiter.parts)
         if not response.more and not waiter.future.done():

@@ -15,27 +15,27 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from .codec.values import encode
 from .core.limits import NUMBER_MAX
 from .core.schema.requests import (
+    ActionResult,
     Answer,
-    AskStats,
-    AskStatus,
     Call,
-    Cancel,
+    CancelJob,
     ClusterStatus,
-    Counted,
     CountJobs,
-    Did,
-    Discard,
+    DiscardDeadLetter,
     FindJob,
-    Listed,
+    GetStats,
+    GetStatus,
+    JobCounts,
+    JobList,
     ListJobs,
     PauseJobs,
     Refused,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     Stats,
     StopTask,
 )
-from .core.schema.values import NO_JOB, JobId, JobInfo, Life, Place, Queue, job_from_text, job_text
+from .core.schema.values import NO_JOB, Incarnation, JobId, JobInfo, Queue, SortKey, format_job_id, parse_job_id
 from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
 from .planning import Planning
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, refuse_on_a_loop
@@ -248,7 +248,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a dead letter.
         """
-        listed = await self._about(job_id, lambda job: self._answer(FindJob(job), Listed))
+        listed = await self._about(job_id, lambda job: self._answer(FindJob(job), JobList))
         views: dict[str, JobView] = {}
         await self._view(listed.jobs, views)
         (view,) = views.values()
@@ -267,7 +267,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown or has finished.
         """
-        return (await self._about(job_id, lambda job: self._answer(FindJob(job, stack=True), Listed))).stack
+        return (await self._about(job_id, lambda job: self._answer(FindJob(job, stack=True), JobList))).stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
         """Return the number of jobs in a queue, across the cluster.
@@ -282,8 +282,8 @@ class Hub(Planning):
             ValueError: `queue` is not the name of a queue.
         """
         named = _queue(queue)
-        counted = await self._answer(CountJobs(), Counted)
-        return QueueLength(counted.queues[named.value], counted.silent)
+        counted = await self._answer(CountJobs(), JobCounts)
+        return QueueLength(counted.queues[named.value], counted.unreachable)
 
     async def cancel(self, job_id: str) -> bool:
         """Cancel a job.
@@ -298,7 +298,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._about(job_id, lambda job: self._did(Cancel(job)))
+        return await self._about(job_id, lambda job: self._did(CancelJob(job)))
 
     async def retry(self, job_id: str) -> bool:
         """Run a dead letter again, with its full number of retries.
@@ -312,7 +312,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._about(job_id, lambda job: self._did(Retry(job)))
+        return await self._about(job_id, lambda job: self._did(RetryDeadLetter(job)))
 
     async def discard(self, job_id: str) -> bool:
         """Delete a dead letter.
@@ -326,7 +326,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._about(job_id, lambda job: self._did(Discard(job)))
+        return await self._about(job_id, lambda job: self._did(DiscardDeadLetter(job)))
 
     # --- tasks ----------------------------------------------------------------------------------------------------
 
@@ -433,21 +433,21 @@ class Hub(Planning):
         if known is not None:
             where = internals(known).some_params(where)
         call = PauseJobs(task, encode({**where}, "params"), for_ms, lifted, texts or None)
-        answer = await self._answer(call, Did)
-        return answer.silent if answer.done else None
+        answer = await self._answer(call, ActionResult)
+        return answer.unreachable if answer.done else None
 
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def stats(self) -> StatsView:
         """Return the cluster's job statistics since startup. Their `silent` names the members that did not reply."""
-        return StatsView.of(await self._answer(AskStats(), Stats))
+        return StatsView.of(await self._answer(GetStats(), Stats))
 
     async def status(self) -> ClusterView:
         """Return a snapshot of the cluster: its members, the owner of the delayed queue, and the queue lengths.
 
         The snapshot's `silent` names the members that did not reply.
         """
-        return ClusterView.of(await self._answer(AskStatus(), ClusterStatus))
+        return ClusterView.of(await self._answer(GetStatus(), ClusterStatus))
 
     # --- blocking versions --------------------------------------------------------------------------------------------
 
@@ -483,7 +483,7 @@ class Hub(Planning):
         A caller-chosen id can also look like 32 hexadecimal digits. So if the operation finds no job with those digits,
         or returns False, the id is also looked up as a caller-chosen one.
         """
-        job = job_from_text(job_id)
+        job = parse_job_id(job_id)
         unknown: JobNotFound | None = None
         if job is not None:
             try:
@@ -498,7 +498,7 @@ class Hub(Planning):
             try:
                 return await act(own)
             except JobNotFound as error:
-                raise JobNotFound(str(error).replace(job_text(own), repr(job_id))) from None
+                raise JobNotFound(str(error).replace(format_job_id(own), repr(job_id))) from None
         if job is None or unknown is not None:
             raise unknown or JobNotFound(
                 f"job {job_id!r} is not known: no job has that id, or the job finished and its id has expired "
@@ -509,10 +509,10 @@ class Hub(Planning):
     async def _own(self, key: str) -> JobId | None:
         """Return the internal id of the job that has the caller-chosen id `key`, or None."""
         answer = await self.ask(FindJob(NO_JOB, key))
-        if not isinstance(answer, Listed):
+        if not isinstance(answer, JobList):
             return None
         if len(answer.jobs) > 1:
-            which = ", ".join(f"{job_text(info.job)} ({info.task})" for info in answer.jobs)
+            which = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
             raise ParamsInvalid(
                 f"jobs of several tasks have the id {key!r}: use one of these generated ids instead: {which}"
             )
@@ -525,10 +525,12 @@ class Hub(Planning):
         elif isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"limit={limit!r}: expected an integer of at least 1")
         # Request one extra job, to learn whether there is another page.
-        listed = await self._answer(replace(call, limit=limit + 1 if limit else 0, after=place), Listed)
+        listed = await self._answer(replace(call, limit=limit + 1 if limit else 0, after=place), JobList)
         jobs = listed.jobs[:limit] if limit else listed.jobs
-        at_ms, job = jobs[-1].place if len(jobs) < len(listed.jobs) else (0, NO_JOB)
-        views = JobViews((), listed.silent, listed.total, None if job == NO_JOB else f"{at_ms}.{job_text(job)}")
+        at_ms, job = jobs[-1].sort_key if len(jobs) < len(listed.jobs) else (0, NO_JOB)
+        views = JobViews(
+            (), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}"
+        )
         await self._view(jobs, views)
         views.total = max(views.total, len(views))
         return views
@@ -538,13 +540,13 @@ class Hub(Planning):
 
         `infos` is emptied gradually, because freeing a million objects at once would also block the loop.
         """
-        names: dict[Life, str] | None = None
+        names: dict[Incarnation, str] | None = None
         infos.reverse()
         while infos:
             info = infos.pop()
             if info.node is not None and names is None:
-                status = await self._answer(AskStatus(), ClusterStatus)
-                names = {member.member.life: member.member.name for member in status.members}
+                status = await self._answer(GetStatus(), ClusterStatus)
+                names = {member.member.incarnation: member.member.name for member in status.members}
             view = JobView.of(info, names)
             if view.id in views:  # jobs of different tasks can have the same caller-chosen id
                 view = JobView.of(replace(info, key=""), names)
@@ -553,7 +555,7 @@ class Hub(Planning):
                 await asyncio.sleep(0)
 
     async def _did(self, call: Call) -> bool:
-        return (await self._answer(call, Did)).done
+        return (await self._answer(call, ActionResult)).done
 
     async def _answer(self, call: Call, kind: type[A]) -> A:
         answer: Answer = await self.ask(call)
@@ -573,10 +575,10 @@ def _queue(name: Queue | str) -> Queue:
         raise ValueError(f"there is no queue {name!r}; expected one of {known}") from None
 
 
-def _place_of(more: str) -> Place:
+def _place_of(more: str) -> SortKey:
     """Parse the `more` cursor of a page into the sort key of its last job. Raise `ParamsInvalid` if it is invalid."""
     at_ms, _, digits = str(more).partition(".")
-    job = job_from_text(digits)
+    job = parse_job_id(digits)
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
         raise ParamsInvalid(f"after={more!r}: expected the `more` value of the previous page")
     return int(at_ms), job

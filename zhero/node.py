@@ -25,9 +25,9 @@ from typing import Any, Self, TypeVar, cast
 from ._version import __version__
 from .cluster.secrets import who_reads
 from .core.limits import BOUNDS, PROFILES
-from .core.schema.facts import DiskFailed, Fact, IdentityTaken, PeerDied, PeerLeft
+from .core.schema.facts import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
 from .core.schema.requests import Answer, Call
-from .core.schema.values import FLOWS, PLANS, TaskSpec
+from .core.schema.values import SCHEDULE_TASK, WORKFLOW_TASK, TaskSpec
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .hub import Hub
 from .logger import LOG
@@ -602,7 +602,7 @@ class Node(Hub):
             self._events.add(events)
             driver.listen()
 
-    def _on_fact(self, fact: Fact) -> None:
+    def _on_fact(self, fact: EngineEvent) -> None:
         """Publish an engine event to subscribers, and react to fatal errors and departed peers. Runs on the loop."""
         if self._events:
             event = event_of(fact)
@@ -669,14 +669,14 @@ async def run_action(api: Node, action: str, **params: Any) -> Any:
     return await api.run_named_action(action, params)
 
 
-@task(name=FLOWS, description="wait for the steps of a flow")
+@task(name=WORKFLOW_TASK, description="wait for the steps of a flow")
 async def run_flow(flow: str) -> None:
     """Represent a workflow. This job normally finishes with its steps and never runs; if it does run, it snoozes."""
     raise Snooze(run_in=3600)
 
 
 @task(
-    name=PLANS,
+    name=SCHEDULE_TASK,
     description="enqueue the due job of a runtime schedule",
     announce=False,
     result_ttl=0,

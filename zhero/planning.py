@@ -11,8 +11,18 @@ from typing import TYPE_CHECKING, Any, cast
 from .codec.values import decode
 from .core.lazy_dataclass import dataclass
 from .core.limits import PRIORITY_MAX
-from .core.schema.requests import Accepted, Cancel, Did, Enqueue, FindJob, Listed, ListJobs, Refusal, Refused
-from .core.schema.values import NO_JOB, NO_PARAMS, PLANS, JobId, JobInfo, State
+from .core.schema.requests import (
+    Accepted,
+    ActionResult,
+    CancelJob,
+    Enqueue,
+    FindJob,
+    JobList,
+    ListJobs,
+    Refusal,
+    Refused,
+)
+from .core.schema.values import NO_JOB, NO_PARAMS, SCHEDULE_TASK, JobId, JobInfo, JobState
 from .errors import Bug, JobNotFound, NoMajority, NotAccepted, ParamsInvalid, QueueFull, Snooze, TaskNotFound
 from .logger import LOG
 from .runtime.cron import expression, in_zone, parted, zone_name
@@ -189,8 +199,8 @@ class Planning(Channel):
 
     async def plans(self) -> list[Plan]:
         """Return a snapshot of every runtime schedule, sorted by name."""
-        answer = await self.ask(ListJobs(PLANS))
-        if not isinstance(answer, Listed):
+        answer = await self.ask(ListJobs(SCHEDULE_TASK))
+        if not isinstance(answer, JobList):
             raise _unexpected(answer)
         found: dict[str, Plan] = {}
         for number, info in enumerate(answer.jobs, 1):
@@ -256,8 +266,8 @@ class Planning(Channel):
             JobNotFound: No schedule has this name.
         """
         job, _ = await self._plan_of(name)
-        answer = await self.ask(Cancel(job))
-        if not isinstance(answer, Did):
+        answer = await self.ask(CancelJob(job))
+        if not isinstance(answer, ActionResult):
             raise _unexpected(answer)
 
     async def follow_plan(self, order: Order, job: JobId) -> None:
@@ -295,8 +305,8 @@ class Planning(Channel):
 
     async def _is_live(self, job_id: str) -> bool:
         answer = await self.ask(FindJob(NO_JOB, job_id))
-        over = (State.ABSENT, State.DEAD)
-        return isinstance(answer, Listed) and any(it.state not in over for it in answer.jobs)
+        over = (JobState.ABSENT, JobState.DEAD)
+        return isinstance(answer, JobList) and any(it.state not in over for it in answer.jobs)
 
     # --- private ------------------------------------------------------------------------------------------------------
 
@@ -305,7 +315,7 @@ class Planning(Channel):
         (job,) = self.take_ids(1)
         # the invalid priority ensures a refusal
         answer = await self.ask(Enqueue(task, [(job, NO_PARAMS)], PRIORITY_MAX + 1))
-        if isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_TASK:
+        if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
             raise TaskNotFound(f"no task {task!r} in the cluster")
 
     async def _plan_of(self, name: str) -> tuple[JobId, Order]:
@@ -320,8 +330,8 @@ class Planning(Channel):
         waiting: list[JobInfo] = []
         for _ in range(TRIES):
             answer = await self.ask(FindJob(NO_JOB, name))
-            found = [it for it in answer.jobs if it.task == PLANS] if isinstance(answer, Listed) else []
-            waiting = [it for it in found if it.state in (State.DELAYED, State.READY)]
+            found = [it for it in answer.jobs if it.task == SCHEDULE_TASK] if isinstance(answer, JobList) else []
+            waiting = [it for it in found if it.state in (JobState.DELAYED, JobState.READY)]
             if waiting or not found:
                 break
             await asyncio.sleep(BUSY_S)
@@ -339,11 +349,11 @@ class Planning(Channel):
             removed.
         """
         (job,) = self.take_ids(1)
-        data = encode_params(self, PLANS, order.to_params())
+        data = encode_params(self, SCHEDULE_TASK, order.to_params())
         delay_ms = order.delay_ms(self.time_of_day_ms())
-        call = Enqueue(PLANS, [(job, data)], delay_ms=delay_ms, key=order.name, only=True, follows=follows)
+        call = Enqueue(SCHEDULE_TASK, [(job, data)], delay_ms=delay_ms, key=order.name, replaces=True, follows=follows)
         answer = await self.ask(call)
-        if isinstance(answer, Refused) and answer.why is Refusal.ALREADY_QUEUED and follows:
+        if isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED and follows:
             return False
         if not isinstance(answer, Accepted):
             raise _unexpected(answer)

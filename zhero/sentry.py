@@ -24,7 +24,7 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
-from .core.schema.values import PLANS, Status
+from .core.schema.values import SCHEDULE_TASK, Status
 from .errors import Signal
 from .runtime.cron import parted
 from .runtime.execution.handlers import RUNNING, Context, Running, current, decoded
@@ -274,7 +274,7 @@ def _check_in(monitor: Mapping[str, object], running: Running) -> Generator[None
 def _running_plan() -> Order | None:
     """Return the runtime schedule that is enqueueing its job in this context, if any."""
     running = RUNNING.get(None)
-    if running is None or running.run.header.task != PLANS:
+    if running is None or running.run.header.task != SCHEDULE_TASK:
         return None
     params = decoded(running.run.params)
     return Order.of(params) if isinstance(params, dict) else None

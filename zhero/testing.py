@@ -24,7 +24,7 @@ from .cluster.identity import new_id
 from .cluster.secrets import generate
 from .core.limits import SPAN_MAX_MS
 from .core.schema.requests import Answer, Call, Enqueue
-from .core.schema.values import TaskSpec, after, shown_id
+from .core.schema.values import TaskSpec, deadline_after, display_id
 from .errors import TaskNotFound
 from .node import Node
 from .runtime.clock import Clock
@@ -175,7 +175,7 @@ class TestNode(Node):
         driver = self._running()
         if not driver.is_here:
             return await asyncio.wrap_future(self._advance_there(driver, seconds, timeout))
-        until_ms = after(driver.clock.now_ms(), span_ms(seconds))
+        until_ms = deadline_after(driver.clock.now_ms(), span_ms(seconds))
         events = self.events(ENDS_KEPT)
         while (next_ms := await self._rest(driver, timeout)) <= until_ms:
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
@@ -223,7 +223,7 @@ class TestNode(Node):
         """Remember the order of enqueues, which IDs chosen by the application do not reveal."""
         if isinstance(call, Enqueue):
             with self._lock:
-                self._enqueue_order.update(dict.fromkeys(shown_id(job, call.key) for job, _ in call.jobs))
+                self._enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
 
     def _advance_there(
         self, driver: Driver, seconds: float | timedelta, timeout: float
@@ -293,4 +293,4 @@ class TestNode(Node):
 def _asker() -> str:
     """Return the id of the current job, or an empty string outside a job."""
     running = RUNNING.get(None)
-    return "" if running is None else shown_id(running.run.job, running.run.header.key)
+    return "" if running is None else display_id(running.run.job, running.run.header.key)

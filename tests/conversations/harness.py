@@ -31,77 +31,77 @@ from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.membership.pauses import Matches
 from zhero.core.membership.pauses import never as matches_never
-from zhero.core.schema.effects import Effect, Reply, Send, Start, Stop, Tell
+from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
 from zhero.core.schema.facts import (
     DeadLetterDropped,
-    Fact,
-    JobEnded,
+    EngineEvent,
+    JobFinished,
     JobQueued,
     JobRetried,
     JobStarted,
     OwnerChanged,
     PeerMisbehaved,
+    ReportIgnored,
     TaskMissing,
     TaskScheduled,
     TaskUnscheduled,
-    VerdictIgnored,
 )
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import (
+    AbandonRequest,
     Accepted,
+    ActionResult,
     Answer,
-    AskStats,
-    AskStatus,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
+    ClientRequest,
+    ClientResponse,
     ClusterStatus,
-    Counted,
     CountJobs,
-    Did,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    GiveUp,
+    GetStats,
+    GetStatus,
     Hello,
+    JobCounts,
+    JobList,
+    JobResult,
     Leave,
-    Left,
-    Listed,
+    LeaveResult,
     ListJobs,
     Refused,
-    Request,
-    Response,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     Stats,
     StopTask,
 )
 from zhero.core.schema.values import (
+    ENCODED_NONE,
     NO_JOB,
     NO_PARAMS,
-    NOTHING,
+    Disposition,
     Failure,
-    Finished,
+    Incarnation,
     JobId,
     JobInfo,
-    Life,
-    Member,
+    MemberInfo,
     NodeId,
     Outcome,
     Run,
+    RunReport,
     Status,
     TaskSpec,
-    Verdict,
+    child_job_id,
     keyed_id,
-    part_id,
-    round_id,
+    occurrence_id,
 )
 
 START_MS = 1_000_000
-ME = Member(Life(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, "0")
+ME = MemberInfo(Incarnation(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, "0")
 
-GOOD = Outcome(Status.SUCCEEDED, NOTHING)
+GOOD = Outcome(Status.SUCCEEDED, ENCODED_NONE)
 BAD = Outcome(Status.FAILED, failure=Failure("ValueError", "no"))
 
 
@@ -131,7 +131,7 @@ class Node:
         self.runs: dict[JobId, Run] = {}  # The last run of each job.
         self.effects: list[Effect] = []  # The effects of the last input.
         self.all_effects: list[Effect] = []
-        self.clients: dict[str, Life] = {}
+        self.clients: dict[str, Incarnation] = {}
         self._ref = 0
         self._next_job = 1
         if specs:
@@ -157,9 +157,9 @@ class Node:
     def last_ref(self) -> int:
         return self._ref
 
-    def say(self, client: str, *messages: Request | GiveUp | Hello | Response) -> list[Effect]:
+    def say(self, client: str, *messages: ClientRequest | AbandonRequest | Hello | ClientResponse) -> list[Effect]:
         """Deliver a frame with these messages from a client."""
-        life = self.clients.setdefault(client, Life(NodeId(client.encode().ljust(16, b".")), 1, 0))
+        life = self.clients.setdefault(client, Incarnation(NodeId(client.encode().ljust(16, b".")), 1, 0))
         return self._done(self.engine.receive(Frame(life, None, list(messages)), self.now_ms))
 
     def enqueue(self, task: str, count: int = 1, delay_ms: int = 0, *, params: bytes = NO_PARAMS) -> list[JobId]:
@@ -178,22 +178,22 @@ class Node:
         return self._done(self.engine.started(jobs, self.now_ms))
 
     def finished(
-        self, job: JobId, verdict: Verdict = Verdict.DONE, outcome: Outcome | None = None, delay_ms: int = 0
+        self, job: JobId, verdict: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
     ) -> list[Effect]:
         """Report that the job's last run has finished."""
         return self.report(self.verdict(job, verdict, outcome, delay_ms))
 
     def verdict(
-        self, job: JobId, verdict: Verdict = Verdict.DONE, outcome: Outcome | None = None, delay_ms: int = 0
-    ) -> Finished:
+        self, job: JobId, verdict: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
+    ) -> RunReport:
         if outcome is None:
-            outcome = GOOD if verdict is Verdict.DONE else BAD
-        return Finished(job, self.runs[job].attempt, verdict, outcome, delay_ms)
+            outcome = GOOD if verdict is Disposition.DONE else BAD
+        return RunReport(job, self.runs[job].attempt, verdict, outcome, delay_ms)
 
-    def report(self, *reports: Finished) -> list[Effect]:
+    def report(self, *reports: RunReport) -> list[Effect]:
         """Deliver run reports twice, as an executor may, and assert that the second delivery is ignored."""
         effects = self._done(self.engine.finished(reports, self.now_ms))
-        ignored = [Tell(VerdictIgnored(report.job, report.attempt)) for report in reports]
+        ignored = [Emit(ReportIgnored(report.job, report.attempt)) for report in reports]
         assert self.engine.finished(reports, self.now_ms) == ignored
         self.engine.check()
         return effects
@@ -252,8 +252,8 @@ class Node:
         return [effect.job for effect in self.effects if isinstance(effect, Stop)]
 
     @property
-    def facts(self) -> list[Fact]:
-        return [effect.fact for effect in self.effects if isinstance(effect, Tell)]
+    def facts(self) -> list[EngineEvent]:
+        return [effect.event for effect in self.effects if isinstance(effect, Emit)]
 
     @property
     def answers(self) -> dict[int, Answer]:
@@ -267,25 +267,25 @@ class Node:
 
     def queues(self) -> dict[str, int]:
         answer = self.ask(CountJobs())
-        assert isinstance(answer, Counted)
+        assert isinstance(answer, JobCounts)
         return {name: count for name, count in answer.queues.items() if count}
 
     def jobs(self, task: str | None = None, *, dead: bool = False) -> list[JobInfo]:
         answer = self.ask(ListJobs(task, dead))
-        assert isinstance(answer, Listed)
+        assert isinstance(answer, JobList)
         return answer.jobs
 
     def find(self, job: JobId) -> JobInfo | None:
         answer = self.ask(FindJob(job))
-        return answer.jobs[0] if isinstance(answer, Listed) else None
+        return answer.jobs[0] if isinstance(answer, JobList) else None
 
     def status(self) -> ClusterStatus:
-        answer = self.ask(AskStatus())
+        answer = self.ask(GetStatus())
         assert isinstance(answer, ClusterStatus)
         return answer
 
     def stats(self) -> dict[str, int]:
-        answer = self.ask(AskStats())
+        answer = self.ask(GetStats())
         assert isinstance(answer, Stats)
         return {name: count for name, count in answer.totals.items() if count}
 
@@ -322,14 +322,14 @@ class Conversation:
 
     def _name(self, job: JobId, name: str) -> JobId:
         self._ids[name], self._names[job] = job, name
-        part = part_id(job, ME.life.node)
+        part = child_job_id(job, ME.rejoin_count.node)
         self._ids[f"{name}@n1"], self._names[part] = part, f"{name}@n1"
         return job
 
     def _name_rounds(self, spec: TaskSpec) -> None:
         base = self.node.now_ms // spec.frequency_ms
         for number in range(1, 100):
-            self._name(round_id(spec.name, base + number), f"{spec.name}.{number}")
+            self._name(occurrence_id(spec.name, base + number), f"{spec.name}.{number}")
 
     def _job(self, name: str) -> JobId:
         job = self._ids.get(name)
@@ -405,15 +405,15 @@ class Conversation:
         """
         self.node.report(*map(self._report, words))
 
-    def _report(self, word: str) -> Finished:
+    def _report(self, word: str) -> RunReport:
         name, _, end = word.partition("=")
         name, _, attempt = name.partition("#")
         end, _, delay = end.partition("+")
-        verdicts = {"done": Verdict.DONE, "retry": Verdict.RETRY, "snooze": Verdict.SNOOZE}
-        verdict = Verdict.CANCELLED if end == "cancelled" else verdicts.get(end, Verdict.DEAD)
+        verdicts = {"done": Disposition.DONE, "retry": Disposition.RETRY, "snooze": Disposition.SNOOZE}
+        verdict = Disposition.CANCELLED if end == "cancelled" else verdicts.get(end, Disposition.DEAD)
         outcome = GOOD if end == "done" else BAD if end in ("failed", "retry", "snooze") else Outcome(Status(end))
         job = self._job(name)
-        report = Finished(job, int(attempt or 0), verdict, outcome, int(delay or 0))
+        report = RunReport(job, int(attempt or 0), verdict, outcome, int(delay or 0))
         return report if attempt else replace(report, attempt=self.node.runs[job].attempt)
 
     def on_cannot_stop(self, words: list[str]) -> None:
@@ -430,16 +430,16 @@ class Conversation:
         self._said.append("none" if at_ms is None else f"in {at_ms - self.node.now_ms}")
 
     def on_cancel(self, words: list[str]) -> None:
-        self._call(Cancel(self._job(words[0])))
+        self._call(CancelJob(self._job(words[0])))
 
     def on_await(self, words: list[str]) -> None:
         self._call(AwaitResult(self._job(words[0])))
 
     def on_retry(self, words: list[str]) -> None:
-        self._call(Retry(self._job(words[0])))
+        self._call(RetryDeadLetter(self._job(words[0])))
 
     def on_discard(self, words: list[str]) -> None:
-        self._call(Discard(self._job(words[0])))
+        self._call(DiscardDeadLetter(self._job(words[0])))
 
     def on_find(self, words: list[str]) -> None:
         self._call(FindJob(self._job(words[0])))
@@ -462,10 +462,10 @@ class Conversation:
         self._call(CountJobs())
 
     def on_stats(self, words: list[str]) -> None:
-        self._call(AskStats())
+        self._call(GetStats())
 
     def on_status(self, words: list[str]) -> None:
-        self._call(AskStatus())
+        self._call(GetStatus())
 
     def on_leave(self, words: list[str]) -> None:
         """`leave MS`: shut the node down within this time."""
@@ -482,7 +482,7 @@ class Conversation:
             self.node.give_up(who)
         else:
             assert isinstance(who, tuple)
-            self.node.say(self._client, GiveUp(who[1]))
+            self.node.say(self._client, AbandonRequest(who[1]))
 
     def on_again(self, words: list[str]) -> None:
         """`again`: repeat the client's last request with the same ref."""
@@ -492,7 +492,7 @@ class Conversation:
         if self._client:
             self._client_ref += 1
             self._asked[self._client, self._client_ref] = self._asking
-            self._last_request = Request(self._client_ref, call)
+            self._last_request = ClientRequest(self._client_ref, call)
             self.node.say(self._client, self._last_request)
             if isinstance(call, ListJobs):
                 self.node.go_on()
@@ -516,11 +516,11 @@ class Conversation:
                 client = next(name for name, life in self.node.clients.items() if life == to)
                 for message in frame.messages:
                     yield from self._message(client, message)
-            case Tell(fact):
+            case Emit(fact):
                 yield f"· {self._fact(fact)}"
 
     def _message(self, client: str, message: object) -> Iterator[str]:
-        if isinstance(message, Response):
+        if isinstance(message, ClientResponse):
             asked = self._asked[client, message.ref]
             to = "" if asked == self._asking or self._asking.endswith("again") else f" to “{asked}”"
             yield from _under(
@@ -541,14 +541,14 @@ class Conversation:
                 return [f"refused {why.value}: {self._words(detail)}"]
             case Accepted(jobs):
                 return ["accepted " + " ".join(self._names[job] for job in jobs)]
-            case Did(done):
+            case ActionResult(done):
                 return ["done" if done else "no change"]
-            case Ended(job, outcome, parts):
+            case JobResult(job, outcome, parts):
                 ended = [f"finished {self._names[job]} {_outcome(outcome)}"]
                 return ended + [f"{part.member.name} {_outcome(part.outcome)}" for part in parts or ()]
-            case Listed(jobs, total):
+            case JobList(jobs, total):
                 return [f"listed {len(jobs)} of {total}", *(self._info(info) for info in jobs)]
-            case Counted(queues):
+            case JobCounts(queues):
                 return ["counted " + _counts(queues)]
             case Stats(totals):
                 return ["stats " + _counts(totals)]
@@ -559,10 +559,10 @@ class Conversation:
                     *(
                         f"schedule {plan.task} every={plan.frequency_ms} "
                         + ("stopped" if plan.stopped else "waits" if plan.due_in_ms is None else f"in={plan.due_in_ms}")
-                        for plan in answer.plans
+                        for plan in answer.schedules
                     ),
                 ]
-            case Left(lost):
+            case LeaveResult(lost):
                 return [f"left lost={lost}"]
 
     def _words(self, text: str) -> str:
@@ -579,7 +579,7 @@ class Conversation:
             words.append(f"({_outcome(info.outcome)})")
         return " ".join(words)
 
-    def _fact(self, fact: Fact) -> str:
+    def _fact(self, fact: EngineEvent) -> str:
         match fact:
             case JobQueued(job, task, announce, run_in_ms):
                 return f"queued {self._names[job]} {task} in={run_in_ms}{_quiet(announce)}"
@@ -588,7 +588,7 @@ class Conversation:
             case JobRetried(job, task, announce, attempt, run_in_ms, snoozed):
                 what = "snoozed" if snoozed else "retried"
                 return f"{what} {self._names[job]} {task} attempt={attempt} in={run_in_ms}{_quiet(announce)}"
-            case JobEnded(job, task, announce, attempt, status):
+            case JobFinished(job, task, announce, attempt, status):
                 return f"finished {self._names[job]} {task} attempt={attempt} {status.value}{_quiet(announce)}"
             case TaskScheduled(task, run_in_ms):
                 return f"scheduled {task} in={run_in_ms}"
@@ -598,7 +598,7 @@ class Conversation:
                 return f"missing {task} waiting={waiting}"
             case DeadLetterDropped(job, task):
                 return f"dropped the dead letter {self._names[job]} {task}"
-            case VerdictIgnored(job, attempt):
+            case ReportIgnored(job, attempt):
                 return f"ignored a report {self._names[job]} attempt={attempt}"
             case PeerMisbehaved(_, what):
                 return f"misbehaved: {what}"

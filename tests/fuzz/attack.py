@@ -28,8 +28,8 @@ from zhero.cluster.directory import address_of
 from zhero.cluster.secrets import Keyring, keys_of
 from zhero.codec import frames as wire
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import AskStatus, ClusterStatus
-from zhero.core.schema.values import Life
+from zhero.core.schema.requests import ClusterStatus, GetStatus
+from zhero.core.schema.values import Incarnation
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
 HELLO = b"\x04\xc8\x05HELLO\x01\x00" + bytes(72)
@@ -88,12 +88,12 @@ def be_a_stranger(count: int, seed: int) -> int:
     return said
 
 
-async def lives() -> list[Life]:
+async def lives() -> list[Incarnation]:
     """Return the incarnations of all members, which any holder of the secret can request."""
     async with zhero.Client(join=os.environ["ENDPOINT"]) as client:
-        answer = await client.ask(AskStatus())
+        answer = await client.ask(GetStatus())
         assert isinstance(answer, ClusterStatus)
-        return [it.member.life for it in answer.members]
+        return [it.member.incarnation for it in answer.members]
 
 
 def connected(kind: int, place: str, context: Context) -> zmq.Socket[bytes]:

@@ -21,9 +21,9 @@ from tests.fuzz.frames import TAG, golden
 from tests.unit.cluster import TICK, formed
 from zhero.codec import frames as wire
 from zhero.core.limits import Limits
-from zhero.core.schema.messages import Copied, Entries, Frame, Message
+from zhero.core.schema.messages import AppendEntries, Frame, Message, SnapshotChunk
 from zhero.core.schema.requests import Enqueue
-from zhero.core.schema.values import NO_PARAMS, Life, ShardId
+from zhero.core.schema.values import NO_PARAMS, Incarnation, ShardId
 
 NUMBERS = (-(2**63), -1, 0, 1, 2, 2**31, 2**48 - 1, 2**48, 2**63 - 1, 2**64 - 1)
 TEXTS = ("", "t", "tick", "all", "x" * 500, "two\nlines", "\x1b[2J")
@@ -54,7 +54,7 @@ class Lies:
         self._known.setdefault(kind, deque(maxlen=REMEMBERED)).append(value)
 
     def _note(self, value: Any) -> None:
-        if isinstance(value, Life | ShardId):
+        if isinstance(value, Incarnation | ShardId):
             self._remember(type(value), value)
         if type(value) is int and value >= 1 << 64:
             self._remember(int, value)
@@ -75,7 +75,7 @@ class Lies:
             made = self._rng.choice(self._golden) if self._rng.random() < 0.3 else self._any(Message, self._golden[0])
             share = self._rng.choice((0.0, 0.02, 0.1, 0.3))
             try:
-                frame = Frame(self._any(Life, None), None, [self._changed(made, share)])
+                frame = Frame(self._any(Incarnation, None), None, [self._changed(made, share)])
                 return wire.decode(wire.encode(frame, TAG), TAG).messages[0]
             except wire.WireError:
                 continue
@@ -84,7 +84,7 @@ class Lies:
         """Return a copy of the value with about `share` of its parts replaced. Most ids come from the real cluster."""
         rng = self._rng
         hit = rng.random() < share
-        if isinstance(value, Life | ShardId):
+        if isinstance(value, Incarnation | ShardId):
             if rng.random() < max(0.3, share):
                 return self._any(type(value), value)
             return type(value)(*[self._changed(it, share) for it in value]) if hit else value
@@ -115,7 +115,7 @@ class Lies:
 
 
 def _messages(frame: Frame) -> list[Message]:
-    return [*frame.messages, *frame.numbered]
+    return [*frame.messages, *frame.reliable]
 
 
 class Ward:
@@ -156,16 +156,16 @@ class Ward:
         for _ in range(self._rng.randint(1, AT_ONCE)):
             lie = self._fitting(self.lies.next())
             self.said += 1
-            (outbox.send if self._rng.random() < 0.3 else outbox.post)(self._rng.choice(self.sane).life, lie)
+            (outbox.send if self._rng.random() < 0.3 else outbox.send_reliable)(self._rng.choice(self.sane).life, lie)
         return self.mad.engine.tick(now_ms)
 
     def _fitting(self, lie: Message) -> Message:
         """Give most replication messages the member's real shard and next index, so that they are applied."""
-        if isinstance(lie, Entries | Copied) and self._rng.random() < 0.9:
+        if isinstance(lie, AppendEntries | SnapshotChunk) and self._rng.random() < 0.9:
             log = self.mad.engine.shards.own
             lie = dataclasses.replace(lie, shard_id=log.id)
-            if isinstance(lie, Entries):
-                lie.first = log.last + 1
+            if isinstance(lie, AppendEntries):
+                lie.first_index = log.last + 1
         return lie
 
     def heal(self) -> None:

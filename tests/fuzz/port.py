@@ -26,7 +26,7 @@ from typing import Any
 import zhero
 from tests.fuzz.decoding import resident_mib
 from zhero.cluster.secrets import generate
-from zhero.core.schema.requests import AskStatus, ClusterStatus
+from zhero.core.schema.requests import ClusterStatus, GetStatus
 
 CLUSTER = "fuzz"
 BATCH = 20
@@ -185,6 +185,6 @@ def alive(node: zhero.Node, name: str) -> bool:
 
 async def beats_of(node: zhero.Node) -> str:
     """Return the node's heartbeat endpoint."""
-    answer = await node.ask(AskStatus())
+    answer = await node.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
-    return next(it.member.beats for it in answer.members if it.member.name == node.name)
+    return next(it.member.heartbeat_endpoint for it in answer.members if it.member.name == node.name)

@@ -22,20 +22,20 @@ from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send, Start
 from zhero.core.schema.messages import Frame, Message
-from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, GiveUp, Hello, Leave, Request
+from zhero.core.schema.requests import AbandonRequest, Accepted, AwaitResult, ClientRequest, Enqueue, Hello, Leave
 from zhero.core.schema.values import (
     NO_PARAMS,
+    Disposition,
     Failure,
-    Finished,
+    Incarnation,
     JobId,
-    Life,
-    Member,
+    MemberInfo,
     NodeId,
     Outcome,
     Run,
+    RunReport,
     Status,
     TaskSpec,
-    Verdict,
 )
 from zhero.errors import (
     AlreadyQueued,
@@ -70,7 +70,7 @@ class HandNode:
         self.mute = False
         self.runs: list[Run] = []
         self._transport = Transport(cluster, self._receive, rng=Random(1))
-        self._life = Life(NodeId(os.urandom(16)), 1, 0)
+        self._life = Incarnation(NodeId(os.urandom(16)), 1, 0)
         self._cluster = cluster
         self._limits = limits or Limits()
         self._now_ms = 1_000
@@ -78,7 +78,7 @@ class HandNode:
     def open(self, root: Path, bind: str = "tcp://127.0.0.1:0") -> None:
         self.endpoint = self._transport.open(bind, self._life)
         self._transport.listen()
-        member = Member(self._life, "hand", self.endpoint, os.getpid(), "0")
+        member = MemberInfo(self._life, "hand", self.endpoint, os.getpid(), "0")
         self.engine = Engine(member, self._limits, self._now_ms, Random(1))
         self.carry_out(self.engine.define(SPECS, self._now_ms))
         entry = Entry(self._life.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
@@ -92,9 +92,9 @@ class HandNode:
     def work(self, slots: int) -> None:
         self.carry_out(self.engine.capacity(slots, self._now_ms))
 
-    def end(self, run: Run, outcome: Outcome, verdict: Verdict = Verdict.DONE) -> None:
+    def end(self, run: Run, outcome: Outcome, verdict: Disposition = Disposition.DONE) -> None:
         self.carry_out(self.engine.started([run.job], self._now_ms))
-        self.carry_out(self.engine.finished([Finished(run.job, run.attempt, verdict, outcome)], self._now_ms))
+        self.carry_out(self.engine.finished([RunReport(run.job, run.attempt, verdict, outcome)], self._now_ms))
 
     def carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -119,7 +119,7 @@ class HandNode:
             self.carry_out(self.engine.tick(self._now_ms))
 
     def calls(self, kind: type[Any]) -> list[Any]:
-        return [it.call for it in self.heard if isinstance(it, Request) and isinstance(it.call, kind)]
+        return [it.call for it in self.heard if isinstance(it, ClientRequest) and isinstance(it.call, kind)]
 
 
 @asynccontextmanager
@@ -272,7 +272,7 @@ def test_failure_includes_the_remote_traceback(own_runtime_dir: Path) -> None:
             node.work(1)
             job = await client.enqueue("add")
             failure = Failure("ValueError", "no", "Traceback: there")
-            node.end(node.runs[0], Outcome(Status.FAILED, b"", failure), Verdict.DEAD)
+            node.end(node.runs[0], Outcome(Status.FAILED, b"", failure), Disposition.DEAD)
             with pytest.raises(JobFailed, match="ValueError: no") as raised:
                 await client.result(job.id)
             assert raised.value.remote_traceback == "Traceback: there"
@@ -291,7 +291,7 @@ def test_result_timeout_abandons_the_request_on_the_node(own_runtime_dir: Path) 
             job = await client.enqueue("add")
             with pytest.raises(TimeoutError):
                 await job.result(timeout=0.05)
-            await until(lambda: type(node.heard[-1]) is GiveUp)
+            await until(lambda: type(node.heard[-1]) is AbandonRequest)
 
     go(work())
 
@@ -417,7 +417,7 @@ def test_periodic_task_can_be_stopped_and_started(own_runtime_dir: Path) -> None
 def test_lost_enqueue_is_resent_with_the_same_id(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node, Client(CLUSTER, timeout=0.5) as client:
-            node.deaf = [Request]
+            node.deaf = [ClientRequest]
             job = await client.enqueue("add")
             first, second = node.calls(Enqueue)
             assert first.jobs == second.jobs
@@ -611,7 +611,7 @@ def test_query_moves_on_from_a_silent_node(own_runtime_dir: Path) -> None:
 def test_closing_the_client_waits_for_enqueues_in_flight(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with hand_node(own_runtime_dir) as node:
-            node.deaf = [Request]  # the first request is lost and must be resent
+            node.deaf = [ClientRequest]  # the first request is lost and must be resent
             async with Client(CLUSTER, timeout=1) as client:
                 enqueuing = asyncio.ensure_future(client.enqueue("add"))
                 soon = await asyncio.to_thread(client.ask_soon, Enqueue("add", [(JobId(7), NO_PARAMS)]))
@@ -733,10 +733,10 @@ def test_batch_is_abandoned_when_its_last_caller_cancels(own_runtime_dir: Path) 
             await until(lambda: len(node.calls(Enqueue)) >= 2)
             callers[1].cancel()
             callers[0].cancel()
-            await until(lambda: GiveUp(1) in node.heard)
+            await until(lambda: AbandonRequest(1) in node.heard)
             assert not callers[2].done()
             callers[2].cancel()
-            await until(lambda: GiveUp(2) in node.heard)
+            await until(lambda: AbandonRequest(2) in node.heard)
 
     go(work())
 

@@ -302,7 +302,7 @@ def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
         assert (said, nodes.troubles) == ([], [])
 
     asyncio.run(scenario())
-    assert sorted((it.kind, it.node, it.what) for it in record.read() if it.what in paths) == sorted(
+    assert sorted((it.kind, it.node, it.detail) for it in record.read() if it.detail in paths) == sorted(
         (kind, "web-1", path) for kind in ("began", "ended") for path in paths
     )
 

@@ -19,8 +19,8 @@ from zhero.cluster.identity import make_key_file, read_identity
 from zhero.cluster.secrets import Keyring
 from zhero.codec import frames as wire
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import AskStatus, ClusterStatus, Hello
-from zhero.core.schema.values import Life, Member, NodeId
+from zhero.core.schema.requests import ClusterStatus, GetStatus, Hello
+from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import NotReached
 
 CLUSTER = "identity-test"
@@ -71,8 +71,8 @@ async def counted(it: zhero.Node, why: str) -> None:
             await asyncio.sleep(0.05)
 
 
-async def member(it: zhero.Node, name: str) -> Member:
-    answer = await it.ask(AskStatus())
+async def member(it: zhero.Node, name: str) -> MemberInfo:
+    answer = await it.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
     return next(found.member for found in answer.members if found.member.name == name)
 
@@ -131,13 +131,13 @@ def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
             await until(lambda: len(one.members()) == len(two.members()) == 2)
             target, victim = await member(one, "one"), await member(one, "two")
             mad, tag = ring(keys, "impostor"), wire.cluster_tag(CLUSTER)
-            mine = Life(NodeId(bytes.fromhex(mad.mark) + bytes(6)), 1, 0)
+            mine = Incarnation(NodeId(bytes.fromhex(mad.mark) + bytes(6)), 1, 0)
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             try:
                 made = context.socket(zmq.DEALER)
-                mad.speak(made, mad.mark_of(target.life.node, ""))
+                mad.speak(made, mad.mark_of(target.incarnation.node, ""))
                 made.connect(target.endpoint)
-                made.send(wire.encode(Frame(victim.life, target.life, [Hello()]), tag))
+                made.send(wire.encode(Frame(victim.incarnation, target.incarnation, [Hello()]), tag))
                 await counted(one, "denied: another's name")
                 assert not made.poll(100)
                 made.send(wire.encode(Frame(mine, None, [Hello()]), tag))

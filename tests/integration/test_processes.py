@@ -18,7 +18,7 @@ from typing import Any, Self
 import pytest
 
 from zhero.codec.values import decode, encode
-from zhero.core.schema.values import Finished, Header, JobId, Run, Status, Verdict, job_text
+from zhero.core.schema.values import Disposition, Header, JobId, Run, RunReport, Status, format_job_id
 from zhero.runtime.execution.executor import Executor
 from zhero.runtime.execution.handlers import Backoff, Handler, Source
 
@@ -165,7 +165,7 @@ class Stage:
     """An executor whose tasks are the functions of a file, and a record of its reports. Use it with `async with`."""
 
     def __init__(self, file: Path, *, workers: int = 2, timeout_ms: int | None = None, retries: int = 0) -> None:
-        self.ended: dict[int, Finished] = {}
+        self.ended: dict[int, RunReport] = {}
         self.started: list[int] = []
         self._handlers: dict[str, Handler] = {}
         self._file = file
@@ -202,16 +202,16 @@ class Stage:
         self.executor.submit([run])
         return run.job
 
-    async def end_of(self, job: JobId) -> Finished:
+    async def end_of(self, job: JobId) -> RunReport:
         await until(lambda: job in self.ended)
         return self.ended[job]
 
-    async def run(self, attribute: str, source: Source | None = None, **params: Any) -> Finished:
+    async def run(self, attribute: str, source: Source | None = None, **params: Any) -> RunReport:
         return await self.end_of(self.submit(attribute, source, **params))
 
     async def result(self, attribute: str, source: Source | None = None, **params: Any) -> Any:
         finished = await self.run(attribute, source, **params)
-        assert finished.verdict is Verdict.DONE, finished
+        assert finished.disposition is Disposition.DONE, finished
         return decode(finished.outcome.result)
 
     async def __aenter__(self) -> Self:
@@ -269,7 +269,7 @@ def test_job_is_snoozed_when_its_release_is_deleted(
     async def scenario() -> None:
         async with Stage(module) as stage:
             file.unlink()
-            assert [(await stage.run("pid")).verdict for _ in range(2)] == [Verdict.SNOOZE] * 2
+            assert [(await stage.run("pid")).disposition for _ in range(2)] == [Disposition.SNOOZE] * 2
 
     asyncio.run(scenario())
     assert caplog.text.count(f"{file} has been deleted") == 1
@@ -280,7 +280,7 @@ def test_current_works_in_a_child_process(module: Path) -> None:
         async with Stage(module) as stage:
             job = stage.submit("about")
             seen = decode((await stage.end_of(job)).outcome.result)
-            assert seen == [job_text(job), "about", None, (7, 2), 1, 9, 5]
+            assert seen == [format_job_id(job), "about", None, (7, 2), 1, 9, 5]
 
     asyncio.run(scenario())
 
@@ -323,7 +323,7 @@ def test_task_that_child_cannot_import_fails_with_reason(module: Path, tmp_path:
             missing = await stage.run("no.such.thing")
             unimportable = await stage.run("", Source("broken", str(broken), "it", "it"))
             nowhere = await stage.run("", Source("__main__", None, "it", "it"))
-            assert (missing.verdict, nowhere.verdict) == (Verdict.DEAD, Verdict.DEAD)
+            assert (missing.disposition, nowhere.disposition) == (Disposition.DEAD, Disposition.DEAD)
             assert missing.outcome.failure is not None
             assert missing.outcome.failure.kind == "TaskNotFound"
             assert unimportable.outcome.failure is not None
@@ -366,14 +366,14 @@ def test_exceptions_in_a_child_are_reported(module: Path) -> None:
         async with Stage(module, workers=1, retries=1) as stage:
             names = ("fails", "retries", "snoozes", "discards", "exits_kindly", "unsendable", "large")
             ended = {name: await stage.run(name) for name in names}
-            assert [(it.verdict, it.delay_ms) for it in ended.values()] == [
-                (Verdict.RETRY, 100),
-                (Verdict.RETRY, 2000),
-                (Verdict.SNOOZE, 3000),
-                (Verdict.DEAD, 0),
-                (Verdict.RETRY, 100),
-                (Verdict.DONE, 0),
-                (Verdict.DONE, 0),
+            assert [(it.disposition, it.delay_ms) for it in ended.values()] == [
+                (Disposition.RETRY, 100),
+                (Disposition.RETRY, 2000),
+                (Disposition.SNOOZE, 3000),
+                (Disposition.DEAD, 0),
+                (Disposition.RETRY, 100),
+                (Disposition.DONE, 0),
+                (Disposition.DONE, 0),
             ]
             assert [getattr(ended[name].outcome.failure, "kind", "") for name in ("unsendable", "large")] == [
                 "ParamsInvalid",
@@ -397,7 +397,7 @@ def test_crashed_child_fails_only_its_own_job(module: Path, function: str, told:
         async with Stage(module, workers=2, retries=1) as stage:
             before = await stage.result("pid")
             finished = await stage.run(function)
-            assert (finished.verdict, finished.outcome.status) == (Verdict.RETRY, Status.CRASHED)
+            assert (finished.disposition, finished.outcome.status) == (Disposition.RETRY, Status.CRASHED)
             assert finished.outcome.failure is not None
             assert told in finished.outcome.failure.message
             assert await stage.result("pid") != before
@@ -452,7 +452,7 @@ def test_stopped_job_is_killed_with_its_subprocesses(module: Path, tmp_path: Pat
             if how != "close":
                 expected = Status.TIMED_OUT if how == "timeout" else Status.CANCELLED
                 assert [(await stage.end_of(job)).outcome.status for job in jobs] == [expected] * 2
-                assert (await stage.run("pid")).verdict is Verdict.DONE
+                assert (await stage.run("pid")).disposition is Disposition.DONE
         await until(lambda: all(is_gone(pid) for pid in pids))
 
     asyncio.run(scenario())
@@ -480,7 +480,7 @@ def test_job_stopped_during_child_startup_leaves_no_process(
             await until(begun.is_set)
             if then == "cancel":
                 assert stage.executor.cancel(job)
-                assert (await stage.end_of(job)).verdict is Verdict.CANCELLED
+                assert (await stage.end_of(job)).disposition is Disposition.CANCELLED
                 assert children() != before or not Path("/proc").exists()
                 may_go_on.set()
                 await until(lambda: children() == before)
@@ -511,7 +511,7 @@ def test_child_ignores_node_signals_but_its_subprocesses_do_not(module: Path) ->
 def test_repeated_pools_leak_no_threads_or_descriptors(module: Path) -> None:
     async def scenario() -> None:
         async with Stage(module, workers=1) as stage:
-            assert (await stage.run("pid")).verdict is Verdict.DONE
+            assert (await stage.run("pid")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     listed = Path("/proc/self/fd")

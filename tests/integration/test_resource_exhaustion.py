@@ -19,7 +19,7 @@ import pytest
 import zhero
 from zhero.cluster.directory import address_of
 from zhero.cluster.secrets import generate
-from zhero.core.schema.requests import AskStatus, ClusterStatus
+from zhero.core.schema.requests import ClusterStatus, GetStatus
 from zhero.runtime.network.gate import STRANGERS_MAX_COUNT
 from zhero.runtime.network.sockets import BACKLOG
 
@@ -130,10 +130,10 @@ def running(program: str, *arguments: str) -> Generator[None]:
 
 async def places(it: zhero.Node) -> list[tuple[str, int]]:
     """Return the addresses of the node's inbox and heartbeat socket."""
-    answer = await it.ask(AskStatus())
+    answer = await it.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
     member = next(found.member for found in answer.members if found.member.name == "one")
-    return [address_of(member.endpoint) or ("", 0), address_of(member.beats) or ("", 0)]
+    return [address_of(member.endpoint) or ("", 0), address_of(member.heartbeat_endpoint) or ("", 0)]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="descriptors are counted, and listeners paused, on Linux")

@@ -24,8 +24,8 @@ from zhero.cluster.secrets import KEY_FILE, Keyring, generate, keys_of
 from zhero.codec import frames as wire
 from zhero.codec import values as codec
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import Enqueue, Hello, Leave, Request
-from zhero.core.schema.values import JobId, Life, NodeId
+from zhero.core.schema.requests import ClientRequest, Enqueue, Hello, Leave
+from zhero.core.schema.values import Incarnation, JobId, NodeId
 from zhero.errors import NotReached
 from zhero.runtime.network.sockets import new_context
 
@@ -144,9 +144,9 @@ def test_unauthenticated_peer_receives_nothing_and_is_counted(
                 subscriber.setsockopt(zmq.SUBSCRIBE, b"")
                 dealer.connect(f"tcp://127.0.0.1:{port}")
                 subscriber.connect(f"tcp://127.0.0.1:{port + 1}")
-                me = Life(NodeId(os.urandom(16)), 1, 0)
+                me = Incarnation(NodeId(os.urandom(16)), 1, 0)
                 job = Enqueue("double", [(JobId(1), codec.encode({"number": 1}, "params"))])
-                for said in (Hello(), Request(1, job), Request(2, Leave(0))):
+                for said in (Hello(), ClientRequest(1, job), ClientRequest(2, Leave(0))):
                     dealer.send(wire.encode(Frame(me, None, [said]), wire.cluster_tag(CLUSTER)))
                 # The reason depends on which side notices the mismatch first.
                 await counted(one, "denied: ", 2)
@@ -353,7 +353,7 @@ def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) ->
             mad.setsockopt(zmq.SNDHWM, 100)
             Keyring((keys_of(right, CLUSTER),)).speak(mad, "")
             mad.connect(endpoint_of(one))
-            whole = wire.encode(Frame(Life(NodeId(bytes(16)), 1, 0), None, [Hello()]), wire.cluster_tag(CLUSTER))
+            whole = wire.encode(Frame(Incarnation(NodeId(bytes(16)), 1, 0), None, [Hello()]), wire.cluster_tag(CLUSTER))
 
             def rave() -> None:
                 for number in range(3_000):

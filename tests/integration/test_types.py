@@ -19,7 +19,7 @@ from uuid import UUID
 import pytest
 
 import zhero
-from zhero.core.schema.values import job_text
+from zhero.core.schema.values import format_job_id
 from zhero.tasks.job import NO_OPTIONS, build_enqueue, enqueue_typed
 
 PATIENCE_S = 30
@@ -220,7 +220,7 @@ async def test_job_that_does_not_match_the_model_becomes_a_dead_letter() -> None
         sent = build_enqueue(node, "order_of", [{"order": {"id": UUID(int=1), "file": "a"}}], NO_OPTIONS)
         await node.ask(sent)
         with pytest.raises(zhero.JobFailed, match=r"params\['order'\]: Order needs the field 'items'"):
-            await node.result(job_text(sent.jobs[0][0]), PATIENCE_S)
+            await node.result(format_job_id(sent.jobs[0][0]), PATIENCE_S)
         (dead,) = (await node.failed_jobs()).values()
         assert dead.attempt == 1
 

@@ -42,7 +42,7 @@ class Line:
 LINES: dict[str, Line] = {
     # --- P1: an accepted job is never lost ---
     "an ack counts for later entries too": Line(
-        "P1", "replication.home", "follower.receipt = message.number", "follower.receipt = log.last", "far"
+        "P1", "replication.home", "follower.receipt = message.last_index", "follower.receipt = log.last", "far"
     ),
     "a snapshot chunk is not applied": Line(
         "P1", "replication.backup", "replica.shard.take_in(message.chunk)", "pass", "deaths"
@@ -182,11 +182,11 @@ LINES: dict[str, Line] = {
         "calm",
     ),
     "a broadcast does not finish with its last child job": Line(
-        "P5", "dispatch.fanout", "if parts is not None and not parts.open:", "if False:", "calm"
+        "P5", "dispatch.fanout", "if parts is not None and not parts.pending:", "if False:", "calm"
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": Line(
-        "P6", "failover.owner", "transfer.give(log, known.home, lambda into, at_ms: None, now_ms)", "pass"
+        "P6", "failover.owner", "transfer.give(log, known.primary, lambda into, at_ms: None, now_ms)", "pass"
     ),
     "a new owner does not announce itself": Line(
         "P6",
@@ -215,7 +215,7 @@ LINES: dict[str, Line] = {
     "a window update is not sent": Line(
         "P6",
         "dispatch.loans",
-        "                self._outbox.post(home, WindowUpdate(None))",
+        "                self._outbox.send_reliable(home, WindowUpdate(None))",
         "                pass",
         "calm",
     ),
@@ -231,29 +231,32 @@ LINES: dict[str, Line] = {
     "a successor does not announce that a shard moved": Line(
         "P6",
         "failover.transfer",
-        "            self._outbox.post(row.life, ShardMoved(shard_id, into))",
+        "            self._outbox.send_reliable(row.life, ShardMoved(shard_id, into))",
         "            pass",
         "calm",
     ),
     "a successor does not confirm a handoff": Line(
         "P6",
         "failover.transfer",
-        "            self._outbox.post(sender, OfferTaken(shard_id, into))",
+        "            self._outbox.send_reliable(sender, HandoffAccepted(shard_id, into))",
         "            pass",
         "calm",
     ),
     # --- P7: replies are true ---
     "a replication timeout gets no reply": Line(
-        "P7", "api.calls", 'self.answer(asker, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
+        "P7", "api.calls", 'self.reply(asker, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
     ),
     "a member that died during a query is not named": Line(
         "P7", "api.gather", "question.silent.append(question.open.pop(life))", "question.open.pop(life)", "deaths"
     ),
     "an unknown job is reported as cancelled": Line(
-        "P7", "api.routing", "self._answer(errand.asker, Did(False))", "self._answer(errand.asker, Did(True))"
+        "P7",
+        "api.routing",
+        "self._answer(errand.asker, ActionResult(False))",
+        "self._answer(errand.asker, ActionResult(True))",
     ),
     "waiters are dropped when a job moves": Line(
-        "P7", "api.calls", "self._ask_home(asker, Cancel(job) if cancel else AwaitResult(job), now_ms)", "pass"
+        "P7", "api.calls", "self._ask_home(asker, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
     ),
     # --- limits ---
     "an assignment needs no free permit": Line(
@@ -278,8 +281,8 @@ LINES: dict[str, Line] = {
     "a workflow misses the success of a step": Line(
         "P1",
         "jobs.shard",
-        "        self.steps.note(record)\n        told = Record(",
-        "        told = Record(",
+        "        self.steps.note(record)\n        told = JobRecord(",
+        "        told = JobRecord(",
         "flowing",
     ),
     "a failed workflow never finishes": Line(

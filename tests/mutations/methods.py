@@ -28,11 +28,11 @@ from zhero.core.membership.joining import Joining
 from zhero.core.membership.link import Link
 from zhero.core.membership.swim import Swim
 from zhero.core.replication.home import ShardLog
-from zhero.core.schema.entries import Lent, LetterDropped, Planned
-from zhero.core.schema.facts import Death
+from zhero.core.schema.entries import Assigned, DeadLetterRemoved, ScheduleSet
+from zhero.core.schema.facts import DeathCause
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import Accepted, Did
-from zhero.core.schema.values import SUCCEEDED, Listener, Rumour, Standing
+from zhero.core.schema.requests import Accepted, ActionResult
+from zhero.core.schema.values import SUCCEEDED, MemberState, MemberUpdate, ProbeResult
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -60,16 +60,16 @@ def spoil_params(take: Any, loans: Loans, shard_id: Any, runs: Any) -> None:
     take(loans, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
 
 
-def forget_to_number(lend: Any, shard: Shard, entry: Lent) -> None:
+def forget_to_number(lend: Any, shard: Shard, entry: Assigned) -> None:
     lend(shard, entry)
     for job in entry.jobs:
         shard.records[job].attempt -= 1
 
 
 def forget_the_rest_of_a_plan(ended: Any, plans: Schedules, job: Any, at_ms: int) -> None:
-    due_at_ms = {task: plan.due_at_ms for task, plan in plans.plans.items()}
+    due_at_ms = {task: plan.due_at_ms for task, plan in plans.schedules.items()}
     ended(plans, job, at_ms)
-    for task, plan in plans.plans.items():
+    for task, plan in plans.schedules.items():
         plan.due_at_ms = due_at_ms[task]
 
 
@@ -77,12 +77,12 @@ def lose_a_plan(ended: Any, plans: Schedules, job: Any, at_ms: int) -> None:
     task, _ = plans.rounds.get(job, ("", 0))
     ended(plans, job, at_ms)
     if task == "tick":
-        plans.plans[task].due_at_ms = 1 << 60
+        plans.schedules[task].due_at_ms = 1 << 60
 
 
 def double_a_round(advance: Any, schedule: Schedule, plan: Any, now_ms: int) -> None:
     advance(schedule, plan, now_ms)
-    if plan.waits:
+    if plan.is_waiting:
         advance(schedule, plan, now_ms)
 
 
@@ -93,7 +93,7 @@ def stop_nothing(stop: Any, schedule: Schedule, task: str, why: str) -> bool:
 def count_every_missed_period(advance: Any, schedule: Schedule, plan: Any, now_ms: int) -> None:
     due_at_ms = plan.due_at_ms
     advance(schedule, plan, now_ms)
-    if plan.waits:
+    if plan.is_waiting:
         plan.due_at_ms = due_at_ms + plan.frequency_ms
 
 
@@ -109,7 +109,7 @@ def never_claim_the_lower(order: Any, queue: ReadyQueue) -> Any:
 def cancel_what_runs(cancel: Any, calls: JobCalls, asker: Any, call: Any, now_ms: int) -> None:
     log = calls._shards.holding(call.job)
     if log is not None and call.job in log.shard.records:
-        calls._outbox.answer(asker, Did(True))
+        calls._outbox.reply(asker, ActionResult(True))
     else:
         cancel(calls, asker, call, now_ms)
 
@@ -127,11 +127,11 @@ def lend_one_too_many(room: Any, dispatcher: Dispatcher, row: Any) -> int:
 
 def lose_a_dead_letter(die: Any, shard: Shard, entry: Any) -> None:
     die(shard, entry)
-    shard._drop(LetterDropped(entry.job))
+    shard._drop(DeadLetterRemoved(entry.job))
 
 
 def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
-    if isinstance(entry, Planned) and entry.task == "clock" and log.last > 20:
+    if isinstance(entry, ScheduleSet) and entry.task == "clock" and log.last > 20:
         log.tap, tap = None, log.tap
         append(log, entry)
         log.tap = tap
@@ -139,19 +139,19 @@ def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
         append(log, entry)
 
 
-def refute_nothing(hear: Any, swim: Swim, sender: Any, told: Rumour, now_ms: int) -> None:
-    if told.standing is not Standing.SUSPECT:
+def refute_nothing(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, now_ms: int) -> None:
+    if told.state is not MemberState.SUSPECT:
         hear(swim, sender, told, now_ms)
 
 
-def accept_an_old_life(hear: Any, swim: Swim, sender: Any, told: Rumour, better: Any, now_ms: int) -> None:
-    swim._roster.gone.pop(told.member.life, None)
+def accept_an_old_life(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, better: Any, now_ms: int) -> None:
+    swim._roster.gone.pop(told.member.incarnation, None)
     hear(swim, sender, told, better, now_ms)
 
 
 def take_it_twice(receive: Any, link: Link, frame: Frame, now_ms: int) -> Any:
     fresh = receive(link, frame, now_ms)
-    return fresh or frame.numbered
+    return fresh or frame.reliable
 
 
 def say_it_once(pack: Any, link: Link, peer: Any, session: Any, loose: Any, now_ms: int) -> None:
@@ -165,12 +165,12 @@ def count_an_own_pause(notice: Any, probing: FailureDetector, now_ms: int) -> No
     probing._turned_at_ms = now_ms
 
 
-def believe_every_death(hear: Any, swim: Swim, row: Any, told: Rumour, now_ms: int) -> None:
-    swim.die(row, Death.TOLD, now_ms)
+def believe_every_death(hear: Any, swim: Swim, row: Any, told: MemberUpdate, now_ms: int) -> None:
+    swim.die(row, DeathCause.REPORTED, now_ms)
 
 
-def know_only_refusals(probed: Any, probing: FailureDetector, life: Any, found: Listener, now_ms: int) -> None:
-    probed(probing, life, Listener.GONE, now_ms)
+def know_only_refusals(probed: Any, probing: FailureDetector, life: Any, found: ProbeResult, now_ms: int) -> None:
+    probed(probing, life, ProbeResult.GONE, now_ms)
 
 
 BROKEN: dict[str, Patch] = {

@@ -20,7 +20,7 @@ from zhero.core.journal import compaction
 from zhero.core.journal.compaction import Compaction
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
-from zhero.core.schema.journal import Portion, latest
+from zhero.core.schema.journal import JournalChunk, merge_chunks
 
 from .searching import searched
 from .test_jobs_model import LIMITS, Jobs, look
@@ -42,7 +42,7 @@ class Kept:
 
     log: ShardLog
     folding: Compaction = field(default_factory=Compaction)
-    portions: dict[int, Portion] = field(default_factory=dict[int, Portion])
+    portions: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
 
     def __post_init__(self) -> None:
         tap = self.log.tap
@@ -64,14 +64,14 @@ class Kept:
         """Return the shard that a restart would rebuild from the chunks."""
         shard = self.log.shard
         again = Shard(shard.name, shard.home, shard.epoch, LIMITS)
-        chunk, plans = latest(reversed(self.portions.values()), shard.dead), export_plans(shard)
-        chunk.headers, chunk.plans, chunk.rounds = shard.headers.from_number(0), plans.plans, plans.rounds
+        chunk, plans = merge_chunks(reversed(self.portions.values()), shard.dead), export_plans(shard)
+        chunk.headers, chunk.schedules, chunk.occurrences = shard.headers.from_number(0), plans.plans, plans.rounds
         again.take_in(chunk)
         return again
 
     @property
     def named_count(self) -> int:
-        return sum(len(it.gone) + len(it.chunk.jobs) + len(it.chunk.dead) for it in self.portions.values())
+        return sum(len(it.removed) + len(it.contents.jobs) + len(it.contents.dead) for it in self.portions.values())
 
 
 class Folds(Jobs):
@@ -93,7 +93,7 @@ class Folds(Jobs):
         """Simulate a restart, which continues with new compaction state."""
         for kept in self.journal:
             kept.fold()
-            size = sum(20 * len(it.gone) + 60 * len(it.chunk.jobs) for it in kept.portions.values())
+            size = sum(20 * len(it.removed) + 60 * len(it.contents.jobs) for it in kept.portions.values())
             kept.folding = Compaction(kept.folding.number, size)
 
 

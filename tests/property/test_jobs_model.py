@@ -19,17 +19,17 @@ from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.requests import (
     Accepted,
-    Cancel,
-    Did,
-    Discard,
+    ActionResult,
+    CancelJob,
+    DiscardDeadLetter,
     Enqueue,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_JOB, NO_PARAMS, JobId, State, TaskSpec, Verdict, part_id
+from zhero.core.schema.values import NO_JOB, NO_PARAMS, Disposition, JobId, JobState, TaskSpec, child_job_id
 
 from ..conversations.harness import ME, Node
 from .searching import searched
@@ -121,7 +121,7 @@ class Jobs(RuleBasedStateMachine):
             if known.is_whole and self.is_ready(known):
                 if self.capacity:
                     known.state = "broadcast"
-                    self.known[part_id(job, ME.life.node)] = Known("clean", known.slice, parent=job)
+                    self.known[child_job_id(job, ME.rejoin_count.node)] = Known("clean", known.slice, parent=job)
                 else:
                     del self.known[job]
         for run in self.node.starts:
@@ -190,16 +190,16 @@ class Jobs(RuleBasedStateMachine):
         self.judge()
 
     @precondition(lambda self: self.has("assigned"))
-    @rule(choice=st.integers(0, 99), verdict=st.sampled_from(Verdict), delay_ms=st.sampled_from([1, 60]))
-    def finish(self, choice: int, verdict: Verdict, delay_ms: int) -> None:
+    @rule(choice=st.integers(0, 99), verdict=st.sampled_from(Disposition), delay_ms=st.sampled_from([1, 60]))
+    def finish(self, choice: int, verdict: Disposition, delay_ms: int) -> None:
         job = self.pick(choice, "assigned")
         known = self.known[job]
-        again = verdict in (Verdict.RETRY, Verdict.SNOOZE) and not known.cancel_asked
+        again = verdict in (Disposition.RETRY, Disposition.SNOOZE) and not known.cancel_asked
         self.node.finished(job, verdict, delay_ms=delay_ms)
         if again:
             known.state, known.not_before_ms = "waiting", self.node.now_ms + delay_ms + 1
-            known.tries += verdict is Verdict.RETRY
-        elif verdict is Verdict.DEAD:
+            known.tries += verdict is Disposition.RETRY
+        elif verdict is Disposition.DEAD:
             self.die(job)
         else:
             self.close(job)
@@ -210,10 +210,10 @@ class Jobs(RuleBasedStateMachine):
     def cancel(self, choice: int) -> None:
         job = self.pick(choice, "waiting", "assigned", "broadcast", "dead")
         state = self.known[job].state
-        answer = self.node.ask(Cancel(job))
-        touched = [part_id(job, ME.life.node)] if state == "broadcast" else [job]
+        answer = self.node.ask(CancelJob(job))
+        touched = [child_job_id(job, ME.rejoin_count.node)] if state == "broadcast" else [job]
         waits = state != "dead" and self.known[touched[0]].state == "waiting"
-        assert answer == (Did(False) if state == "dead" else Did(True) if waits else None)
+        assert answer == (ActionResult(False) if state == "dead" else ActionResult(True) if waits else None)
         if waits:
             self.close(touched[0])
         elif state != "dead":
@@ -225,9 +225,9 @@ class Jobs(RuleBasedStateMachine):
     @rule(choice=st.integers(0, 99))
     def retry(self, choice: int) -> None:
         job = self.pick(choice, "dead")
-        assert self.node.ask(Retry(job)) == Did(True)
+        assert self.node.ask(RetryDeadLetter(job)) == ActionResult(True)
         known = self.known.pop(job)
-        known.state, known.tries, known.not_before_ms, known.cancel_asked = "waiting", 0, 0, False
+        known.state, known.tries, known.not_before_ms, known.cancel_requested = "waiting", 0, 0, False
         self.known[job] = known
         self.judge()
 
@@ -235,7 +235,7 @@ class Jobs(RuleBasedStateMachine):
     @rule(choice=st.integers(0, 99))
     def discard(self, choice: int) -> None:
         job = self.pick(choice, "dead")
-        assert self.node.ask(Discard(job)) == Did(True)
+        assert self.node.ask(DiscardDeadLetter(job)) == ActionResult(True)
         del self.known[job]
         self.judge()
 
@@ -244,7 +244,7 @@ class Jobs(RuleBasedStateMachine):
         self.node.ask(StopTask(task) if stop else StartTask(task))
         self.judge()
 
-    @rule(span_ms=st.sampled_from([0, 1, 2, 49, 60, 400, 3000]))
+    @rule(duration_ms=st.sampled_from([0, 1, 2, 49, 60, 400, 3000]))
     def tick(self, span_ms: int) -> None:
         self.node.tick(span_ms)
         self.judge()
@@ -290,7 +290,9 @@ def look(shard: Shard) -> dict[str, Any]:
     }
     for name, records in (("records", shard.peek()), ("dead", shard.dead)):
         seen[name] = [
-            replace(record, started_at_ms=0, state=State.LENT if record.state is State.RUNNING else record.state)
+            replace(
+                record, started_at_ms=0, state=JobState.ASSIGNED if record.state is JobState.RUNNING else record.state
+            )
             for record in records.values()
         ]
     return seen

@@ -29,37 +29,37 @@ from zhero.core.membership.roster import Roster
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.entries import (
-    Advanced,
-    CancelAsked,
+    Assigned,
+    BroadcastStarted,
+    CancelRequested,
     DeadLettered,
+    DeadLetterRemoved,
     Done,
     Due,
     Entry,
-    Lent,
-    LetterDropped,
     Orphaned,
-    Planned,
     Put,
     RetryAt,
-    Returned,
     Revived,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    Unassigned,
 )
-from zhero.core.schema.records import Chunk, Parts
+from zhero.core.schema.records import BroadcastState, Chunk
 from zhero.core.schema.values import (
     NO_JOB,
     SUCCEEDED,
     Header,
+    Incarnation,
     JobId,
-    Life,
-    Member,
+    JobState,
+    MemberInfo,
+    MemberState,
     NodeId,
     Outcome,
     ShardId,
-    Standing,
-    State,
     Status,
-    round_id,
+    occurrence_id,
 )
 
 from .searching import searched
@@ -68,10 +68,10 @@ if TYPE_CHECKING:
     from zhero.core.dispatch.waiters import Waiters
 
 LIMITS = Limits(backups=0)
-A, B, C = (Life(NodeId(letter * 16), 1, 0) for letter in (b"a", b"b", b"c"))
+A, B, C = (Incarnation(NodeId(letter * 16), 1, 0) for letter in (b"a", b"b", b"c"))
 HEADERS = (Header("mail"), Header("sms", priority=3, result_ttl_ms=0), Header("clean", "all", result_ttl_ms=0))
 FAILED, CANCELLED = Outcome(Status.FAILED), Outcome(Status.CANCELLED)
-NONE = Parts({}, {})
+NONE = BroadcastState({}, {})
 IDS = [JobId(number) for number in range(1, 7)]
 
 Said = list[tuple[int, int, bool]]
@@ -88,22 +88,26 @@ def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) ->
             return []
         return [Put(HEADERS[job % 3], [(job, b"12")], at_ms, at_ms + 50 if flag else 0, keyed=job == 1)]
     whole = info.scope == "all" and not info.parent
-    entries: dict[State, list[Entry]] = {
-        State.DELAYED: [Due([job]), Done([job], [CANCELLED], at_ms)],
-        State.READY: [
-            Spread(job, [A, B] if flag else [C], [], at_ms) if whole else Lent([job], (A, B, C)[choice % 3]),
+    entries: dict[JobState, list[Entry]] = {
+        JobState.DELAYED: [Due([job]), Done([job], [CANCELLED], at_ms)],
+        JobState.READY: [
+            BroadcastStarted(job, [A, B] if flag else [C], [], at_ms)
+            if whole
+            else Assigned([job], (A, B, C)[choice % 3]),
             Done([job], [CANCELLED], at_ms),
         ],
-        State.LENT: [
-            Returned([job]),
+        JobState.ASSIGNED: [
+            Unassigned([job]),
             Orphaned([job], [job] if flag else []),
             Done([job], [SUCCEEDED], at_ms),
             RetryAt(job, FAILED, at_ms + 70, flag),
             DeadLettered(job, FAILED, at_ms),
-            CancelAsked(job),
+            CancelRequested(job),
         ],
-        State.SPREAD: [CancelAsked(job)] if shard.parts.get(job, NONE).open else [Done([job], [SUCCEEDED], at_ms)],
-        State.DEAD: [LetterDropped(job)] if info.parent else [LetterDropped(job), Revived(job)],
+        JobState.BROADCAST: [CancelRequested(job)]
+        if shard.parts.get(job, NONE).pending
+        else [Done([job], [SUCCEEDED], at_ms)],
+        JobState.DEAD: [DeadLetterRemoved(job)] if info.parent else [DeadLetterRemoved(job), Revived(job)],
     }
     return entries[state]
 
@@ -111,7 +115,7 @@ def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) ->
 def live_through(log: ShardLog, said: Said, at_ms: int) -> None:
     shard = log.shard
     for number, (which, choice, flag) in enumerate(said):
-        jobs = [*IDS, *(part for parts in shard.parts.values() for part in parts.open)]
+        jobs = [*IDS, *(part for parts in shard.parts.values() for part in parts.pending)]
         entries = entries_of(shard, jobs[which % len(jobs)], choice, flag, at_ms + number)
         if entries:
             log.append(entries[choice % len(entries)])
@@ -119,7 +123,7 @@ def live_through(log: ShardLog, said: Said, at_ms: int) -> None:
     shard.check()
 
 
-def copy_of(shard: Shard, home: Life) -> ShardLog:
+def copy_of(shard: Shard, home: Incarnation) -> ShardLog:
     copy = Shard("own", home, 1, LIMITS)
     for chunk in (*export_all(shard), export_plans(shard)):
         copy.take_in(chunk)
@@ -181,16 +185,16 @@ def test_diverged_shards_merge_without_losing_jobs(
         was = [before[name].get(job) for name in ("one", "other")]
         over = [job in ended[name] for name in ("one", "other")]
         states = [None if it is None else it[0] for it in was]
-        is_live = [it is not None and it is not State.DEAD for it in states]
+        is_live = [it is not None and it is not JobState.DEAD for it in states]
         if any(is_live) and not any(over):
-            by_its_parts = State.SPREAD in states and job in shard.memory
+            by_its_parts = JobState.BROADCAST in states and job in shard.memory
             assert by_its_parts or job in after, (job, states)
-            assert by_its_parts or after[job][0] is not State.DEAD
+            assert by_its_parts or after[job][0] is not JobState.DEAD
         if any(over) and not any(is_live):
-            assert job not in after or after[job][0] is State.DEAD
-        if job in dead and State.DEAD in states and any(is_live):
-            assert after[job][0] is not State.DEAD, (job, states)
-        if State.DEAD in states and not any(over[place] and states[place] is None for place in (0, 1)):
+            assert job not in after or after[job][0] is JobState.DEAD
+        if job in dead and JobState.DEAD in states and any(is_live):
+            assert after[job][0] is not JobState.DEAD, (job, states)
+        if JobState.DEAD in states and not any(over[place] and states[place] is None for place in (0, 1)):
             assert job in after, (job, states, over)
 
 
@@ -198,13 +202,13 @@ rounds = st.tuples(st.integers(2, 4), st.sampled_from(["finished", "waiting", "s
 """The number and the state of a schedule's last occurrence."""
 
 
-def with_round(home: Life, number: int, state: str) -> ShardLog:
+def with_round(home: Incarnation, number: int, state: str) -> ShardLog:
     log = ShardLog(Shard("delayed", home, 1, LIMITS))
-    job = round_id("tick", number)
-    log.append(Planned("tick", 100, False, number - 1, 1_000 + number))
-    log.append(Advanced(Header("tick"), job, number, 1_000 + number, 0))
+    job = occurrence_id("tick", number)
+    log.append(ScheduleSet("tick", 100, False, number - 1, 1_000 + number))
+    log.append(ScheduleAdvanced(Header("tick"), job, number, 1_000 + number, 0))
     if state != "waiting":
-        log.append(Lent([job], home))
+        log.append(Assigned([job], home))
     if state == "finished":
         log.append(Done([job], [SUCCEEDED], 1_050))
     return log
@@ -223,7 +227,7 @@ def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
         shard.check()
         assert shard.plans["tick"].number == number
         if behind[1] == "waiting" and behind[0] < number:
-            goes_on = [] if state == "finished" else [round_id("tick", number)]
+            goes_on = [] if state == "finished" else [occurrence_id("tick", number)]
             assert list(shard.live()) == goes_on
             assert shard.plans["tick"].running == (goes_on or [NO_JOB])[0]
 
@@ -232,9 +236,9 @@ def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
     log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
-    job = round_id("tick", 2)
+    job = occurrence_id("tick", 2)
     assert list(log.shard.live()) == [job]  # The job may have started.
-    log.append(Returned([job]))
+    log.append(Unassigned([job]))
     drop_overtaken(log, [job])
     log.shard.check()
     assert list(log.shard.live()) == []
@@ -246,11 +250,11 @@ def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> 
     log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
     for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
-    job = round_id("tick", 2)
+    job = occurrence_id("tick", 2)
     if how == "worker is gone":
-        orphan(log, A, 3_000, ended=Standing.DEAD, unseen=True)
+        orphan(log, A, 3_000, ended=MemberState.DEAD, unseen=True)
     else:
-        roster = Roster(Member(A, "a", "tcp://a:1", 1, "0"))
+        roster = Roster(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
         Verdicts(roster, cast("Waiters", None), Outbox()).on_not_held(log, A, [job], 3_000)
     log.shard.check()
     assert list(log.shard.live()) == []
@@ -266,12 +270,12 @@ def test_job_finished_elsewhere_does_not_run_even_without_its_result(keyed: bool
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(header, [(IDS[0], b"")], put_ms, keyed=keyed))
     other = copy_of(one.shard, B)
-    one.append(Lent([IDS[0]], A))
+    one.append(Assigned([IDS[0]], A))
     one.append(Done([IDS[0]], [SUCCEEDED], put_ms))
     now_ms = put_ms + (TOMB_MS + 1 if keyed else 1)
     one.shard.memory.forget(now_ms)
     if not waits:
-        other.append(Lent([IDS[0]], B))
+        other.append(Assigned([IDS[0]], B))
     for chunk in (*export_all(one.shard), export_plans(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), now_ms)
     other.shard.check()
@@ -284,7 +288,7 @@ def test_job_retried_on_the_other_side_stays_live(keyed: bool) -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail", result_ttl_ms=0), [(IDS[0], b"")], 1_000, keyed=keyed))
     other = copy_of(one.shard, B)
-    for entry in (Lent([IDS[0]], A), DeadLettered(IDS[0], FAILED, 1_001), Revived(IDS[0])):
+    for entry in (Assigned([IDS[0]], A), DeadLettered(IDS[0], FAILED, 1_001), Revived(IDS[0])):
         one.append(entry)
     for chunk in (*export_all(one.shard), export_plans(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 1_002)
@@ -296,23 +300,23 @@ def test_job_retried_on_the_other_side_stays_live(keyed: bool) -> None:
 def test_dead_letter_retried_on_either_side_runs_again(retried: str, far: bool) -> None:
     job, header = JobId(1), Header("mail")
     one = ShardLog(Shard("own", A, 1, LIMITS))
-    for entry in (Put(header, [(job, b"12")], 1_000), Lent([job], A), DeadLettered(job, FAILED, 1_010)):
+    for entry in (Put(header, [(job, b"12")], 1_000), Assigned([job], A), DeadLettered(job, FAILED, 1_010)):
         one.append(entry)
     other = copy_of(one.shard, B)
     (one if retried == "one" else other).append(Revived(job))
     if far:
-        (one if retried == "one" else other).append(Lent([job], C))
+        (one if retried == "one" else other).append(Assigned([job], C))
     for chunk in (*export_jobs(one.shard, [job]), *export_memory(one.shard, [job]), export_plans(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
-    assert other.shard.state(job) is (State.LENT if far else State.READY)
+    assert other.shard.state(job) is (JobState.ASSIGNED if far else JobState.READY)
     assert other.shard.memory.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
 def test_dead_letter_wins_over_a_stale_assignment() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail"), [(IDS[0], b"12")], 1_000))
-    one.append(Lent([IDS[0]], C))
+    one.append(Assigned([IDS[0]], C))
     other = copy_of(one.shard, B)
     other.append(DeadLettered(IDS[0], FAILED, 1_010))
     for source, target in ((one, other), (other, one)):
@@ -320,18 +324,18 @@ def test_dead_letter_wins_over_a_stale_assignment() -> None:
         for chunk in (*export_all(source.shard), export_plans(source.shard)):
             merge(into, chunk, ShardId("own", A, 1), 3_000)
         into.shard.check()
-        assert into.shard.state(IDS[0]) is State.DEAD
+        assert into.shard.state(IDS[0]) is JobState.DEAD
 
 
 def test_broadcast_split_on_the_other_side_keeps_its_child_jobs() -> None:
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("clean", "all"), [(IDS[0], b"12")], 1_000))
     other = copy_of(one.shard, B)
-    one.append(Spread(IDS[0], [A, B], [], 1_010))
-    (part, *_) = one.shard.parts[IDS[0]].open
-    one.append(Lent([part], A))
+    one.append(BroadcastStarted(IDS[0], [A, B], [], 1_010))
+    (part, *_) = one.shard.parts[IDS[0]].pending
+    one.append(Assigned([part], A))
     for chunk in (*export_all(one.shard), export_plans(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
-    assert other.shard.state(IDS[0]) is State.SPREAD
-    assert other.shard.state(part) is State.LENT  # The child job is already assigned.
+    assert other.shard.state(IDS[0]) is JobState.BROADCAST
+    assert other.shard.state(part) is JobState.ASSIGNED  # The child job is already assigned.

@@ -13,14 +13,14 @@ from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
     CountJobs,
-    Discard,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
     Leave,
     ListJobs,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
 )
@@ -82,7 +82,7 @@ class AnyWorld(RuleBasedStateMachine):
         self.ask(Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
         return job
 
-    @rule(job=jobs, kind=st.sampled_from([Cancel, AwaitResult, Retry, Discard, FindJob]))
+    @rule(job=jobs, kind=st.sampled_from([CancelJob, AwaitResult, RetryDeadLetter, DiscardDeadLetter, FindJob]))
     def ask_about(self, job: JobId, kind: Any) -> None:
         self.ask(kind(job))
 
@@ -103,7 +103,7 @@ class AnyWorld(RuleBasedStateMachine):
     def cancel_the_round_to_come(self, which: int) -> None:
         rounds = self.simulation.node.plans.next_rounds()
         if rounds:
-            self.ask(Cancel(rounds[which % len(rounds)][1]))
+            self.ask(CancelJob(rounds[which % len(rounds)][1]))
 
     @rule()
     def reload(self) -> None:
@@ -229,7 +229,11 @@ class AnyCluster(RuleBasedStateMachine):
         self.ask(which, Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
         return job
 
-    @rule(which=PLACES, job=jobs, kind=st.sampled_from([Cancel, AwaitResult, Retry, Discard, FindJob]))
+    @rule(
+        which=PLACES,
+        job=jobs,
+        kind=st.sampled_from([CancelJob, AwaitResult, RetryDeadLetter, DiscardDeadLetter, FindJob]),
+    )
     def ask_about(self, which: int, job: JobId, kind: Any) -> None:
         self.ask(which, kind(job))
 

@@ -15,9 +15,9 @@ from msgpack import packb, unpackb
 from zhero.codec import frames as wire
 from zhero.codec.type_ids import KINDS
 from zhero.core.schema.entries import Entry
-from zhero.core.schema.messages import Entries, Frame
-from zhero.core.schema.requests import Answer, Call, Request, Response
-from zhero.core.schema.values import JobId, Life, NodeId, ShardId
+from zhero.core.schema.messages import AppendEntries, Frame
+from zhero.core.schema.requests import Answer, Call, ClientRequest, ClientResponse
+from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
 from .searching import searched
 
@@ -61,7 +61,7 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
 
 
 FRAMES = values(Frame)
-LIVES = values(Life)
+LIVES = values(Incarnation)
 JUNK = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=5) | st.binary(),
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
@@ -77,11 +77,11 @@ JUNK = st.recursive(
 def test_each_message_type_round_trips(kind: type, data: st.DataObject) -> None:
     said = data.draw(values(kind))
     if isinstance(said, Call):
-        said = Request(1, said)
+        said = ClientRequest(1, said)
     elif isinstance(said, Answer):
-        said = Response(1, said)
+        said = ClientResponse(1, said)
     elif isinstance(said, Entry):
-        said = Entries(data.draw(values(ShardId)), 1, [said])
+        said = AppendEntries(data.draw(values(ShardId)), 1, [said])
     comes_back(Frame(data.draw(LIVES), None, [said]))
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from zhero.core.membership.roster import Roster
-from zhero.core.schema.entries import Cleared
+from zhero.core.schema.entries import DoubtCleared
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.scene import Scene
 from zhero.sim.story import BrokenPromise
@@ -56,7 +56,7 @@ def test_at_most_once_job_never_starts_twice(scene: Scene, first: int, cleared: 
     for seed in range(first, first + 40):
         for step in world(seed, scene).story:
             seen.update(type(entry) for _, entry in step.entries)
-        if seed >= first + 2 and (seen[Cleared] or not cleared):
+        if seed >= first + 2 and (seen[DoubtCleared] or not cleared):
             return
     pytest.fail("no job was ever in doubt")
 

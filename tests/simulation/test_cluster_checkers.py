@@ -14,9 +14,19 @@ from typing import Any
 import pytest
 
 from zhero.core.engine import Engine
-from zhero.core.schema.effects import Asker, Effect, Outbox, Reply, Start
-from zhero.core.schema.requests import Accepted, Answer, AwaitResult, Cancel, Did, Ended, Enqueue, Refusal, Refused
-from zhero.core.schema.values import SUCCEEDED, Failure, Finished, JobId, Outcome, Run, Status, TaskSpec, Verdict
+from zhero.core.schema.effects import Caller, Effect, Outbox, Reply, Start
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    Answer,
+    AwaitResult,
+    CancelJob,
+    Enqueue,
+    JobResult,
+    Refusal,
+    Refused,
+)
+from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, JobId, Outcome, Run, RunReport, Status, TaskSpec
 from zhero.sim.processes.executor import Executor
 from zhero.sim.processes.node import Node
 from zhero.sim.scene import Scene
@@ -114,33 +124,33 @@ def know_nothing(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *,
 
 
 def say_cancelled(call: Any, engine: Engine, ref: int, what: Any, now_ms: int, *, more: bool = False) -> list[Effect]:
-    if isinstance(what, Cancel):
-        return [Reply(ref, Did(True))]
+    if isinstance(what, CancelJob):
+        return [Reply(ref, ActionResult(True))]
     return call(engine, ref, what, now_ms, more=more)  # type: ignore[no-any-return]
 
 
-def answer_nobody(answer: Any, outbox: Outbox, asker: Asker, what: Answer, *, more: bool = False) -> None:
+def answer_nobody(answer: Any, outbox: Outbox, asker: Caller, what: Answer, *, more: bool = False) -> None:
     if not (isinstance(asker, int) and asker % 7 == 0):
         answer(outbox, asker, what, more=more)
 
 
-def tell_another_result(answer: Any, outbox: Outbox, asker: Asker, what: Answer, *, more: bool = False) -> None:
-    if isinstance(what, Ended) and what.parts is None and what.outcome.status is Status.SUCCEEDED:
+def tell_another_result(answer: Any, outbox: Outbox, asker: Caller, what: Answer, *, more: bool = False) -> None:
+    if isinstance(what, JobResult) and what.children is None and what.outcome.status is Status.SUCCEEDED:
         what = replace(what, outcome=replace(SUCCEEDED, result=b"\xc3"))
     answer(outbox, asker, what, more=more)
 
 
 def drop_reports(
-    finished: Any, engine: Engine, reports: list[Finished], now_ms: int, *, more: bool = False
+    finished: Any, engine: Engine, reports: list[RunReport], now_ms: int, *, more: bool = False
 ) -> list[Effect]:
     return finished(engine, [it for it in reports if not is_chosen(it.job)], now_ms, more=more)  # type: ignore[no-any-return]
 
 
 def take_another_end(
-    finished: Any, engine: Engine, reports: list[Finished], now_ms: int, *, more: bool = False
+    finished: Any, engine: Engine, reports: list[RunReport], now_ms: int, *, more: bool = False
 ) -> list[Effect]:
     other = Outcome(Status.FAILED, failure=Failure("ValueError", "run 0 went wrong"))
-    reports = [replace(it, outcome=other) if it.verdict is Verdict.RETRY else it for it in reports]
+    reports = [replace(it, outcome=other) if it.disposition is Disposition.RETRY else it for it in reports]
     return finished(engine, reports, now_ms, more=more)  # type: ignore[no-any-return]
 
 
@@ -159,7 +169,7 @@ def skip_parts(carry_out: Any, node: Node, effect: Effect) -> None:
     if isinstance(effect, Start) and node.place == "web-2":
         parts = [run for run in effect.runs if run.header.scope == "all"]
         node.executor.repeat(
-            *[Finished(run.job, run.attempt, Verdict.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in parts]
+            *[RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in parts]
         )
         effect = Start([run for run in effect.runs if run.header.scope != "all"])
     carry_out(node, effect)
@@ -169,7 +179,7 @@ def skip_rounds(carry_out: Any, node: Node, effect: Effect) -> None:
     if isinstance(effect, Start):
         rounds = [run for run in effect.runs if run.number and run.number % 3 == 0]
         node.executor.repeat(
-            *[Finished(run.job, run.attempt, Verdict.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in rounds]
+            *[RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")) for run in rounds]
         )
         effect = Start([run for run in effect.runs if run not in rounds])
     carry_out(node, effect)

@@ -11,25 +11,25 @@ import pytest
 
 from tests.unit.cluster import ALL, TICK, Cluster, Peer, T, formed
 from zhero.core.schema.messages import (
-    Began,
-    CheckLoans,
-    Entries,
+    AppendEntries,
+    AssignJobs,
+    CheckAssignments,
     Frame,
-    GiveBack,
-    Grant,
     NoWork,
-    Recall,
-    Received,
-    Reported,
-    Settled,
+    RecallJobs,
+    ReplicaAck,
+    ReportsAcked,
+    ReturnJobs,
+    RunsFinished,
+    RunsStarted,
     WindowUpdate,
     WorkAvailable,
 )
-from zhero.core.schema.requests import AwaitResult, Ended
+from zhero.core.schema.requests import AwaitResult, JobResult
 from zhero.core.schema.values import JobId, Status, TaskSpec
 
 URGENT = TaskSpec("urgent")
-ASKING = {WindowUpdate, NoWork, WorkAvailable, Recall, CheckLoans, GiveBack}
+ASKING = {WindowUpdate, NoWork, WorkAvailable, RecallJobs, CheckAssignments, ReturnJobs}
 """The messages that nodes send to find work or to give it back."""
 
 DRAWS = int(os.environ.get("ZHERO_DRAWS", "50"))
@@ -39,7 +39,7 @@ DRAWS = int(os.environ.get("ZHERO_DRAWS", "50"))
 def said(cluster: Cluster) -> Counter[type]:
     """Count the messages sent since the last call, by type. Heartbeats are not included."""
     frames, cluster.frames = cluster.frames, []
-    return Counter(type(it) for frame in frames for it in (*frame.messages, *frame.numbered))
+    return Counter(type(it) for frame in frames for it in (*frame.messages, *frame.reliable))
 
 
 def without_workers(peer: Peer) -> None:
@@ -50,7 +50,9 @@ def without_workers(peer: Peer) -> None:
 
 def grants(frames: list[Frame]) -> Counter[JobId]:
     """Count how often each job was assigned to another member."""
-    return Counter(run.job for frame in frames for it in frame.numbered if isinstance(it, Grant) for run in it.runs)
+    return Counter(
+        run.job for frame in frames for it in frame.reliable if isinstance(it, AssignJobs) for run in it.runs
+    )
 
 
 # --- message counts ---------------------------------------------------------------------------------------------------
@@ -74,12 +76,12 @@ def test_local_job_needs_one_replication_round_trip_to_start() -> None:
         cluster.run(1)
     assert [it.run.job for it in cluster.begun] == [job]
     before = said(cluster)
-    assert before[Received] == 1
-    assert before.keys() == {Entries, Received}
+    assert before[ReplicaAck] == 1
+    assert before.keys() == {AppendEntries, ReplicaAck}
     cluster.run(5_000)
     after = said(cluster)
-    assert after.keys() == {Entries, Received}
-    assert (before + after)[Entries] <= 3
+    assert after.keys() == {AppendEntries, ReplicaAck}
+    assert (before + after)[AppendEntries] <= 3
 
 
 def test_remote_job_needs_one_assignment_and_one_report() -> None:
@@ -91,9 +93,9 @@ def test_remote_job_needs_one_assignment_and_one_report() -> None:
         cluster.run(100)
     counts = said(cluster)
     assert len(cluster.runs_of(jobs)) == 20
-    assert (counts[Grant], counts[Reported], counts[Settled]) == (20, 20, 20)
+    assert (counts[AssignJobs], counts[RunsFinished], counts[ReportsAcked]) == (20, 20, 20)
     assert ASKING.isdisjoint(counts)
-    assert counts[Entries] <= 60
+    assert counts[AppendEntries] <= 60
 
 
 def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
@@ -105,7 +107,7 @@ def test_flow_control_messages_do_not_grow_with_the_backlog() -> None:
         cluster.run(2_000)
         counts = said(cluster)
         asked.append(sum(counts[kind] for kind in ASKING))
-        assert counts[Grant] <= count
+        assert counts[AssignJobs] <= count
     assert asked[1] <= asked[0] + 20
 
 
@@ -117,7 +119,7 @@ def test_delayed_job_needs_one_request_to_the_owner() -> None:
     cluster.run(500)
     counts = said(cluster)
     assert asker.answer is not None
-    assert sum(count for kind, count in counts.items() if kind not in (Entries, Received)) == 2
+    assert sum(count for kind, count in counts.items() if kind not in (AppendEntries, ReplicaAck)) == 2
     cluster.run(5_000)
     assert len(cluster.runs_of([job])) == 1
     assert ASKING.isdisjoint(said(cluster))
@@ -129,7 +131,7 @@ def test_broadcast_needs_one_assignment_and_report_per_peer() -> None:
     cluster.peers["a"].put("all")
     cluster.run(5_000)
     counts = said(cluster)
-    assert (counts[Grant], counts[Reported]) == (4, 4)
+    assert (counts[AssignJobs], counts[RunsFinished]) == (4, 4)
     assert len(cluster.begun) == 5
 
 
@@ -142,8 +144,8 @@ def test_creating_an_occurrence_needs_no_extra_message() -> None:
     rounds = len(cluster.begun) - begun
     counts = said(cluster)
     assert rounds >= 15
-    assert counts.keys() <= {Entries, Received, Grant, Began, Reported, Settled}
-    assert counts[Grant] <= rounds
+    assert counts.keys() <= {AppendEntries, ReplicaAck, AssignJobs, RunsStarted, RunsFinished, ReportsAcked}
+    assert counts[AssignJobs] <= rounds
 
 
 # --- distribution of jobs ---------------------------------------------------------------------------------------------
@@ -205,7 +207,11 @@ def test_new_members_share_a_backlog_evenly() -> None:
     fair = sum(after.values()) / 10
     assert all(0.75 * fair <= after[name] <= 1.25 * fair for name in cluster.peers), after
     returned = Counter(
-        loan.job for frame in cluster.frames for it in frame.numbered if isinstance(it, GiveBack) for loan in it.loans
+        loan.job
+        for frame in cluster.frames
+        for it in frame.reliable
+        if isinstance(it, ReturnJobs)
+        for loan in it.assignments
     )
     moves = grants(cluster.frames) + returned
     assert max(moves.values()) <= 2
@@ -242,8 +248,8 @@ def test_broadcast_survives_a_death_a_blocked_loop_and_a_join(seed: int) -> None
     ref = peers[asker].ask(AwaitResult(job))
     cluster.until(lambda: ref in peers[asker].replies, 20_000)
     told = peers[asker].replies[ref]
-    assert isinstance(told, Ended)
-    statuses = {part.member.name: part.outcome.status for part in told.parts}
+    assert isinstance(told, JobResult)
+    statuses = {part.member.name: part.outcome.status for part in told.children}
     assert statuses.keys() == set("abcde")
     assert all(statuses[name] is Status.SUCCEEDED for name in "abcde" if name != victim)
     assert statuses[victim] is Status.LOST or victim in ran_before_death

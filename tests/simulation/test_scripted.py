@@ -8,19 +8,19 @@ from zhero.core.limits import Limits
 from zhero.core.schema.effects import Start
 from zhero.core.schema.requests import (
     Accepted,
+    ActionResult,
     Answer,
     AwaitResult,
     Call,
-    Cancel,
-    Did,
+    CancelJob,
     Enqueue,
     Leave,
-    Left,
-    Retry,
+    LeaveResult,
+    RetryDeadLetter,
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import IdSource, JobId, Run, TaskSpec, Verdict, keyed_id
+from zhero.core.schema.values import Disposition, IdSource, JobId, Run, TaskSpec, keyed_id
 from zhero.sim.workload import Kind, Options
 from zhero.sim.world import World
 
@@ -87,8 +87,8 @@ def test_repeated_enqueue_is_accepted_after_its_task_is_removed() -> None:
 def test_task_restarted_during_an_occurrence_continues_after_it() -> None:
     world = world_with(EVERY)
     wait(world, 1100)
-    assert ask(world, StopTask("every")) == Did(True)
-    assert ask(world, StartTask("every")) == Did(True)
+    assert ask(world, StopTask("every")) == ActionResult(True)
+    assert ask(world, StartTask("every")) == ActionResult(True)
     wait(world, 3000)
     assert world.seen["task stopped while it ran"] == 1
     assert world.seen["occurrence"] == 3
@@ -121,7 +121,7 @@ def test_replica_revives_dead_letter_after_its_id_expired() -> None:
     job = keyed_id("dying", "order-1")
     ask(world, Enqueue("dying", [(job, PARAMS)], keyed=True))
     wait(world, 2000)
-    assert ask(world, Retry(job)) == Did(True)
+    assert ask(world, RetryDeadLetter(job)) == ActionResult(True)
     world.settle()
     assert [run.job for run in starts(world)] == [job, job]
 
@@ -130,7 +130,7 @@ def test_waiter_gets_a_reply_when_next_occurrence_is_cancelled() -> None:
     world = world_with(EVERY)
     (round_to_come,) = [job for _, job in world.node.plans.next_rounds()]
     assert ask(world, AwaitResult(round_to_come)) is None
-    assert ask(world, Cancel(round_to_come)) == Did(True)
+    assert ask(world, CancelJob(round_to_come)) == ActionResult(True)
     assert len(world.local.answers) == 2
 
 
@@ -138,9 +138,9 @@ def test_node_with_only_a_cancelled_job_leaves_immediately() -> None:
     world = world_with(SLOW)
     running, waiting = new(world.local.ids(), 2)
     ask(world, Enqueue("slow", [running, waiting]))
-    assert ask(world, Cancel(waiting[0])) == Did(True)
+    assert ask(world, CancelJob(waiting[0])) == ActionResult(True)
     wait(world, 1000)
-    assert ask(world, Leave(60_000)) == Left(0)
+    assert ask(world, Leave(60_000)) == LeaveResult(0)
 
 
 def test_duplicate_executor_reports_are_ignored() -> None:
@@ -151,7 +151,7 @@ def test_duplicate_executor_reports_are_ignored() -> None:
     (report,) = [
         report for step in world.story if step.what == "finished" for report in step.given if report.job == job
     ]
-    assert report.verdict is Verdict.DONE
+    assert report.disposition is Disposition.DONE
     world.node.executor.repeat(report, report)
     wait(world, 100)
     assert world.seen["late report ignored"] == 2

@@ -22,26 +22,38 @@ from zhero.codec.splicing import VALUES
 from zhero.core.dispatch.calendar import Following, never
 from zhero.core.engine import Engine
 from zhero.core.limits import PROFILES, Limits
-from zhero.core.schema.effects import Connect, Disconnect, Effect, Knock, Persist, Probe, Reply, Send, Start, Stop, Tell
-from zhero.core.schema.facts import Fact, PeerMisbehaved
+from zhero.core.schema.effects import (
+    Connect,
+    Disconnect,
+    Effect,
+    Emit,
+    Persist,
+    Probe,
+    Reply,
+    Send,
+    SendToEndpoint,
+    Start,
+    Stop,
+)
+from zhero.core.schema.facts import EngineEvent, PeerMisbehaved
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.messages import Frame, Message
-from zhero.core.schema.requests import Answer, AwaitResult, Call, Ended, Enqueue
+from zhero.core.schema.requests import Answer, AwaitResult, Call, Enqueue, JobResult
 from zhero.core.schema.values import (
     NO_PARAMS,
     SUCCEEDED,
-    Finished,
+    Disposition,
+    Incarnation,
     JobId,
-    Life,
-    Listener,
-    Member,
+    MemberInfo,
     NodeId,
     Outcome,
+    ProbeResult,
     Run,
+    RunReport,
     Status,
     TaskSpec,
-    Verdict,
-    interrupted,
+    interrupted_report,
 )
 from zhero.sim.surroundings.disk import Disk
 
@@ -78,8 +90,8 @@ class Peer:
         number = len(cluster.peers) + 1
         self.name = name
         endpoint = f"tcp://{name}:1"
-        life = Life(node or NodeId(number.to_bytes(16)), boot, 0)
-        member = Member(life, name, endpoint, number, "0", f"tcp://{name}:2")
+        life = Incarnation(node or NodeId(number.to_bytes(16)), boot, 0)
+        member = MemberInfo(life, name, endpoint, number, "0", f"tcp://{name}:2")
         limits = limits or Limits()
         self.cluster = cluster
         self.ahead_ms = ahead_ms  # The error of this peer's clock.
@@ -101,10 +113,10 @@ class Peer:
             key_of=unique_key,
             values=VALUES,
         )
-        self.facts: list[Fact] = []
+        self.facts: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}
         self.runs: list[Run] = []
-        self.links: dict[Life, Member] = {}
+        self.links: dict[Incarnation, MemberInfo] = {}
         self.running = True
         self.stopped = False
         self.age_from_ms: int | None = None  # Set this to block the peer's event loop from that time on.
@@ -158,9 +170,9 @@ class Peer:
     def outcomes(self, jobs: Iterable[JobId], within_ms: int = 10_000) -> Counter[str]:
         """Wait for the jobs to finish, and count their outcomes by status."""
         answers = [self.hear(AwaitResult(job), within_ms) for job in jobs]
-        return Counter(it.outcome.status.value if isinstance(it, Ended) else repr(it) for it in answers)
+        return Counter(it.outcome.status.value if isinstance(it, JobResult) else repr(it) for it in answers)
 
-    def hear_lost(self, life: Life) -> None:
+    def hear_lost(self, life: Incarnation) -> None:
         """Report to the engine that its connection to a member was lost."""
         self.do(partial(self.engine.peer_lost, life))
 
@@ -172,8 +184,8 @@ class Peer:
         return [fact for fact in self.facts if isinstance(fact, kind)]
 
     @property
-    def life(self) -> Life:
-        return self.engine.me.life
+    def life(self) -> Incarnation:
+        return self.engine.me.incarnation
 
     @property
     def clock_ms(self) -> int:
@@ -201,15 +213,15 @@ class Peer:
                 member = self.links.get(to)
                 if member is not None:
                     cluster.carry(self, member.endpoint, frame)
-            case Knock(endpoint, frame):
+            case SendToEndpoint(endpoint, frame):
                 cluster.carry(self, endpoint, frame)
             case Connect(member):
-                self.links[member.life] = member
+                self.links[member.incarnation] = member
             case Disconnect(life):
                 self.links.pop(life, None)
             case Probe(member):
                 found = cluster.listener(self, member.endpoint)
-                cluster.later(1, lambda: self.do(partial(self.engine.probed, member.life, found)), self)
+                cluster.later(1, lambda: self.do(partial(self.engine.probed, member.incarnation, found)), self)
             case Reply(ref, answer):
                 self.replies[ref] = answer
             case Start(runs):
@@ -221,8 +233,8 @@ class Peer:
                     cluster.later(1, partial(self._interrupt, self.executing[job]), self)
             case Stop(job):
                 if job in self.executing:
-                    cluster.later(1, partial(self._end, self.executing[job], Verdict.CANCELLED), self)
-            case Tell(fact):
+                    cluster.later(1, partial(self._end, self.executing[job], Disposition.CANCELLED), self)
+            case Emit(fact):
                 self.facts.append(fact)
                 if isinstance(fact, PeerMisbehaved):
                     cluster.judge(fact)
@@ -245,22 +257,22 @@ class Peer:
         self.executing[run.job] = run
         self.cluster.begun.append(Begun(self.name, run, self.cluster.now_ms))
         self.cluster.later(1, partial(self.do, partial(self.engine.started, [run.job])), self)
-        self.cluster.later(1 + self.works_ms, partial(self._end, run, Verdict.DONE), self)
+        self.cluster.later(1 + self.works_ms, partial(self._end, run, Disposition.DONE), self)
 
     def _interrupt(self, run: Run) -> None:
         if self.executing.get(run.job) is run:
             del self.executing[run.job]
             self.interrupted.append(run.job)
-            self.do(lambda now_ms: self.engine.finished([interrupted(run, has_started=True)], now_ms))
+            self.do(lambda now_ms: self.engine.finished([interrupted_report(run, has_started=True)], now_ms))
 
-    def _end(self, run: Run, verdict: Verdict) -> None:
+    def _end(self, run: Run, verdict: Disposition) -> None:
         if self.executing.get(run.job) is run:
             del self.executing[run.job]
-            if verdict is Verdict.DONE:
+            if verdict is Disposition.DONE:
                 verdict, outcome = self.cluster.work(run)
             else:
                 outcome = Outcome(Status.CANCELLED)
-            self.do(partial(self.engine.finished, [Finished(run.job, run.attempt, verdict, outcome)]))
+            self.do(partial(self.engine.finished, [RunReport(run.job, run.attempt, verdict, outcome)]))
 
 
 class Cluster:
@@ -271,7 +283,7 @@ class Cluster:
         self.now_ms = 1_000_000
         self.calendar: Following = never
         # Decides the result of each run.
-        self.work: Callable[[Run], tuple[Verdict, Outcome]] = lambda run: (Verdict.DONE, SUCCEEDED)
+        self.work: Callable[[Run], tuple[Disposition, Outcome]] = lambda run: (Disposition.DONE, SUCCEEDED)
         self.begun: list[Begun] = []
         self.peers: dict[str, Peer] = {}
         self.cuts: set[tuple[str, str]] = set()  # Cut links, as (sender, receiver).
@@ -354,7 +366,7 @@ class Cluster:
 
     def said(self, kind: type[Message]) -> list[Message]:
         """Return all sent messages of one type, including retransmissions."""
-        return [it for frame in self.frames for it in (*frame.messages, *frame.numbered) if isinstance(it, kind)]
+        return [it for frame in self.frames for it in (*frame.messages, *frame.reliable) if isinstance(it, kind)]
 
     def restart(self, name: str, *seeds: str) -> Peer:
         """Replace a peer with a new process that has the same endpoints and disk."""
@@ -453,13 +465,13 @@ class Cluster:
         if receiver is not None and (sender.name, receiver.name) not in self.cuts:
             receiver.inbox.append((self.now_ms + self.way_ms, frame))
 
-    def listener(self, sender: Peer, endpoint: str) -> Listener:
+    def listener(self, sender: Peer, endpoint: str) -> ProbeResult:
         name = endpoint.removeprefix("tcp://").partition(":")[0]
         if (sender.name, name) in self.refused:
-            return Listener.REFUSED
+            return ProbeResult.REFUSED
         if self._at(endpoint) is not None or (sender.name, name) in self.cuts:
-            return Listener.UNKNOWN
-        return Listener.GONE if self.is_one_host else Listener.REFUSED
+            return ProbeResult.UNKNOWN
+        return ProbeResult.GONE if self.is_one_host else ProbeResult.REFUSED
 
     def _at(self, endpoint: str) -> Peer | None:
         name = endpoint.removeprefix("tcp://").partition(":")[0]

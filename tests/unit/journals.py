@@ -11,15 +11,15 @@ from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Put
-from zhero.core.schema.messages import Copied, Follow
-from zhero.core.schema.values import NO_PARAMS, Header, JobId, Life, Member, NodeId, ShardId
+from zhero.core.schema.messages import SnapshotChunk, StartReplica
+from zhero.core.schema.values import NO_PARAMS, Header, Incarnation, JobId, MemberInfo, NodeId, ShardId
 from zhero.sim.surroundings.disk import Disk
 
 HEADER = Header("t", result_ttl_ms=3_600_000)
-A, B = Life(NodeId(b"a" * 16), 5, 0), Life(NodeId(b"b" * 16), 5, 0)
+A, B = Incarnation(NodeId(b"a" * 16), 5, 0), Incarnation(NodeId(b"b" * 16), 5, 0)
 
 
-def slice_of(home: Life, first: int, count: int) -> Shard:
+def slice_of(home: Incarnation, first: int, count: int) -> Shard:
     """Return a shard with `count` jobs, each added by its own entry."""
     shard = Shard("own", home, 1, Limits())
     for number in range(first, first + count):
@@ -27,7 +27,7 @@ def slice_of(home: Life, first: int, count: int) -> Shard:
     return shard
 
 
-def journal_of(home: Life, own: Shard, copied: Shard) -> Disk:
+def journal_of(home: Incarnation, own: Shard, copied: Shard) -> Disk:
     """Return the disk of a node that is the primary of `own` and a backup of `replica`."""
     disk = Disk(home.node)
     disk.write(writes_of(home, own, copied))
@@ -35,18 +35,18 @@ def journal_of(home: Life, own: Shard, copied: Shard) -> Disk:
     return disk
 
 
-def writes_of(home: Life, own: Shard, copied: Shard) -> list[Persist]:
+def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
     """Return the journal writes of a node that is the primary of `own` and a backup of `replica`."""
     outbox = Outbox()
     shards = Shards(ShardLog(Shard("own", home, 1, Limits())))
     replicas = Replicas(shards, Limits(), outbox)
     journal = JournalWriter(
-        Roster(Member(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_on=True
+        Roster(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_on=True
     )
     for job, held in own.ready.items():
         shards.own.append(Put(own.headers.of(held), [(job, NO_PARAMS)], 1_000 + job))
     shard_id = ShardId("own", copied.home, 1)
-    replicas.on_follow(copied.home, Follow(shard_id, copied.last, 1_000), 1_000)
-    replicas.on_copied(copied.home, Copied(shard_id, next(export_all(copied)), True), 1_000)
+    replicas.on_follow(copied.home, StartReplica(shard_id, copied.last, 1_000), 1_000)
+    replicas.on_copied(copied.home, SnapshotChunk(shard_id, next(export_all(copied)), True), 1_000)
     journal.flush(None, 1_000)
     return [effect for effect in outbox.drain() if isinstance(effect, Persist)]

@@ -16,7 +16,7 @@ from typing import Any, Self
 import pytest
 
 from zhero.codec.values import decode, encode
-from zhero.core.schema.values import SUCCEEDED, Finished, Header, JobId, Run, Status, Verdict, job_text
+from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run, RunReport, Status, format_job_id
 from zhero.errors import Discard, NotRunning, Retry, Snooze
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.executor import Executor
@@ -37,7 +37,7 @@ class Stage:
 
     def __init__(self, *handlers: Handler, workers: int = 2, result_max_bytes: int = 1000) -> None:
         self.started: list[int] = []
-        self.ended: dict[int, Finished] = {}
+        self.ended: dict[int, RunReport] = {}
         self.order: list[int] = []
         self.handlers = {handler.name: handler for handler in handlers}
         self._news = asyncio.Event()
@@ -56,7 +56,7 @@ class Stage:
         self.started += self.executor.take_started()
         for finished in self.executor.take_finished():
             assert finished.job not in self.ended, "reported twice"
-            if finished.verdict is Verdict.DONE and finished.job not in self.started:
+            if finished.disposition is Disposition.DONE and finished.job not in self.started:
                 self.started.append(finished.job)  # a job that succeeds without suspending has no start report
             self.ended[finished.job] = finished
             self.order.append(finished.job)
@@ -72,14 +72,14 @@ class Stage:
         self.executor.submit([run])
         return run.job
 
-    async def end_of(self, job: int) -> Finished:
+    async def end_of(self, job: int) -> RunReport:
         async with asyncio.timeout(PATIENCE_S):
             while job not in self.ended:
                 self._news.clear()
                 await self._news.wait()
         return self.ended[job]
 
-    async def run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> Finished:
+    async def run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> RunReport:
         return await self.end_of(self.submit(name, tries=tries, data=data, **params))
 
     async def __aenter__(self) -> Self:
@@ -105,10 +105,10 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-def outcome_of(call: Function, *, tries: int = 1, retries: int = 0, backoff: Backoff | None = None) -> Finished:
+def outcome_of(call: Function, *, tries: int = 1, retries: int = 0, backoff: Backoff | None = None) -> RunReport:
     """Run one job and return its report."""
 
-    async def scenario() -> Finished:
+    async def scenario() -> RunReport:
         async with Stage(task("it", call, retries=retries, backoff=backoff)) as stage:
             return await stage.run("it", tries=tries)
 
@@ -137,7 +137,7 @@ def test_job_receives_arguments_and_reports_encoded_result() -> None:
     async def scenario() -> None:
         async with Stage(task("echo", echo)) as stage:
             finished = await stage.run("echo", a=(1, 2), b=timedelta(days=1))
-            assert (finished.verdict, finished.outcome.status) == (Verdict.DONE, Status.SUCCEEDED)
+            assert (finished.disposition, finished.outcome.status) == (Disposition.DONE, Status.SUCCEEDED)
             assert decode(finished.outcome.result) == {"a": (1, 2), "b": timedelta(days=1)}
             assert stage.started == [finished.job]
 
@@ -159,10 +159,10 @@ def test_failed_job_is_retried_with_backoff_until_retries_run_out() -> None:
     backoff = Backoff(first_ms=100, factor=3, jitter=0)
     fail = raising(ValueError("no"))
     verdicts = [outcome_of(fail, tries=tries, retries=2, backoff=backoff) for tries in (1, 2, 3)]
-    assert [(it.verdict, it.delay_ms) for it in verdicts] == [
-        (Verdict.RETRY, 100),
-        (Verdict.RETRY, 300),
-        (Verdict.DEAD, 0),
+    assert [(it.disposition, it.delay_ms) for it in verdicts] == [
+        (Disposition.RETRY, 100),
+        (Disposition.RETRY, 300),
+        (Disposition.DEAD, 0),
     ]
     failure = verdicts[2].outcome.failure
     assert failure is not None
@@ -180,21 +180,21 @@ def test_backoff_is_capped_and_jittered() -> None:
 @pytest.mark.parametrize(
     ("signal", "tries", "verdict", "status", "delay_ms"),
     [
-        (Retry("later", run_in=1.5), 1, Verdict.RETRY, Status.FAILED, 1500),
-        (Retry(run_in=timedelta(microseconds=1)), 1, Verdict.RETRY, Status.FAILED, 1),
-        (Retry(), 1, Verdict.RETRY, Status.FAILED, 250),
-        (Retry(run_in=1), 2, Verdict.DEAD, Status.FAILED, 0),
-        (Snooze("busy", run_in=2), 1, Verdict.SNOOZE, Status.FAILED, 2000),
-        (Snooze(run_in=0), 9, Verdict.SNOOZE, Status.FAILED, 0),
-        (Discard("never"), 1, Verdict.DEAD, Status.DISCARDED, 0),
+        (Retry("later", run_in=1.5), 1, Disposition.RETRY, Status.FAILED, 1500),
+        (Retry(run_in=timedelta(microseconds=1)), 1, Disposition.RETRY, Status.FAILED, 1),
+        (Retry(), 1, Disposition.RETRY, Status.FAILED, 250),
+        (Retry(run_in=1), 2, Disposition.DEAD, Status.FAILED, 0),
+        (Snooze("busy", run_in=2), 1, Disposition.SNOOZE, Status.FAILED, 2000),
+        (Snooze(run_in=0), 9, Disposition.SNOOZE, Status.FAILED, 0),
+        (Discard("never"), 1, Disposition.DEAD, Status.DISCARDED, 0),
     ],
 )
 def test_retry_snooze_and_discard_decide_the_disposition(
-    signal: Exception, tries: int, verdict: Verdict, status: Status, delay_ms: int
+    signal: Exception, tries: int, verdict: Disposition, status: Status, delay_ms: int
 ) -> None:
     backoff = Backoff(first_ms=250, jitter=0)
     finished = outcome_of(raising(signal), tries=tries, retries=1, backoff=backoff)
-    assert (finished.verdict, finished.outcome.status, finished.delay_ms) == (verdict, status, delay_ms)
+    assert (finished.disposition, finished.outcome.status, finished.delay_ms) == (verdict, status, delay_ms)
     assert finished.outcome.failure is not None
     assert finished.outcome.failure.message == str(signal)
 
@@ -202,7 +202,7 @@ def test_retry_snooze_and_discard_decide_the_disposition(
 @pytest.mark.parametrize("span", [-1, float("nan"), float("inf"), 1e300, True, "5", None, timedelta(days=9999)])
 def test_invalid_run_in_dead_letters_the_job(span: Any) -> None:
     finished = outcome_of(raising(Snooze(run_in=span)), retries=5)
-    assert (finished.verdict, finished.outcome.status) == (Verdict.DEAD, Status.FAILED)
+    assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
     assert finished.outcome.failure is not None
     assert "run_in=" in finished.outcome.failure.message
 
@@ -235,10 +235,10 @@ def test_executor_survives_unusual_exceptions(error: BaseException) -> None:
     async def scenario() -> None:
         async with Stage(task("bad", raising(error)), task("good", nothing), workers=1) as stage:
             finished = await stage.run("bad")
-            assert (finished.verdict, finished.outcome.status) == (Verdict.DEAD, Status.FAILED)
+            assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
             assert finished.outcome.failure is not None
             assert len(str(finished.outcome.failure).encode()) < 100_000
-            assert (await stage.run("good")).verdict is Verdict.DONE
+            assert (await stage.run("good")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -267,7 +267,7 @@ def test_job_with_unencodable_result_still_succeeds() -> None:
         return {"x": [1, object()]}
 
     finished = outcome_of(call, retries=5)
-    assert (finished.verdict, finished.outcome.status) == (Verdict.DONE, Status.SUCCEEDED)
+    assert (finished.disposition, finished.outcome.status) == (Disposition.DONE, Status.SUCCEEDED)
     assert finished.outcome.failure is not None
     assert finished.outcome.failure.kind == "ParamsInvalid"
     assert "result['x'][1]" in finished.outcome.failure.message
@@ -278,7 +278,7 @@ def test_job_with_oversized_result_still_succeeds() -> None:
         return "x" * 1001
 
     finished = outcome_of(call, retries=5)
-    assert (finished.verdict, finished.outcome.status) == (Verdict.DONE, Status.SUCCEEDED)
+    assert (finished.disposition, finished.outcome.status) == (Disposition.DONE, Status.SUCCEEDED)
     assert finished.outcome.failure is not None
     assert "1000" in finished.outcome.failure.message
 
@@ -288,7 +288,7 @@ def test_undecodable_arguments_dead_letter_the_job(data: bytes) -> None:
     async def scenario() -> None:
         async with Stage(task("echo", echo, retries=5)) as stage:
             finished = await stage.run("echo", data=data)
-            assert (finished.verdict, finished.outcome.status) == (Verdict.DEAD, Status.FAILED)
+            assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
 
     asyncio.run(scenario())
 
@@ -297,17 +297,17 @@ def test_job_of_a_removed_task_is_dead_lettered() -> None:
     async def scenario() -> None:
         async with Stage(workers=1) as stage:
             finished = await stage.run("gone")
-            assert (finished.verdict, finished.outcome.status) == (Verdict.DEAD, Status.FAILED)
+            assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
             assert finished.outcome.failure is not None
             assert finished.outcome.failure.kind == "TaskNotFound"
             stage.handlers["gone"] = task("gone", nothing)
-            assert (await stage.run("gone")).verdict is Verdict.DONE
+            assert (await stage.run("gone")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
 
 def test_keyboard_interrupt_propagates_and_the_job_is_reported() -> None:
-    finished: list[Finished] = []
+    finished: list[RunReport] = []
 
     async def scenario() -> None:
         stage = Stage(task("it", raising(KeyboardInterrupt())))
@@ -514,10 +514,10 @@ def test_current_works_in_subtasks_but_not_outside_jobs() -> None:
             here = current()
             assert (here.task, here.attempt, here.tries, here.node) == ("it", 3, 3, "the node")
             assert (here.token, here.enqueued_at_ms, here.number) == ((7, 3), 5, 0)
-            assert await asyncio.create_task(name_of_current()) == here.job_id == job_text(JobId(1))
+            assert await asyncio.create_task(name_of_current()) == here.job_id == format_job_id(JobId(1))
 
         async with Stage(task("it", call)) as stage:
-            assert (await stage.run("it", tries=3)).verdict is Verdict.DONE
+            assert (await stage.run("it", tries=3)).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     assert current_or_none() is None
@@ -541,7 +541,7 @@ def test_job_is_named_only_while_it_occupies_the_loop() -> None:
             assert stage.executor.who() is None
             gate.set()
             await stage.end_of(job)
-            assert seen == [f"job {job_text(job)} (it)"] * 2
+            assert seen == [f"job {format_job_id(job)} (it)"] * 2
 
     asyncio.run(scenario())
 
@@ -560,9 +560,9 @@ def test_job_is_cancelled_at_its_timeout() -> None:
             began = asyncio.get_running_loop().time()
             finished = await stage.run("long")
             assert asyncio.get_running_loop().time() - began >= 0.03
-            assert (finished.verdict, finished.delay_ms) == (Verdict.RETRY, 100)
+            assert (finished.disposition, finished.delay_ms) == (Disposition.RETRY, 100)
             finished = await stage.run("long", tries=2)
-            assert (finished.verdict, finished.outcome.status) == (Verdict.DEAD, Status.TIMED_OUT)
+            assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.TIMED_OUT)
             assert finished.outcome.failure is not None
             assert "0.03 s" in finished.outcome.failure.message
             assert "sleep_long" in finished.outcome.failure.traceback
@@ -600,9 +600,9 @@ def test_job_that_swallows_cancellation_is_cancelled_again(monkeypatch: pytest.M
             await until(lambda: job in stage.started)
             assert stage.executor.cancel(job)
             finished = await stage.end_of(job)
-            assert finished.verdict is Verdict.DONE, "a cancelled job that returns has succeeded"
+            assert finished.disposition is Disposition.DONE, "a cancelled job that returns has succeeded"
             assert decode(finished.outcome.result) == "at last"
-            assert (await stage.run("next")).verdict is Verdict.DONE
+            assert (await stage.run("next")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -622,10 +622,10 @@ def test_cancelled_running_job_is_not_retried() -> None:
                 await until(lambda job=job: job in stage.started)  # type: ignore[misc]
                 assert stage.executor.cancel(job)
                 finished = await stage.end_of(job)
-                assert (finished.verdict, finished.outcome.status) == (Verdict.CANCELLED, Status.CANCELLED)
+                assert (finished.disposition, finished.outcome.status) == (Disposition.CANCELLED, Status.CANCELLED)
                 failure = finished.outcome.failure
                 assert (failure and failure.kind) == why
-            assert (await stage.run("it")).verdict is Verdict.DONE
+            assert (await stage.run("it")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -637,12 +637,12 @@ def test_cancelled_queued_job_never_starts() -> None:
             first, second, third = (stage.submit("stay") for _ in range(3))
             await until(lambda: first in stage.started)
             assert stage.executor.cancel(second)
-            assert (await stage.end_of(second)).verdict is Verdict.CANCELLED
+            assert (await stage.end_of(second)).disposition is Disposition.CANCELLED
             crowd.gate.set()
             await stage.end_of(third)
             assert stage.started == [first, third]
             assert stage.executor.cancel(first), "cancelling a finished job must succeed"
-            assert stage.ended[first].verdict is Verdict.DONE
+            assert stage.ended[first].disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -681,8 +681,8 @@ def test_cancelling_an_idle_worker_loses_no_job(has_been_given_a_job: bool) -> N
                 if worker.get_name() == "zhero-worker":
                     worker.cancel()
             job = job or stage.submit("it")
-            assert (await stage.end_of(job)).verdict is Verdict.DONE
-            assert (await stage.run("it")).verdict is Verdict.DONE
+            assert (await stage.end_of(job)).disposition is Disposition.DONE
+            assert (await stage.run("it")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
 
@@ -806,7 +806,7 @@ def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
         async with Stage(task("it", call), workers=3) as stage:
             jobs = [stage.submit("it", waits=chance.randrange(4)) for _ in range(200)]
             for job in jobs:
-                assert (await stage.end_of(job)).verdict is Verdict.DONE
+                assert (await stage.end_of(job)).disposition is Disposition.DONE
             assert stage.started == jobs
             assert stage.executor.capacity() == 3
 
@@ -892,14 +892,14 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
             await asyncio.sleep(0)
 
         async with Stage(task("leaves", call), task("stay", crowd.stay), workers=1) as stage:
-            assert (await stage.run("leaves")).verdict is Verdict.DONE
+            assert (await stage.run("leaves")).disposition is Disposition.DONE
             jobs = [stage.submit("stay") for _ in range(2)]
             await until(lambda: crowd.inside == 1)
             gate.set()
             await left[0]
             crowd.gate.set()
             for job in jobs:
-                assert (await stage.end_of(job)).verdict is Verdict.DONE
+                assert (await stage.end_of(job)).disposition is Disposition.DONE
             assert (crowd.most, stage.executor.capacity()) == (1, 1)
 
     asyncio.run(scenario())
@@ -997,8 +997,8 @@ def test_repeated_executors_leak_no_threads_or_descriptors() -> None:
     async def scenario() -> None:
         function = Handler("thread", "thread", lambda params: None, 1000, 0, Backoff(), None)
         async with Stage(task("it", nothing), function) as stage:
-            assert (await stage.run("it")).verdict is Verdict.DONE
-            assert (await stage.run("thread")).verdict is Verdict.DONE
+            assert (await stage.run("it")).disposition is Disposition.DONE
+            assert (await stage.run("thread")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     descriptors, threads = len(os.listdir("/proc/self/fd")) if Path("/proc").exists() else 0, threading.active_count()

@@ -17,19 +17,19 @@ from zhero.core.membership.roster import Roster
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox, Persist
-from zhero.core.schema.entries import DeadLettered, Done, Imported, Lent, Put
-from zhero.core.schema.facts import DiskFailed, DiskFull, Recovered, TookOver
+from zhero.core.schema.entries import Assigned, DeadLettered, Done, Imported, Put
+from zhero.core.schema.facts import DiskFailed, DiskFull, Recovered, TakeoverCompleted
 from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.messages import Copied, Entries, Follow, ShardMoved
+from zhero.core.schema.messages import AppendEntries, ShardMoved, SnapshotChunk, StartReplica
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import (
     Accepted,
-    Counted,
     CountJobs,
     Enqueue,
+    JobCounts,
+    JobList,
     Leave,
-    Left,
-    Listed,
+    LeaveResult,
     ListJobs,
     Refusal,
     Refused,
@@ -38,9 +38,9 @@ from zhero.core.schema.values import (
     NO_PARAMS,
     SUCCEEDED,
     Header,
+    Incarnation,
     JobId,
-    Life,
-    Member,
+    MemberInfo,
     NodeId,
     Outcome,
     ShardId,
@@ -202,7 +202,9 @@ def test_single_node_leaves_its_jobs_in_the_journal() -> None:
     node = cluster.peers["a"]
     jobs = node.put("t", 20)
     cluster.run(50)
-    assert node.hear(Leave(30_000), 1_000) == Left(0)  # Running jobs have finished, and the rest stay in the journal.
+    assert node.hear(Leave(30_000), 1_000) == LeaveResult(
+        0
+    )  # Running jobs have finished, and the rest stay in the journal.
     cluster.run(20)
     begun = {it.run.job for it in cluster.runs_of(jobs)}
     assert len(begun) == 4
@@ -220,7 +222,7 @@ def test_full_disk_refuses_new_jobs_and_lets_others_finish() -> None:
     node.do(lambda now_ms: node.engine.persist_failed(DiskFault.FULL, "full", now_ms))
     node.put("t")
     assert isinstance(node.answer, Refused)
-    assert node.answer.why is Refusal.DISK_FULL
+    assert node.answer.reason is Refusal.DISK_FULL
     assert node.outcomes(jobs) == {"succeeded": 2}
     node.do(node.engine.disk_has_room)
     node.put("t")
@@ -259,7 +261,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     cluster.run(3_000)
     rounds = [it.run.number for it in cluster.begun if it.run.header.task == "tick"]
     assert len(rounds) - len(set(rounds)) <= 1
-    assert all(not peer.told(TookOver) for peer in peers)
+    assert all(not peer.told(TakeoverCompleted) for peer in peers)
 
 
 @pytest.mark.parametrize(
@@ -302,10 +304,10 @@ def test_missing_node_is_taken_over_from_journaled_replicas() -> None:
     peer = cluster.peers[rest[0]]
     cluster.until(lambda: all(cluster.peers[name].engine.joined for name in rest))
     cluster.run(400)
-    assert not peer.told(TookOver)  # The owner might still come back. Its jobs are listed meanwhile.
+    assert not peer.told(TakeoverCompleted)  # The owner might still come back. Its jobs are listed meanwhile.
     counted, listed = peer.hear(CountJobs()), peer.hear(ListJobs())
-    assert isinstance(counted, Counted)
-    assert isinstance(listed, Listed)
+    assert isinstance(counted, JobCounts)
+    assert isinstance(listed, JobList)
     assert {it.job for it in listed.jobs} == {*jobs, *later}
     assert sum(counted.queues.values()) == listed.total == len(jobs + later)
     ran_all(cluster, peer, jobs + later)
@@ -329,7 +331,7 @@ def test_taken_over_shard_has_one_primary_after_a_full_restart() -> None:
     jobs = cluster.peers["a"].put("t", 40)
     cluster.run(100)
     cluster.kill("a")
-    cluster.until(lambda: any(cluster.peers[name].told(TookOver) for name in "bc"))
+    cluster.until(lambda: any(cluster.peers[name].told(TakeoverCompleted) for name in "bc"))
     cluster.run(500)
     crash(cluster, "b", "c")
     before = len(cluster.runs_of(jobs))
@@ -377,7 +379,7 @@ def test_only_the_newest_incarnations_replica_is_taken_over(early: str, late: st
     cluster.until(lambda: len(one.view) == 2 == len(other.view), 20_000)
     ran_all(cluster, one, jobs)
     assert cluster.repeats(jobs) == set()
-    assert len(one.told(TookOver) + other.told(TookOver)) == 1
+    assert len(one.told(TakeoverCompleted) + other.told(TakeoverCompleted)) == 1
 
 
 @pytest.mark.parametrize("together", [False, True])
@@ -425,7 +427,7 @@ def test_primary_yields_to_a_takeover_made_during_a_partition(
     cluster.cut("a", "b")
     cluster.cut("c", "b")
     b = back(cluster, "b", "a", works_ms=400)
-    cluster.until(lambda: bool(b.told(TookOver)), 20_000)
+    cluster.until(lambda: bool(b.told(TakeoverCompleted)), 20_000)
     cluster.heal()
     if dies_after_ms is not None:
         cluster.until(lambda: any(isinstance(it, ShardMoved) for it in cluster.said(ShardMoved)[-1:]), 20_000)
@@ -460,18 +462,18 @@ class Keeper:
 
     def __init__(self) -> None:
         self.header = Header("t", result_ttl_ms=60_000)
-        self.shard = Shard("own", Life(NodeId(b"h" * 16), 1, 0), 1, Limits())
+        self.shard = Shard("own", Incarnation(NodeId(b"h" * 16), 1, 0), 1, Limits())
         self.shard.apply(Put(self.header, [(JobId(1), NO_PARAMS)], 1_000))
         self.shard_id = ShardId("own", self.shard.home, 1)
         self.disk, self.outbox = Disk(NodeId(b"k" * 16)), Outbox()
-        me = Member(Life(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
-        shards = Shards(ShardLog(Shard("own", me.life, 1, Limits())))
+        me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
+        shards = Shards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
         self.replicas = Replicas(shards, Limits(), self.outbox)
         self.parts: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
             Roster(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_on=True
         )
-        self.replicas.on_follow(self.shard.home, Follow(self.shard_id, self.shard.last, 1_000), 1_000)
+        self.replicas.on_follow(self.shard.home, StartReplica(self.shard_id, self.shard.last, 1_000), 1_000)
 
     def write(self) -> None:
         """Write the pending journal operations to the disk."""
@@ -482,52 +484,52 @@ class Keeper:
 def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None:
     it = Keeper()
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True), 1_000)
+        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.replicas.on_entries(
-        it.shard.home, Entries(it.shard_id, 2, [Put(it.header, [(JobId(2), NO_PARAMS)], 1_001, more=more)]), 1_000
+        it.shard.home, AppendEntries(it.shard_id, 2, [Put(it.header, [(JobId(2), NO_PARAMS)], 1_001, more=more)]), 1_000
     )
     it.journal.flush(None, 1_001)
     it.replicas.on_entries(
-        it.shard.home, Entries(it.shard_id, 3, [Put(it.header, [(JobId(3), NO_PARAMS)], 1_002)]), 1_000
+        it.shard.home, AppendEntries(it.shard_id, 3, [Put(it.header, [(JobId(3), NO_PARAMS)], 1_002)]), 1_000
     )
     it.journal.flush(None, 1_002)
     it.write()
     cluster = Cluster()
     peer = cluster.start("keeper", disk=it.disk)
     assert peer.told(Recovered) == [Recovered(0, 1)]
-    (found,) = (shelf for shelf in it.disk.found().shelves if shelf.shard_id == it.shard_id)
+    (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
     rebuilt = Shard("own", it.shard.home, 1, Limits())
-    rebuilt.take_in(found.chunk)
+    rebuilt.take_in(found.contents)
     for entry in found.entries:
         rebuilt.apply(entry)
     assert [*rebuilt.live()] == [1, 2, 3]
-    assert found.number + len(found.entries) == 3
+    assert found.last_index + len(found.entries) == 3
 
 
 def test_late_result_replaces_the_live_job_in_a_replica() -> None:
     it = Keeper()
     for chunk in export_jobs(it.shard, it.shard.live()):
-        it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True, True), 1_000)
+        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True, True), 1_000)
     it.journal.flush(None, 1_000)
     it.shard.apply(done := Done([JobId(1)], [SUCCEEDED], 1_001))
     (ended,) = export_memory(it.shard, [JobId(1)])
-    it.replicas.on_copied(it.shard.home, Copied(it.shard_id, ended, False), 1_000)
-    it.replicas.on_entries(it.shard.home, Entries(it.shard_id, 2, [done]), 1_000)
+    it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, ended, False), 1_000)
+    it.replicas.on_entries(it.shard.home, AppendEntries(it.shard_id, 2, [done]), 1_000)
     it.journal.flush(None, 1_001)
     it.write()
-    (found,) = (shelf for shelf in it.disk.found().shelves if shelf.shard_id == it.shard_id)
-    assert found.chunk.jobs == []
-    assert [ended.job for ended in found.chunk.ended] == [1]
-    assert found.number == 2
+    (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
+    assert found.contents.jobs == []
+    assert [ended.job for ended in found.contents.results] == [1]
+    assert found.last_index == 2
 
 
 def test_replica_remembers_imported_shards_after_a_restart() -> None:
     """Otherwise an older replica of the imported shard, on another member, would be taken over as well."""
     it = Keeper()
-    source = ShardId("own", Life(NodeId(b"g" * 16), 1, 0), 1)
+    source = ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1)
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True), 1_000)
-    it.replicas.on_entries(it.shard.home, Entries(it.shard_id, 2, [Imported(source, Chunk())]), 1_000)
+        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+    it.replicas.on_entries(it.shard.home, AppendEntries(it.shard_id, 2, [Imported(source, Chunk())]), 1_000)
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
@@ -536,9 +538,9 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
 
 def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None:
     it = Keeper()
-    it.parts.append(source := ShardId("own", Life(NodeId(b"g" * 16), 1, 0), 1))
+    it.parts.append(source := ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1))
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True), 1_000)
+        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
@@ -550,15 +552,15 @@ def test_dead_letter_order_survives_a_restart() -> None:
     it = Keeper()
     failed = Outcome(Status.FAILED)
     it.shard.apply(Put(it.header, [(JobId(2), NO_PARAMS)], 1_001))
-    it.shard.apply(Lent([JobId(1), JobId(2)], it.shard.home))
+    it.shard.apply(Assigned([JobId(1), JobId(2)], it.shard.home))
     it.shard.apply(DeadLettered(JobId(2), failed, 1_002))
     it.shard.apply(DeadLettered(JobId(1), failed, 1_003))
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, Copied(it.shard_id, chunk, True), 1_000)
+        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_003)
     it.write()
-    (found,) = (shelf for shelf in it.disk.found().shelves if shelf.shard_id == it.shard_id)
-    assert [dead.job for dead in found.chunk.dead] == [2, 1]
+    (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
+    assert [dead.job for dead in found.contents.dead] == [2, 1]
 
 
 @pytest.mark.parametrize("seed", [56, 444, 700])
@@ -604,7 +606,7 @@ def test_full_disk_on_the_only_backup_refuses_only_new_jobs() -> None:
     assert one.outcomes(jobs) == {"succeeded": 4}
     one.put("t")
     assert isinstance(one.answer, Refused)
-    assert one.answer.why is Refusal.QUEUE_FULL
+    assert one.answer.reason is Refusal.QUEUE_FULL
     other.writes = True
     other.do(other.engine.disk_has_room)
     cluster.run(2_000)
@@ -644,7 +646,7 @@ def test_delayed_shard_received_during_recovery_is_retired_on_leave() -> None:
     cluster.run(1)
     assert b.owns
     b.ask(Leave(0))
-    assert {it.name: phase for it, phase in b.engine.phases() if it.home.node == b.life.node} == {
+    assert {it.name: phase for it, phase in b.engine.phases() if it.primary.node == b.life.node} == {
         "own": Phase.RECOVERED,
         "delayed": Phase.RETIRED,
     }

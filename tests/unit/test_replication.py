@@ -12,20 +12,20 @@ from tests.unit.cluster import TICK, Cluster, Peer, T, formed
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import Done, Put
 from zhero.core.schema.facts import Degraded, PeerDied
-from zhero.core.schema.messages import Copied, Entries, Follow, Received, Reported
+from zhero.core.schema.messages import AppendEntries, ReplicaAck, RunsFinished, SnapshotChunk, StartReplica
 from zhero.core.schema.requests import (
     Accepted,
-    AskStatus,
     AwaitResult,
-    Cancel,
+    CancelJob,
     ClusterStatus,
-    Ended,
     Enqueue,
+    GetStatus,
+    JobResult,
     Leave,
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import NO_PARAMS, JobId, State, TaskSpec
+from zhero.core.schema.values import NO_PARAMS, JobId, JobState, TaskSpec
 
 
 def followers(peer: Peer) -> list[str]:
@@ -80,7 +80,7 @@ def test_reports_from_one_loop_iteration_are_replicated_together() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 4)
     assert len({it.at_ms for it in cluster.runs_of(jobs)}) <= 2  # the backup starts its job earlier than the others
     cluster.run(10)
-    told = [it.entries for it in cluster.said(Entries) if isinstance(it, Entries)]
+    told = [it.entries for it in cluster.said(AppendEntries) if isinstance(it, AppendEntries)]
     ends = [sum(isinstance(it, Done) and it.jobs[0] in jobs for it in entries) for entries in told]
     assert sum(ends) == 4
     assert max(ends) >= 3
@@ -135,9 +135,9 @@ def test_result_from_the_backup_is_returned_early_and_survives_failover() -> Non
     cluster, a, b = lends_all("a", "b")
     (job,) = a.put("t")
     ref = a.ask(AwaitResult(job))
-    cluster.until(lambda: bool(cluster.said(Reported)), 100)
+    cluster.until(lambda: bool(cluster.said(RunsFinished)), 100)
     cluster.run(1)
-    assert isinstance(told := a.replies[ref], Ended)
+    assert isinstance(told := a.replies[ref], JobResult)
     cluster.kill("a")
     assert b.hear(AwaitResult(job)) == told
     assert not cluster.repeats([job])
@@ -201,13 +201,13 @@ def test_leaving_member_does_not_replace_a_slow_backup() -> None:
     cluster.run(100)
     leaver.ask(Leave(60_000))  # the member stays until its jobs finish
     cluster.until(lambda: followers(a) == [slow.name], 5_000)
-    offered = len(cluster.said(Follow))
+    offered = len(cluster.said(StartReplica))
     slow.age_from_ms = cluster.now_ms
     for _ in range(30):
         a.put("t")
         cluster.run(100)
     assert leaver.running
-    assert len(cluster.said(Follow)) == offered
+    assert len(cluster.said(StartReplica)) == offered
 
 
 def test_killing_a_backup_causes_no_long_stall_or_rerun() -> None:
@@ -281,7 +281,7 @@ def test_zero_backups_accepts_jobs_immediately() -> None:
     assert a.answer == Accepted([job])
     cluster.run(5)
     assert len(cluster.runs_of([job])) == 1
-    assert not cluster.said(Entries)
+    assert not cluster.said(AppendEntries)
 
 
 def test_task_can_override_the_number_of_backups() -> None:
@@ -331,11 +331,11 @@ def test_batch_is_replicated_atomically() -> None:
     a, b = cluster.peers.values()
     jobs = [cluster.new_id() for _ in range(60)]
     a.ask(Enqueue("t", [(job, bytes(10_000)) for job in jobs]))
-    at_ms, frame = next(it for it in b.inbox if any(isinstance(said, Entries) for said in it[1].numbered))
-    first = next(said for said in frame.numbered if isinstance(said, Entries))
+    at_ms, frame = next(it for it in b.inbox if any(isinstance(said, AppendEntries) for said in it[1].reliable))
+    first = next(said for said in frame.reliable if isinstance(said, AppendEntries))
     assert all(isinstance(entry, Put) and entry.more for entry in first.entries[:1])
     b.inbox.clear()  # the other entries are lost with the primary
-    b.inbox.append((at_ms, replace(frame, numbered=[replace(first, entries=first.entries[:1])])))
+    b.inbox.append((at_ms, replace(frame, reliable=[replace(first, entries=first.entries[:1])])))
     cluster.kill("a")
     cluster.run(10_000)
     assert not cluster.runs_of(jobs)
@@ -349,7 +349,7 @@ def test_batch_starts_once_it_is_fully_replicated() -> None:
     a.ask(Enqueue("t", [(job, bytes(10_000)) for job in jobs]))
     cluster.until(lambda: isinstance(a.answer, Accepted))
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 300)
-    last = max(it.number for it in cluster.said(Received) if isinstance(it, Received))
+    last = max(it.last_index for it in cluster.said(ReplicaAck) if isinstance(it, ReplicaAck))
     assert last >= 3
     assert not cluster.repeats(jobs)
 
@@ -363,7 +363,7 @@ def test_large_shard_is_replicated_in_chunks() -> None:
     a.ask(Enqueue("t", [(job, bytes(10_000)) for job in jobs]))
     cluster.start("b", "a", slots=0)
     cluster.run(5_000)
-    assert len(cluster.said(Copied)) > 5
+    assert len(cluster.said(SnapshotChunk)) > 5
     assert followers(a) == ["b"]
 
 
@@ -378,7 +378,7 @@ def test_lasting_under_replication_is_reported() -> None:
     assert not a.told(Degraded)
     cluster.run(20_000)
     assert [fact.jobs for fact in a.told(Degraded)] == [7]
-    status = a.hear(AskStatus())
+    status = a.hear(GetStatus())
     assert isinstance(status, ClusterStatus)
     assert [it.degraded for it in status.members] == [7]
     cluster.start("c", "a", slots=0)
@@ -414,7 +414,7 @@ def test_jobs_in_every_state_survive_failover() -> None:
     kept = {log.name: log.shard for log in b.engine.shards}
     states = {job: [it.state(job) for it in kept.values() if job in it] for job in [*jobs, JobId(5)]}
     assert all(len(found) == 1 for job, found in states.items() if job != jobs[-1]), states
-    assert [states[job] for job in jobs[5:7]] == [[State.DELAYED]] * 2
+    assert [states[job] for job in jobs[5:7]] == [[JobState.DELAYED]] * 2
     assert JobId(5) in kept["delayed"].keyed
 
 
@@ -450,7 +450,7 @@ def test_enqueue_is_refused_while_full_backup_cannot_be_replaced() -> None:
     why = "the backup b is more than 95 % full and no other member can replace it"
     assert a.answer == Refused(Refusal.QUEUE_FULL, f"{why} (max_jobs, max_bytes, or its journal disk)")
     for job in jobs[:20]:
-        b.ask(Cancel(job))
+        b.ask(CancelJob(job))
     cluster.run(1_000)
     a.put("t")
     cluster.run(1_000)
@@ -499,14 +499,14 @@ def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     b = cluster.start("b", "a", slots=0)
     b.works_ms = 5
     b.define(T)
-    cluster.until(lambda: bool(cluster.said(Copied)))
+    cluster.until(lambda: bool(cluster.said(SnapshotChunk)))
     new: list[JobId] = []
     followers_of = [log.followers for log in a.engine.shards]
     while any(b.life not in it or it[b.life].receipt < 0 for it in followers_of):
         new += a.put("t", 2, delay_ms=delay_ms)  # accepted once the replica is in sync
-        a.ask(Cancel(jobs.pop()))
+        a.ask(CancelJob(jobs.pop()))
         cluster.run(2)
-    assert len(cluster.said(Copied)) > 30
+    assert len(cluster.said(SnapshotChunk)) > 30
     assert len(new) > 20
     cluster.run(100)
     b.do(partial(b.engine.capacity, 4))

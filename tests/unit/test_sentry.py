@@ -15,7 +15,7 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
 import zhero
-from zhero.core.schema.facts import DiskFailed, JobEnded
+from zhero.core.schema.facts import DiskFailed, JobFinished
 from zhero.core.schema.values import Failure, JobId, Status
 from zhero.logger import LOG
 from zhero.runtime.log_limit import Telling
@@ -161,8 +161,8 @@ def test_failure_outside_the_middleware_is_reported_once(task: Any, expected: li
 def test_poisoned_and_lost_jobs_are_reported_once() -> None:
     Sentry()
     log = Telling(LOG)
-    log.tell(JobEnded(JobId(1), "charge", True, 3, Status.CRASHED, 0, Failure("Poisoned", "3 members died")))
-    log.tell(JobEnded(JobId(2), "charge", True, 1, Status.LOST, 0, None))
+    log.tell(JobFinished(JobId(1), "charge", True, 3, Status.CRASHED, 0, Failure("Poisoned", "3 members died")))
+    log.tell(JobFinished(JobId(2), "charge", True, 1, Status.LOST, 0, None))
     assert reported() == ["Poisoned", "JobLost"]
 
 

@@ -22,8 +22,8 @@ from zhero.codec import frames as wire
 from zhero.core.limits import FRAME_MAX_BYTES, LINK_FRAME_BYTES
 from zhero.core.schema.gossip import Heartbeat, Ping, Pong
 from zhero.core.schema.messages import Frame, Message, Rejected
-from zhero.core.schema.requests import Hello, Request, StopTask
-from zhero.core.schema.values import Life, Member, NodeId
+from zhero.core.schema.requests import ClientRequest, Hello, StopTask
+from zhero.core.schema.values import Incarnation, MemberInfo, NodeId
 from zhero.errors import BindFailed
 from zhero.runtime.network import heartbeats as beats
 from zhero.runtime.network.connection import Connection
@@ -37,11 +37,11 @@ PATIENCE_S = 10.0
 ESTABLISHED = "01"
 """The code for an established connection in `/proc/net/tcp`."""
 ANY_PORT = "tcp://127.0.0.1:0"
-BEAT = Heartbeat(number=1, joined=1, view=2, tasks=3, slots=4, held=5, age_ms=6)
+BEAT = Heartbeat(number=1, join_number=1, view_hash=2, tasks_hash=3, slots=4, busy=5, age_ms=6)
 
 
-def life(number: int, boot: int = 1) -> Life:
-    return Life(NodeId(number.to_bytes(16)), boot, 0)
+def life(number: int, boot: int = 1) -> Incarnation:
+    return Incarnation(NodeId(number.to_bytes(16)), boot, 0)
 
 
 async def until(condition: Callable[[], Any]) -> None:
@@ -57,7 +57,7 @@ class Place:
     def __init__(self, number: int, cluster: str = CLUSTER, keyring: Keyring = PLAIN) -> None:
         self.life = life(number)
         self.heard: list[Frame] = []
-        self.lost: list[Life] = []
+        self.lost: list[Incarnation] = []
         self.rejections: list[tuple[str, str]] = []
         self.transport = Transport(
             cluster,
@@ -72,14 +72,14 @@ class Place:
         self.transport.listen()
 
     @property
-    def member(self) -> Member:
-        return Member(self.life, f"place {self.life.boot}", self.inbox, 1, "0", self.publisher.endpoint)
+    def member(self) -> MemberInfo:
+        return MemberInfo(self.life, f"place {self.life.boot}", self.inbox, 1, "0", self.publisher.endpoint)
 
     @property
     def dropped(self) -> dict[str, int]:
         return dict(self.transport.dropped)
 
-    def frame(self, to: Life | None, *messages: Message) -> Frame:
+    def frame(self, to: Incarnation | None, *messages: Message) -> Frame:
         return Frame(self.life, to, list(messages))
 
     def messages(self) -> list[Message]:
@@ -185,7 +185,7 @@ def test_temporary_connection_is_reused_for_new_member() -> None:
         one.transport.knock(two.inbox, one.frame(None, Ping(0)))
         await until(lambda: two.heard)
         assert two.connections() == 1
-        one.transport.connect(replace(two.member, beats=""))
+        one.transport.connect(replace(two.member, heartbeat_endpoint=""))
         one.transport.send(two.life, one.frame(two.life, Ping(1)))
         await until(lambda: len(two.heard) == 2)
         assert two.connections() == 1
@@ -226,11 +226,11 @@ def test_oversized_frame_is_split_and_oversized_message_dropped() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
-        large = [Request(ref, StopTask("x" * (FRAME_MAX_BYTES * 2 // 3))) for ref in range(3)]
-        impossible = Request(9, StopTask("x" * FRAME_MAX_BYTES))
+        large = [ClientRequest(ref, StopTask("x" * (FRAME_MAX_BYTES * 2 // 3))) for ref in range(3)]
+        impossible = ClientRequest(9, StopTask("x" * FRAME_MAX_BYTES))
         one.transport.send(two.life, Frame(one.life, two.life, [large[0], impossible], [large[1], large[2]], 7, 3))
         await until(lambda: len(two.heard) == 3)
-        assert [(frame.messages, frame.numbered, frame.first, frame.ack) for frame in two.heard] == [
+        assert [(frame.messages, frame.reliable, frame.first_sequence, frame.ack) for frame in two.heard] == [
             ([large[0]], [], 0, 3),
             ([], [large[1]], 7, 3),
             ([], [large[2]], 8, 3),
@@ -246,8 +246,10 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         keyring = Keyring((keys_of(generate(), CLUSTER),))
         one = keep(Place(1, keyring=keyring))
-        room = FRAME_MAX_BYTES - len(wire.encode(Frame(life(7), None, [Request(1, StopTask("x" * 100_000))]), TAG))
-        call = Request(1, StopTask("x" * (100_000 + room)))
+        room = FRAME_MAX_BYTES - len(
+            wire.encode(Frame(life(7), None, [ClientRequest(1, StopTask("x" * 100_000))]), TAG)
+        )
+        call = ClientRequest(1, StopTask("x" * (100_000 + room)))
         context = new_context()
         connection = Connection(context, one.inbox, life(7), TAG, keyring, keyring.mark)
         try:
@@ -258,7 +260,7 @@ def test_largest_allowed_frame_arrives_when_encrypted() -> None:
                     await asyncio.to_thread(one.transport.gate.wait, 0.02)  # run the gate, as the heartbeat thread does
             assert one.messages() == [call]
             with pytest.raises(wire.WireInvalid):
-                connection.send([Request(1, StopTask("x" * (100_001 + room)))])
+                connection.send([ClientRequest(1, StopTask("x" * (100_001 + room)))])
         finally:
             connection.close(0)
             context.term()
@@ -271,7 +273,7 @@ def test_many_large_frames_arrive_complete_and_in_order() -> None:
         one, two = keep(Place(1)), keep(Place(2))
         one.transport.connect(two.member)
         for ref in range(100):
-            one.transport.send(two.life, one.frame(two.life, Request(ref, StopTask("x" * LINK_FRAME_BYTES))))
+            one.transport.send(two.life, one.frame(two.life, ClientRequest(ref, StopTask("x" * LINK_FRAME_BYTES))))
             await asyncio.sleep(0)
         await until(lambda: len(two.heard) == 100)
         assert [message.ref for message in two.messages()] == list(range(100))
@@ -283,7 +285,7 @@ def test_frames_follow_member_to_its_new_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
         one.transport.connect(two.member)
-        moved = Member(two.life, "two", three.inbox, 1, "0", three.publisher.endpoint)
+        moved = MemberInfo(two.life, "two", three.inbox, 1, "0", three.publisher.endpoint)
         one.transport.connect(moved)
         one.transport.connect(moved)
         one.transport.send(two.life, one.frame(two.life, Ping(1)))
@@ -396,7 +398,7 @@ def test_invalid_endpoints_are_counted() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Place(1))
         one.transport.knock("tcp://127.0.0.1", one.frame(None, Ping(1)))
-        one.transport.connect(Member(life(2), "odd", "nonsense", 1, "0", "tcp://"))
+        one.transport.connect(MemberInfo(life(2), "odd", "nonsense", 1, "0", "tcp://"))
         for _ in range(2):
             one.transport.send(life(2), one.frame(life(2), Ping(1)))
         assert one.dropped == {"bad endpoint": 3, "unknown receiver": 1}
@@ -445,7 +447,7 @@ def test_non_heartbeat_on_heartbeat_socket_is_counted_and_dropped(parts: list[by
         one, raw = keep(Place(1)), keep(Raw(zmq.PUB))
         raw.socket.bind(ANY_PORT)
         beats = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
-        one.transport.connect(Member(life(2), "odd", ANY_PORT.replace(":0", ":1"), 1, "0", beats))
+        one.transport.connect(MemberInfo(life(2), "odd", ANY_PORT.replace(":0", ":1"), 1, "0", beats))
 
         def shouted() -> bool:
             raw.socket.send_multipart(parts)
@@ -461,7 +463,7 @@ def test_non_heartbeat_on_heartbeat_socket_is_counted_and_dropped(parts: list[by
 def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two, three = keep(Place(1)), keep(Place(2)), keep(Place(3))
-        again = Member(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
+        again = MemberInfo(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
         one.transport.connect(two.member)
         one.transport.connect(again)
         one.transport.connect(three.member)
@@ -470,7 +472,7 @@ def test_lost_connection_is_reported_for_every_incarnation_at_endpoint() -> None
         assert one.lost == []
         two.publisher.close()
         await until(lambda: one.lost)
-        assert one.lost == [two.life, again.life]
+        assert one.lost == [two.life, again.incarnation]
         await hear_beats(one, three, 3)
         assert len(one.lost) == 2
 
@@ -537,14 +539,14 @@ def test_heartbeats_arrive_during_and_after_batch_interval(monkeypatch: pytest.M
 def test_disconnecting_one_incarnation_keeps_other_at_same_endpoint() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, two = keep(Place(1)), keep(Place(2))
-        again = Member(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
+        again = MemberInfo(life(2, boot=2), "two", two.inbox, 2, "0", two.publisher.endpoint)
         one.transport.connect(two.member)
         one.transport.connect(again)
         one.transport.disconnect(two.life)
         await hear_beats(one, two)
         two.publisher.close()
         await until(lambda: one.lost)
-        assert one.lost == [again.life]
+        assert one.lost == [again.incarnation]
 
     run(main)
 
@@ -560,7 +562,7 @@ def test_last_of_repeated_connection_losses_is_always_reported() -> None:
                 raw.socket.bind(f"tcp://127.0.0.1:{port}")
                 beats = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
                 _, port = address_of(beats) or ("", 0)
-                one.transport.connect(Member(life(2), "flaps", inbox, 1, "0", beats))
+                one.transport.connect(MemberInfo(life(2), "flaps", inbox, 1, "0", beats))
                 heard = len(one.heard)
 
                 def is_heard(raw: Raw = raw, heard: int = heard) -> bool:

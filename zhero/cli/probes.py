@@ -248,7 +248,7 @@ def _met(client: Client, began_ms: float, ended_ms: float) -> Answer:
     welcome = client.welcome
     ahead_ms = round(welcome.now_ms - (began_ms + ended_ms) / 2) if welcome.now_ms else None
     return Answer(
-        node=welcome.member.life.node.hex(),
+        node=welcome.member.incarnation.node.hex(),
         name=welcome.member.name,
         version=welcome.member.version,
         ahead_ms=ahead_ms,

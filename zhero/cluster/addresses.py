@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.values import Listener
+from ..core.schema.values import ProbeResult
 from .directory import ANY_HOST, address_of, endpoint_of, nearby
 
 PROBE_S = 1.0
@@ -171,11 +171,11 @@ async def is_refused(endpoint: str, within_s: float = PROBE_S) -> bool:
     return bool(answers) and all(answers)
 
 
-async def look_for_listener(endpoint: str, within_s: float = PROBE_S) -> Listener:
+async def look_for_listener(endpoint: str, within_s: float = PROBE_S) -> ProbeResult:
     """Probe an endpoint. Return GONE if it is certainly unused, REFUSED if it only refuses, and otherwise UNKNOWN."""
     if not await is_refused(endpoint, within_s):
-        return Listener.UNKNOWN
-    return Listener.GONE if is_free_here(endpoint) else Listener.REFUSED
+        return ProbeResult.UNKNOWN
+    return ProbeResult.GONE if is_free_here(endpoint) else ProbeResult.REFUSED
 
 
 async def is_vacant(endpoint: str, within_s: float = PROBE_S) -> bool:
@@ -184,10 +184,10 @@ async def is_vacant(endpoint: str, within_s: float = PROBE_S) -> bool:
     A remote endpoint must refuse twice, `REFUSED_RETRY_S` apart, so that a firewall's brief refusal does not count.
     """
     found = await look_for_listener(endpoint, within_s)
-    if found is Listener.REFUSED:
+    if found is ProbeResult.REFUSED:
         await asyncio.sleep(REFUSED_AGAIN_S)
-        return await look_for_listener(endpoint, within_s) is not Listener.UNKNOWN
-    return found is Listener.GONE
+        return await look_for_listener(endpoint, within_s) is not ProbeResult.UNKNOWN
+    return found is ProbeResult.GONE
 
 
 def is_free_here(endpoint: str) -> bool:

@@ -74,8 +74,8 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
     Raises:
         WireInvalid: The frame is too large, has too many messages, or has an integer beyond 64 bits (128 for a job id).
     """
-    if len(frame.messages) > MESSAGES_MAX_COUNT or len(frame.numbered) > MESSAGES_MAX_COUNT:
-        _check_counts([frame.messages, frame.numbered])
+    if len(frame.messages) > MESSAGES_MAX_COUNT or len(frame.reliable) > MESSAGES_MAX_COUNT:
+        _check_counts([frame.messages, frame.reliable])
     try:
         data = _HEADER + packed([cluster, *_pack_frame(frame)])
     except OverflowError as error:

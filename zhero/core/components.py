@@ -37,8 +37,8 @@ from .replication.backup import Replicas
 from .replication.home import Replication
 from .replication.log import ShardLog, Shards
 from .schema.effects import Outbox
-from .schema.facts import Reborn
-from .schema.values import Life, Member
+from .schema.facts import Rejoined
+from .schema.values import Incarnation, MemberInfo
 
 
 class Components:
@@ -46,7 +46,7 @@ class Components:
 
     def __init__(
         self,
-        me: Member,
+        me: MemberInfo,
         limits: Limits,
         now_ms: int,
         rng: Random,
@@ -75,7 +75,7 @@ class Components:
             limits,
         )
         majority = self.majority = self.membership.majority
-        shards = self.shards = Shards(ShardLog(Shard("own", me.life, 1, limits)))
+        shards = self.shards = Shards(ShardLog(Shard("own", me.incarnation, 1, limits)))
         self.replication = Replication(
             *(roster, shards, majority, limits, outbox, self.membership.link.has_room),
             lambda: homes.takeover.lacking(),
@@ -194,14 +194,14 @@ class Components:
         self.placement.on_joined(now_ms)
         self.calls.go_on(now_ms)
 
-    def _on_reborn(self, before: Life, now_ms: int) -> None:
+    def _on_reborn(self, before: Incarnation, now_ms: int) -> None:
         """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
         self.placement.be_reborn(before, now_ms)
         self.calls.be_reborn(now_ms)
         for row in self.roster.others:
             self.membership.show_tasks(row.life)
         self.placement.rejoin.begin(now_ms)
-        self.outbox.tell(Reborn(self.roster.mine.member.life))
+        self.outbox.emit(Rejoined(self.roster.mine.member.incarnation))
 
     def apply_member_changes(self, now_ms: int) -> None:
         """Notify the components of the members that have joined or left since the last call."""
@@ -224,7 +224,7 @@ class Components:
                 self.draining.on_arrived(row)
 
     def _on_gone(self, gone: Gone, now_ms: int) -> None:
-        life = gone.member.life
+        life = gone.member.incarnation
         self.placement.on_gone(gone, now_ms)
         self.calls.on_gone(life, now_ms)
         self.draining.on_gone(life)
@@ -233,7 +233,7 @@ class Components:
     # --- changes of primary -------------------------------------------------------------------------------------------
 
     def _on_owner_changed(self, now_ms: int) -> None:
-        if self.ownership.is_mine and self.ownership.owner == self.roster.mine.member.life:
+        if self.ownership.is_mine and self.ownership.owner == self.roster.mine.member.incarnation:
             self.schedule.on_tasks({}, now_ms)
         self.calls.routing.ask_owner_again(now_ms)
 
@@ -243,8 +243,10 @@ class Components:
         waiters = self.waiters.take_waiters(log)
         if log.name == "own":
             self.admission.on_given(log.shard, now_ms)
-            term = log.term + 1 if log.home == self.roster.mine.member.life else 1
-            self.shards.begin(ShardLog(Shard("own", self.roster.mine.member.life, log.shard.epoch, self._limits), term))
+            term = log.term + 1 if log.home == self.roster.mine.member.incarnation else 1
+            self.shards.begin(
+                ShardLog(Shard("own", self.roster.mine.member.incarnation, log.shard.epoch, self._limits), term)
+            )
         else:
             self.shards.lose_delayed()
             self.ownership.lose(now_ms)

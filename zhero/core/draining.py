@@ -34,11 +34,11 @@ from .membership.roster import Roster, Row
 from .replication.backup import Replicas
 from .replication.home import Replication
 from .replication.log import ShardLog, Shards
-from .schema.effects import Asker, Outbox
+from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
-from .schema.messages import NO_COPY, Received
-from .schema.requests import TO_ALL, Leave, Left, Refusal, Refused, Response
-from .schema.values import Life, ShardId, earliest
+from .schema.messages import NO_REPLICA, ReplicaAck
+from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
+from .schema.values import Incarnation, ShardId, earliest
 
 CLIENTS_MAX_COUNT = 1_000
 CLIENT_MS = 10_000
@@ -99,15 +99,15 @@ class Draining:
         self.is_visitor = False
         self.has_waiting_jobs = False  # a running job is waiting for another job's result
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
-        self._askers: list[Asker] = []
+        self._askers: list[Caller] = []
         self._until_ms = 0
         self._last_start_ms: int | None = None  # None once it has passed
-        self._refused_by: dict[Life, None] = {}
-        self._clients: dict[Life, int] = {}
+        self._refused_by: dict[Incarnation, None] = {}
+        self._clients: dict[Incarnation, int] = {}
         self._lingers_until_ms: int | None = None
         self._expects_heir_until_ms: int | None = None
 
-    def on_client(self, life: Life, now_ms: int) -> None:
+    def on_client(self, life: Incarnation, now_ms: int) -> None:
         """Record a client's activity, or notify the client if the node is draining."""
         if self._askers:
             self._tell(life, now_ms)
@@ -117,7 +117,7 @@ class Draining:
         if len(self._clients) > CLIENTS_MAX_COUNT:
             del self._clients[next(iter(self._clients))]
 
-    def begin(self, asker: Asker, call: Leave, now_ms: int) -> None:
+    def begin(self, asker: Caller, call: Leave, now_ms: int) -> None:
         """Start draining, or change the deadline if the node is draining already."""
         if not self._askers:
             for row in self._roster.others:
@@ -145,10 +145,12 @@ class Draining:
 
     def on_arrived(self, row: Row) -> None:
         """Notify a member that this node is leaving. The notice is a `ReplicaAck` that refers to no replica."""
-        self._outbox.post(row.life, Received(ShardId("own", self._roster.mine.life, 0), NO_COPY, leaves=True))
+        self._outbox.send_reliable(
+            row.life, ReplicaAck(ShardId("own", self._roster.mine.life, 0), NO_REPLICA, is_leaving=True)
+        )
 
-    def _tell(self, client: Life, now_ms: int) -> None:
-        self._outbox.send(client, Response(TO_ALL, Refused(Refusal.LEAVING, "the node is stopping")))
+    def _tell(self, client: Incarnation, now_ms: int) -> None:
+        self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
         self._lingers_until_ms = now_ms + LINGER_MS
 
     @property
@@ -161,7 +163,7 @@ class Draining:
         if self._askers:
             self._until_ms = max(self._until_ms, now_ms + min(late_ms, ASK_MS))
 
-    def on_gone(self, life: Life) -> None:
+    def on_gone(self, life: Incarnation) -> None:
         """Forget that a departed member refused a handoff."""
         self._refused_by.pop(life, None)
 
@@ -252,15 +254,15 @@ class Draining:
         self._rejoin.close()
         self._membership.leave()
         for asker in self._askers:
-            self._outbox.answer(asker, Left(lost))
+            self._outbox.reply(asker, LeaveResult(lost))
         self._askers = []
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
         """Record that runs which could not be interrupted are over, or a restart would count them as crashes."""
         mine = self._roster.mine.life
-        runs = [it for it in log.shard.records.values() if it.executor == mine]
+        runs = [it for it in log.shard.records.values() if it.worker == mine]
         # The restart finishes the others as lost or cancelled, without counting a crash.
-        jobs = [it.job for it in runs if not (it.header.once or it.target or it.cancel_asked)]
+        jobs = [it.job for it in runs if not (it.header.once or it.target or it.cancel_requested)]
         if jobs:
             log.append(Orphaned(jobs, []))
 
@@ -283,7 +285,7 @@ class Draining:
         is_last = (mine.joined, mine.life) < (heir.joined, heir.life)
         return None if is_last or self._journal.keeps or self._has_work() else heir
 
-    def _backup(self, log: ShardLog) -> Life | None:
+    def _backup(self, log: ShardLog) -> Incarnation | None:
         """Return a staying backup that already has almost all of the shard, or None.
 
         The delayed shard always goes to the oldest member, so the result for it is None.
@@ -293,7 +295,7 @@ class Draining:
         able = [row for row in self._roster.peers if not (row.leaves or row.lagging or row.life in self._refused_by)]
         return next((row.life for row in able if self._replication.has_all(log, row.life)), None)
 
-    def _on_gift(self, heir: Life, into: ShardId | None, now_ms: int) -> None:
+    def _on_gift(self, heir: Incarnation, into: ShardId | None, now_ms: int) -> None:
         if into is None:
             self._refused_by[heir] = None
 

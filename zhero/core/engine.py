@@ -50,12 +50,23 @@ from .replication.backup import Replicas
 from .replication.log import Shards
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
-from .schema.facts import VerdictIgnored
-from .schema.journal import DiskFault, Found
+from .schema.facts import ReportIgnored
+from .schema.journal import DiskFault, JournalContents
 from .schema.messages import Frame
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
-from .schema.validation import misbehaved
-from .schema.values import Finished, JobId, Life, Listener, Member, NodeId, Progress, ShardId, TaskSpec, earliest
+from .schema.validation import misbehavior_event
+from .schema.values import (
+    Incarnation,
+    JobId,
+    MemberInfo,
+    NodeId,
+    ProbeResult,
+    Progress,
+    RunReport,
+    ShardId,
+    TaskSpec,
+    earliest,
+)
 
 
 class Engine:
@@ -63,7 +74,7 @@ class Engine:
 
     def __init__(
         self,
-        me: Member,
+        me: MemberInfo,
         limits: Limits,
         now_ms: int,
         rng: Random,
@@ -105,7 +116,7 @@ class Engine:
             values=values,
         )
         self._router = MessageRouter(components, limits)
-        self._agenda = components.outbox.agenda
+        self._agenda = components.outbox.pending_work
         self._outbox = components.outbox
         self._roster = components.roster
         self._membership = components.membership
@@ -140,7 +151,7 @@ class Engine:
     # --- input ----------------------------------------------------------------------------------------------------
 
     @property
-    def me(self) -> Member:
+    def me(self) -> MemberInfo:
         """This node's identity. Its incarnation changes when the node rejoins."""
         return self._roster.mine.member
 
@@ -155,7 +166,7 @@ class Engine:
         return self.joined and self._has_homes()
 
     @property
-    def owner(self) -> Life | None:
+    def owner(self) -> Incarnation | None:
         """The owner of the delayed shard, or None while it is unknown."""
         return self._ownership.owner
 
@@ -189,7 +200,7 @@ class Engine:
         job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
         found = {row.life: definition_of(row.specs[call.task]) for row in self._roster if call.task in row.specs}
         able = [life for life, it in found.items() if it.has_signature and it.accepts(job)]
-        return job.has_signature and bool(able) and self.me.life not in able
+        return job.has_signature and bool(able) and self.me.incarnation not in able
 
     def held_up(self) -> list[tuple[NodeId, NodeId]]:
         """Return pairs of nodes in which the first waits for the second before it can resume one of its shards."""
@@ -269,7 +280,7 @@ class Engine:
             try:
                 hear(sender, message, now_ms)
             except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
-                self._outbox.tell(misbehaved(sender, message, error))
+                self._outbox.emit(misbehavior_event(sender, message, error))
                 self._agenda.cluster = True
         if not self._agenda.cluster:
             return self._put_off() if more else self.settle(now_ms)
@@ -287,13 +298,13 @@ class Engine:
         self._membership.on_seeds(endpoints, now_ms)
         return self._settle_all(now_ms)
 
-    def peer_lost(self, life: Life, now_ms: int) -> list[Effect]:
+    def peer_lost(self, life: Incarnation, now_ms: int) -> list[Effect]:
         """Handle a hint that an established connection to a member was lost."""
         self._notice(now_ms)
         self._membership.on_lost(life, now_ms)
         return self._settle_all(now_ms)
 
-    def probed(self, life: Life, found: Listener, now_ms: int) -> list[Effect]:
+    def probed(self, life: Incarnation, found: ProbeResult, now_ms: int) -> list[Effect]:
         """Handle the result of a `Probe`."""
         self._notice(now_ms)
         self._membership.on_probed(life, found, now_ms)
@@ -303,10 +314,10 @@ class Engine:
         """Make this a temporary recovery node, to which peers give no shards or replicas. Call this before it joins."""
         self._draining.visit()
 
-    def recovered(self, found: Found, now_ms: int) -> list[Effect]:
+    def recovered(self, found: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the contents of the journal. This must be the first input, even if the journal is empty."""
         self._recovery.take(found)
-        self._roster.pauses.learn(found.noted.pauses, now_ms)
+        self._roster.pauses.learn(found.metadata.pauses, now_ms)
         self._task_tables.on_changed(now_ms)
         self._membership.start(self._seeds, self._has_elder, now_ms)
         return self._settle_all(now_ms)
@@ -363,14 +374,14 @@ class Engine:
         self._reports.on_own_progress(self._loans.on_progress(told))
         return self._put_off() if more else self.settle(now_ms)
 
-    def finished(self, reports: Sequence[Finished], now_ms: int, *, more: bool = False) -> list[Effect]:
+    def finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle the reports of finished runs. A report for a run that is no longer known is ignored."""
         self._notice(now_ms)
         own, unknown = self._loans.on_finished(reports)
         if own:
             self._reports.on_own(own, now_ms)
         for report in unknown:
-            self._outbox.tell(VerdictIgnored(report.job, report.attempt))
+            self._outbox.emit(ReportIgnored(report.job, report.attempt))
         return self._put_off() if more else self.settle(now_ms)
 
     def cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
@@ -394,8 +405,8 @@ class Engine:
         self._replicas.forget(self._roster, now_ms)
         self._journal.tick(now_ms)
         for log, lost in self._dispatcher.tick(now_ms):
-            self._verdicts.on_back(log, self.me.life, self._loans.take_refused(lost), now_ms)
-            self._verdicts.on_not_held(log, self.me.life, lost, now_ms)
+            self._verdicts.on_back(log, self.me.incarnation, self._loans.take_refused(lost), now_ms)
+            self._verdicts.on_not_held(log, self.me.incarnation, lost, now_ms)
         if self._outbox.is_empty and not self._is_due(now_ms):
             return self.settle(now_ms)  # Only link or failure detector timers were due.
         self._components.apply_member_changes(now_ms)
@@ -475,7 +486,7 @@ class Engine:
         self._dispatcher.now_ms = now_ms
         if agenda.cluster:
             self._settle_homes(now_ms)
-        if agenda.receipts:
+        if agenda.acks:
             self._replicas.settle()
         self._settle_jobs(now_ms)
         if agenda.cluster:
@@ -485,7 +496,7 @@ class Engine:
         if agenda.journal:
             self._journal.flush(self._ownership.known, now_ms)
         agenda.cluster = agenda.cluster and not self._is_steady()
-        if outbox.posted or outbox.loose or link.awake:
+        if outbox.reliable or outbox.unreliable or link.awake:
             link.pack(now_ms)
         return outbox.drain()
 
@@ -505,19 +516,19 @@ class Engine:
         self._recovery.settle(now_ms)
         self._placement.settle(now_ms)
         for log, refused in self._dispatcher.refused():
-            self._verdicts.on_back(log, self.me.life, refused, now_ms)
+            self._verdicts.on_back(log, self.me.incarnation, refused, now_ms)
         self._reports.hear_early(now_ms)
         self._ownership.open(now_ms)
         self._calls.routing.settle(now_ms)
         self._dispatcher.doubtful = self._membership.is_doubtful
-        agenda.lending = agenda.loans = True
+        agenda.dispatch = agenda.assignments = True
 
     def _settle_jobs(self, now_ms: int) -> None:
         """Assign jobs, process reports and replicate entries until there is no more progress."""
         agenda, shards, dispatcher = self._agenda, self._shards, self._dispatcher
         is_lone = False
         if not agenda.cluster:  # While the cluster changes, it is not known yet which backups count.
-            if shards.own.shard.withheld.lines and not agenda.lending:
+            if shards.own.shard.withheld.lines and not agenda.dispatch:
                 is_lone = dispatcher.hand_off(now_ms)
             for log in shards.logs:
                 if log.waits or log.shard.withheld.lines:
@@ -532,8 +543,8 @@ class Engine:
                 if shard.steps.news or shard.steps.late:
                     self._flows.settle(log, now_ms)
                 if shard.has_line or (shard.withheld.lines and not is_lone):
-                    agenda.lending = True
-            if agenda.lending and not dispatcher.doubtful:
+                    agenda.dispatch = True
+            if agenda.dispatch and not dispatcher.doubtful:
                 self._fanout.settle(now_ms)
                 dispatcher.settle(now_ms)
             for log in shards.logs:
@@ -551,7 +562,7 @@ class Engine:
                     agenda.journal = True
                 if log.shard.withheld.lines:
                     goes_on |= log.release()
-        if agenda.loans:
+        if agenda.assignments:
             self._loans.settle(self._loans.has_line and dispatcher.own_waits)
         if self._schedule.skipped:
             self._tell_of_skipped()

@@ -33,9 +33,9 @@ from .membership.roster import Roster
 from .replication.backup import Replica, Replicas
 from .replication.log import ShardLog, Shards
 from .schema.effects import Outbox
-from .schema.entries import Imported, Rehomed
+from .schema.entries import Imported, PrimaryRejoined
 from .schema.facts import Recovered
-from .schema.journal import Found, Shelf
+from .schema.journal import JournalContents, StoredSegment
 from .schema.values import NodeId, ShardId
 
 
@@ -74,12 +74,12 @@ class Recovery:
         self._homes_wait = False
         self._copies_wait: list[ShardId] = []
 
-    def take(self, found: Found) -> None:
+    def take(self, found: JournalContents) -> None:
         """Rebuild all shards and replicas from the journal. The shards stay frozen, so no job is assigned yet."""
         count = 0
-        for shelf in found.shelves:
+        for shelf in found.segments:
             shard = rebuilt(shelf, self._limits)
-            if shelf.is_copy:
+            if shelf.is_replica:
                 replica = Replica(shard, shard.last, shelf.behind_ms, True, written=shard.last)
                 self._replicas.put(shelf.shard_id, replica)
                 if shelf.is_damaged:
@@ -94,17 +94,17 @@ class Recovery:
                 self._takeover.expected[shelf.shard_id] = None
                 continue
             log = ShardLog(shard, shelf.shard_id.term)
-            log.home, log.frozen = shelf.shard_id.home, True
+            log.home, log.frozen = shelf.shard_id.primary, True
             self._shards.begin(log)
             self._journal.place(log, shelf)
             self._rejoin.reaches[log.id] = shard.last - _frozen_count(shelf)
             self._homes_wait = True
             count += len(shard)
-        self._waited_for = found.noted.nodes
-        self._journal.before = found.noted
-        self._majority.remember(found.noted.nodes)
-        delayed = found.noted.delayed
-        owned_here = any(it.shard_id.name == "delayed" and not it.is_copy for it in found.shelves)
+        self._waited_for = found.metadata.nodes
+        self._journal.before = found.metadata
+        self._majority.remember(found.metadata.nodes)
+        delayed = found.metadata.delayed
+        owned_here = any(it.shard_id.name == "delayed" and not it.is_replica for it in found.segments)
         if delayed is not None and not owned_here and self._waited_for:
             self._ownership.waits_for_owner = True
         for source, into in self._journal.taken():
@@ -112,8 +112,8 @@ class Recovery:
             self._loans.moves.moved[source] = self._rejoin.name_to_be(into) if is_own else into
             if self._replicas.get(source) is not None:
                 self._loans.moves.moving[source] = None  # The node stopped before the import was complete.
-        if found.shelves:
-            self._outbox.tell(Recovered(count, len(self._copies_wait)))
+        if found.segments:
+            self._outbox.emit(Recovered(count, len(self._copies_wait)))
 
     @property
     def homes_wait(self) -> bool:
@@ -160,7 +160,7 @@ class Recovery:
         replica = self._replicas.get(shard_id)
         if replica is None:
             return True
-        if shard_id.home in self._roster:
+        if shard_id.primary in self._roster:
             self._replicas.drop(shard_id)
             return True
         if over:
@@ -185,23 +185,23 @@ class Recovery:
         return self._until_ms if self._is_open and self._majority.holds else None
 
 
-def _parts_of(shelf: Shelf) -> list[ShardId]:
+def _parts_of(shelf: StoredSegment) -> list[ShardId]:
     """Return the ids of the shards that were merged into the segment's shard."""
-    return [*shelf.taken, *[entry.source for entry in shelf.entries if isinstance(entry, Imported)]]
+    return [*shelf.imported, *[entry.source for entry in shelf.entries if isinstance(entry, Imported)]]
 
 
-def _frozen_count(shelf: Shelf) -> int:
+def _frozen_count(shelf: StoredSegment) -> int:
     """Count the entries of earlier restarts that ended while the shard was still frozen. No replica has them."""
-    return sum(isinstance(entry, Rehomed) and entry.home > shelf.shard_id.home for entry in shelf.entries)
+    return sum(isinstance(entry, PrimaryRejoined) and entry.primary > shelf.shard_id.primary for entry in shelf.entries)
 
 
-def rebuilt(shelf: Shelf, limits: Limits) -> Shard:
+def rebuilt(shelf: StoredSegment, limits: Limits) -> Shard:
     """Rebuild the shard that a segment stores. For a damaged segment, skip the entries that cannot be applied."""
-    shard = Shard(shelf.shard_id.name, shelf.home, shelf.epoch, limits)
-    shard.take_in(shelf.chunk)
+    shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, limits)
+    shard.take_in(shelf.contents)
     shard.epoch = shelf.epoch
-    shard.last = max(0, shelf.number)
-    shard.copies_asked.update(shelf.copies)
+    shard.last = max(0, shelf.last_index)
+    shard.copies_asked.update(shelf.backup_counts)
     for entry in shelf.entries:
         try:
             shard.apply(entry)

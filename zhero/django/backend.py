@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 
-from ..core.schema.requests import FindJob, Listed
-from ..core.schema.values import NO_JOB, job_from_text, job_text
+from ..core.schema.requests import FindJob, JobList
+from ..core.schema.values import NO_JOB, format_job_id, parse_job_id
 from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
 from ..hub import Hub
 from ..logger import LOG
@@ -278,7 +278,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         (job_id,) = hub.take_ids(1)
         options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))
         shown = known.arguments.redacted(call, known.definition.spec.sensitive)
-        result = new_result(task, job_text(job_id), shown, enqueued_at=None)
+        result = new_result(task, format_job_id(job_id), shown, enqueued_at=None)
 
         async def enqueue_job() -> str:
             sent = known.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
@@ -302,7 +302,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 mark_refused(result, error)
                 raise
             update(result, id=accepted_id)  # with `unique`, this may be the id of an earlier job
-            if is_deferred and known.spec.unique and accepted_id != job_text(job_id):
+            if is_deferred and known.spec.unique and accepted_id != format_job_id(job_id):
                 await add_redirect(hub, job_id, accepted_id)
 
         return result, Announcement(type(self), result, call.enqueued_at_s), send
@@ -403,8 +403,8 @@ def _is_on_a_loop() -> bool:
 
 
 async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
-    answer = await hub.ask(FindJob(job_from_text(job.id) or NO_JOB))
-    if isinstance(answer, Listed) and answer.jobs:
+    answer = await hub.ask(FindJob(parse_job_id(job.id) or NO_JOB))
+    if isinstance(answer, JobList) and answer.jobs:
         return dict(answer.jobs[0].carried)
     return None  # The job has just finished, or it has a caller-supplied id.
 

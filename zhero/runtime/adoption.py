@@ -28,9 +28,9 @@ from pathlib import Path
 from ..cluster.addresses import is_loopback
 from ..cluster.directory import address_of, endpoint_of
 from ..core.limits import NAME_MAX_LENGTH
-from ..core.schema.facts import DiskFailed, Fact, IdentityTaken
+from ..core.schema.facts import DiskFailed, EngineEvent, IdentityTaken
 from ..core.schema.requests import MemberStatus
-from ..core.schema.values import NodeId, Standing
+from ..core.schema.values import MemberState, NodeId
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from ..logger import LOG
 from .blocking import in_thread
@@ -155,10 +155,10 @@ class Adoption:
                     await self._wait(WAITING_S if waits else LOOK_S)
 
     def _nodes(self) -> Collection[NodeId]:
-        return {it.member.life.node for it in self._alive()}
+        return {it.member.incarnation.node for it in self._alive()}
 
     def _alive(self) -> list[MemberStatus]:
-        return [it for it in self._members() if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
+        return [it for it in self._members() if it.state in (MemberState.ALIVE, MemberState.SUSPECT)]
 
     async def _wait(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -281,7 +281,7 @@ class _Guest:
         """Whether the node knows which shards it is still the primary of, or is not open."""
         return not self._is_open or self._driver.is_settled
 
-    def _hear(self, fact: Fact) -> None:
+    def _hear(self, fact: EngineEvent) -> None:
         if isinstance(fact, DiskFailed | IdentityTaken) and self._is_open:
             self._driver.leave(0)
 

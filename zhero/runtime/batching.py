@@ -78,9 +78,9 @@ class Batch:
         if len(self._waiters) == 1:
             for _, waiter in waiting:
                 waiter.set_result(answer)
-        elif isinstance(answer, Refused) and answer.why is Refusal.NOT_ACCEPTED:
+        elif isinstance(answer, Refused) and answer.reason is Refusal.NOT_ACCEPTED:
             for (job, _), waiter in waiting:
-                waiter.set_result(Refused(answer.why, f"{job:032x}"))
+                waiter.set_result(Refused(answer.reason, f"{job:032x}"))
         else:  # Nothing was enqueued. Resubmit one by one: some jobs may succeed, and the rest get their own errors.
             for named, waiter in waiting:
                 self._again(replace(self.call, jobs=[named]), waiter)

@@ -34,26 +34,26 @@ from ..codec.splicing import VALUES
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
-from ..core.schema.effects import Effect, Persist, Reply, Send, Start, Stop, Tell
-from ..core.schema.facts import Fact
+from ..core.schema.effects import Effect, Emit, Persist, Reply, Send, Start, Stop
+from ..core.schema.facts import EngineEvent
 from ..core.schema.gossip import Heartbeat
-from ..core.schema.journal import DiskFault, Found
+from ..core.schema.journal import DiskFault, JournalContents
 from ..core.schema.messages import Frame, Message
 from ..core.schema.requests import (
+    AbandonRequest,
     Answer,
     Call,
+    ClientRequest,
+    ClientResponse,
     Enqueue,
-    GiveUp,
     Leave,
-    Left,
+    LeaveResult,
     MemberStatus,
     PauseJobs,
     Refusal,
     Refused,
-    Request,
-    Response,
 )
-from ..core.schema.values import Life, Listener, NodeId, Standing, TaskSpec
+from ..core.schema.values import Incarnation, MemberState, NodeId, ProbeResult, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
 from . import cron
 from .alarm import Alarm
@@ -114,7 +114,7 @@ class Setup:
     stuck_after_ms: int
     node: Any
     boundary: Callable[[FromClient], FromClient]
-    on_fact: Callable[[Fact], None]
+    on_fact: Callable[[EngineEvent], None]
     on_failure: Callable[[], None]
     heard: Callable[[], bool]
     journal: Callable[[int], Journal] | None = None
@@ -191,7 +191,7 @@ class Driver:
         self._thread = threading.get_ident()
         self._alarm = Alarm(self.clock, partial(self._turn, looks=True))
         stack.callback(self._telling.close)
-        life = Life(new_id(site.cluster.id_prefix), self.clock.now_ms(), 0)
+        life = Incarnation(new_id(site.cluster.id_prefix), self.clock.now_ms(), 0)
         if setup.journal is not None:
             stack.push_async_callback(self._close_journal)
             try:
@@ -201,7 +201,7 @@ class Driver:
                     raise
                 self._log.warning("! running without a journal node=%s: %s", site.name, error)
             else:
-                life = Life(journal.node, journal.boot, 0)
+                life = Incarnation(journal.node, journal.boot, 0)
         self._network = Network(site, life, self, self._log, self._rng)
         member, seeds = await self._network.open(stack)
         self._engine = Engine(
@@ -275,7 +275,7 @@ class Driver:
             self._log.error("! journal is damaged path=%s: %s", journal.folder, text)
         told = on_loop(self._on_written), on_loop(self._on_disk_fault), on_loop(self._on_room)
         journal.begin(*told, is_optional=self._setup.is_journal_optional)
-        found, journal.found = journal.found, Found()
+        found, journal.found = journal.found, JournalContents()
         self._carry_out(self._engine.recovered(found, self.clock.now_ms()))
 
     def _on_written(self, ticket: int) -> None:
@@ -355,9 +355,9 @@ class Driver:
         return self._executor.is_in_job
 
     @property
-    def me(self) -> Life:
+    def me(self) -> Incarnation:
         """This node's current incarnation. Read it only on the loop."""
-        return self._engine.me.life
+        return self._engine.me.incarnation
 
     @property
     def endpoint(self) -> str:
@@ -504,7 +504,10 @@ class Driver:
         self._shown_at_ms = now_ms = self.clock.now_ms()
         self._engine.dropped(self._network.dropped())
         snapshot = self._engine.beat(now_ms)
-        told = (snapshot.sender, [(it.joined, it.tasks) for it in snapshot.messages if isinstance(it, Heartbeat)])
+        told = (
+            snapshot.sender,
+            [(it.join_number, it.tasks_hash) for it in snapshot.messages if isinstance(it, Heartbeat)],
+        )
         self._heart.show(snapshot, self._engine.beat_ms, news=told != self._shown)
         self._shown = told
 
@@ -517,7 +520,7 @@ class Driver:
         """
         if not self._running:
             return
-        if frame.messages and any(isinstance(message, Request | GiveUp) for message in frame.messages):
+        if frame.messages and any(isinstance(message, ClientRequest | AbandonRequest) for message in frame.messages):
             self._track_lookups(frame)
             frame = self._checked(frame)
         now_ms = self.clock.now_ms()
@@ -536,12 +539,12 @@ class Driver:
         self._beats_timer = None
         self._turn(looks=True)
 
-    def peer_lost(self, life: Life) -> None:
+    def peer_lost(self, life: Incarnation) -> None:
         """Handle the loss of an established connection to a peer."""
         if self._running:
             self._take_in(self._engine.peer_lost(life, self.clock.now_ms()))
 
-    def probed(self, life: Life, found: Listener) -> None:
+    def probed(self, life: Incarnation, found: ProbeResult) -> None:
         """Handle the result of a connection probe of a peer's endpoint."""
         if self._running:
             self._take_in(self._engine.probed(life, found, self.clock.now_ms()))
@@ -557,7 +560,7 @@ class Driver:
 
     def known(self) -> set[tuple[NodeId, int]]:
         """Return the node id and boot time of each member that is alive or suspected."""
-        lives = [it.member.life for it in self.members() if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
+        lives = [it.member.incarnation for it in self.members() if it.state in (MemberState.ALIVE, MemberState.SUSPECT)]
         return {(life.node, life.boot) for life in lives}
 
     def _take_in(self, effects: list[Effect]) -> None:
@@ -566,9 +569,9 @@ class Driver:
 
     def _track_lookups(self, frame: Frame) -> None:
         for message in frame.messages:
-            if isinstance(message, GiveUp):
+            if isinstance(message, AbandonRequest):
                 self.lookups.forget((frame.sender, message.ref))
-            elif isinstance(message, Request) and type(message.call) in LOOKUPS:
+            elif isinstance(message, ClientRequest) and type(message.call) in LOOKUPS:
                 repeat = partial(self.receive, replace(frame, messages=[message]), False)
                 self.lookups.on_call((frame.sender, message.ref), message.call, repeat)
 
@@ -577,7 +580,7 @@ class Driver:
         kept = [
             it
             for it in frame.messages
-            if not (isinstance(it, Response) and self.lookups.holds((frame.to, it.ref), it.answer))
+            if not (isinstance(it, ClientResponse) and self.lookups.holds((frame.to, it.ref), it.answer))
         ]
         return send if len(kept) == len(frame.messages) else replace(send, frame=replace(frame, messages=kept))
 
@@ -585,7 +588,7 @@ class Driver:
         """Return the frame without requests that have invalid arguments, and send a refusal for each of those."""
         kept: list[Message] = []
         for message in frame.messages:
-            if not isinstance(message, Request) or not isinstance(message.call, FromClient):
+            if not isinstance(message, ClientRequest) or not isinstance(message.call, FromClient):
                 kept.append(message)
                 continue
             try:
@@ -594,7 +597,7 @@ class Driver:
                 if isinstance(message.call, Enqueue) and self._engine.is_for_other_code(message.call):
                     kept.append(message)  # in a deploy, the client can be newer than this node
                     continue
-                response = Response(message.ref, Refused(Refusal.PARAMS_INVALID, str(error)))
+                response = ClientResponse(message.ref, Refused(Refusal.PARAMS_INVALID, str(error)))
                 self._network.carry_out(Send(frame.sender, Frame(self.me, frame.sender, [response])))
         return replace(frame, messages=kept)
 
@@ -610,15 +613,15 @@ class Driver:
                     if self.lookups.pending and self.lookups.holds(effect.ref, effect.answer):
                         continue
                     self._callers.on_reply(effect)
-                    if type(effect.answer) is Left:
+                    if type(effect.answer) is LeaveResult:
                         self._executor.begin_no_more()  # now, because the caller of `leave` resumes only later
                 case Start():
                     begins |= self._executor.submit(effect.runs)
                 case Persist():
                     if self._journal is not None:
                         self._journal.append(effect)
-                case Tell():
-                    self._tell(effect.fact)
+                case Emit():
+                    self._tell(effect.event)
                 case Stop():
                     stop = self._executor.interrupt if effect.requeue else self._executor.cancel
                     if not stop(effect.job):
@@ -628,7 +631,7 @@ class Driver:
         self._is_idle = was_idle and self._turn_handle is None
         return begins
 
-    def _tell(self, fact: Fact) -> None:
+    def _tell(self, fact: EngineEvent) -> None:
         self._telling.tell(fact)
         self._setup.on_fact(fact)
 

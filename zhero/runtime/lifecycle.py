@@ -37,7 +37,7 @@ from enum import Enum
 from functools import partial
 from typing import TypeVar
 
-from ..core.schema.requests import Left
+from ..core.schema.requests import LeaveResult
 from ..errors import Bug, NotRunning
 from ..logger import LOG
 from . import program_exit
@@ -275,7 +275,7 @@ class Lifecycle:
                 self._until = 0.0
                 driver.leave(0)
         answer = left.result()
-        if not isinstance(answer, Left):
+        if not isinstance(answer, LeaveResult):
             raise Bug(f"unexpected answer to a leave request: {answer}")
         return answer.lost
 

@@ -12,33 +12,33 @@ import time
 from collections.abc import Callable
 
 from ..core.schema.facts import (
-    Confirmed,
-    Doubted,
-    Fact,
+    EngineEvent,
     FunctionMissing,
-    JobEnded,
+    JobFinished,
+    JobsInDoubt,
     Joined,
-    MajorityFound,
     MajorityLost,
+    MajorityRegained,
+    MembershipConfirmed,
+    OccurrenceSkipped,
     OwnerChanged,
-    Paused,
     PeerDied,
     PeerJoined,
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
-    PeerRefuted,
     PeerSuspected,
-    Reborn,
-    RoundLeftOut,
+    ProcessPaused,
+    Rejoined,
+    SuspicionCleared,
+    TakeoverCompleted,
     TaskMissing,
     TaskMixed,
     TaskPaused,
     TaskScheduled,
     TaskUnscheduled,
-    TookOver,
 )
-from ..core.schema.values import Life
+from ..core.schema.values import Incarnation
 from ..views.failure_reports import JOB_FINISHED, report_finished
 from ..views.log import line, printable
 
@@ -48,14 +48,24 @@ LINES_MAX_COUNT = 1_000
 TOLD_MAX_COUNT = 1_000
 """Limit on the misbehaving peers that are remembered. When it is reached, all of them are forgotten."""
 RATIONED = (
-    *(Confirmed, Joined, MajorityFound, MajorityLost, OwnerChanged, Paused, PeerDied, PeerJoined, PeerLagging),
+    *(
+        MembershipConfirmed,
+        Joined,
+        MajorityRegained,
+        MajorityLost,
+        OwnerChanged,
+        ProcessPaused,
+        PeerDied,
+        PeerJoined,
+        PeerLagging,
+    ),
     *(
         PeerLeft,
         PeerMisbehaved,
-        PeerRefuted,
+        SuspicionCleared,
         PeerSuspected,
-        Reborn,
-        RoundLeftOut,
+        Rejoined,
+        OccurrenceSkipped,
         FunctionMissing,
         TaskMissing,
         TaskMixed,
@@ -63,8 +73,8 @@ RATIONED = (
         TaskScheduled,
         TaskUnscheduled,
     ),
-    TookOver,
-    Doubted,
+    TakeoverCompleted,
+    JobsInDoubt,
 )
 
 
@@ -78,14 +88,14 @@ class Telling:
     def __init__(self, logger: logging.Logger, now_s: Callable[[], float] = time.monotonic) -> None:
         self._log = logger
         self._now_s = now_s
-        self._misbehaved: dict[Life, float] = {}
+        self._misbehaved: dict[Incarnation, float] = {}
         self._began_at = -TELL_S
         self._count = self._left_out = 0
 
-    def tell(self, fact: Fact) -> None:
+    def tell(self, fact: EngineEvent) -> None:
         """Log the event if it has a line, and pass crashed and lost jobs to error trackers."""
         extra = None
-        if isinstance(fact, JobEnded):
+        if isinstance(fact, JobFinished):
             report_finished(fact)
             extra = {JOB_FINISHED: True}
         said = line(fact)
@@ -103,7 +113,7 @@ class Telling:
             self._log.warning("! cluster log lines were suppressed count=%d", self._left_out)
             self._left_out = 0
 
-    def _is_too_much(self, fact: Fact) -> bool:
+    def _is_too_much(self, fact: EngineEvent) -> bool:
         if not isinstance(fact, RATIONED):
             return False
         now = self._now_s()
@@ -126,7 +136,7 @@ class Telling:
         self._left_out += 1
         return True
 
-    def _has_told_of(self, peer: Life, now: float) -> bool:
+    def _has_told_of(self, peer: Incarnation, now: float) -> bool:
         """Return whether the peer's misbehavior was logged within the last window. If not, record it as logged now."""
         if now - self._misbehaved.get(peer, -TELL_S) < TELL_S:
             return True

@@ -11,20 +11,20 @@ from collections.abc import Callable, Hashable
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.requests import (
+    ActionResult,
     Answer,
     AwaitResult,
     Call,
-    Cancel,
-    Did,
-    Discard,
+    CancelJob,
+    DiscardDeadLetter,
     FindJob,
-    Listed,
+    JobList,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
 )
 
-LOOKUPS = (AwaitResult, FindJob, Cancel, Retry, Discard)
+LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 RECOVERY_WAIT_S = 15.0
 """How long a lookup waits for the recovery at most."""
 REPEAT_S = 0.2
@@ -88,10 +88,10 @@ class HeldLookups:
 def _found_nothing(call: Call, answer: Answer) -> bool:
     match answer:
         case Refused():
-            return answer.why is Refusal.UNKNOWN_JOB
-        case Listed():
+            return answer.reason is Refusal.UNKNOWN_JOB
+        case JobList():
             return not answer.jobs
-        case Did():  # this is also how the engine answers the cancellation of an unknown job
-            return isinstance(call, Cancel) and not answer.done
+        case ActionResult():  # this is also how the engine answers the cancellation of an unknown job
+            return isinstance(call, CancelJob) and not answer.done
         case _:
             return False

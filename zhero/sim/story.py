@@ -16,18 +16,18 @@ from enum import Enum
 from typing import Any, cast
 
 from ..core.schema.effects import (
-    Asker,
+    Caller,
     Connect,
     Disconnect,
     Effect,
-    Knock,
+    Emit,
     Persist,
     Probe,
     Reply,
     Send,
+    SendToEndpoint,
     Start,
     Stop,
-    Tell,
 )
 from ..core.schema.entries import Entry
 from ..core.schema.facts import (
@@ -37,12 +37,12 @@ from ..core.schema.facts import (
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
-    PeerRefuted,
     PeerSuspected,
+    SuspicionCleared,
 )
 from ..core.schema.messages import Frame
-from ..core.schema.requests import Answer, Call, GiveUp, Listed, Response
-from ..core.schema.values import Header, JobId, Life, Member, Rumour, Run
+from ..core.schema.requests import AbandonRequest, Answer, Call, ClientResponse, JobList
+from ..core.schema.values import Header, Incarnation, JobId, MemberInfo, MemberUpdate, Run
 from ..views.log import line
 
 _LIST_MAX_COUNT = 6
@@ -54,7 +54,7 @@ _STORY_FIRST_COUNT = 10
 _LINE_MAX_CHARS = 300
 _AROUND_CHARS = (60, 160)
 _OF_MEMBERS = (
-    *(PeerJoined, PeerSuspected, PeerRefuted, PeerDied, PeerLeft, PeerLagging, PeerMisbehaved),
+    *(PeerJoined, PeerSuspected, SuspicionCleared, PeerDied, PeerLeft, PeerLagging, PeerMisbehaved),
     IdentityTaken,
 )
 _JOB_BITS_MIN = 64  # job ids have 128 bits, and no other integer in a trace comes close
@@ -88,7 +88,9 @@ class Step:
     node: str
     what: str
     given: Any
-    calls: list[tuple[Asker, Call | GiveUp]] = field(default_factory=list[tuple[Asker, Call | GiveUp]])
+    calls: list[tuple[Caller, Call | AbandonRequest]] = field(
+        default_factory=list[tuple[Caller, Call | AbandonRequest]]
+    )
     entries: list[tuple[str, Entry]] = field(default_factory=list[tuple[str, Entry]])
     effects: list[Effect] = field(default_factory=list[Effect])
     joins: bool = False
@@ -97,35 +99,35 @@ class Step:
     more: bool = False
     is_about_jobs: bool = False
 
-    def answers(self) -> dict[Asker, list[Answer]]:
+    def answers(self) -> dict[Caller, list[Answer]]:
         """Return the replies in this step by caller. The parts of a long job list are joined into one reply."""
-        found: dict[Asker, list[Answer]] = {}
-        parts: dict[Asker, list[Any]] = {}
+        found: dict[Caller, list[Answer]] = {}
+        parts: dict[Caller, list[Any]] = {}
         for effect in self.effects[: self.done_count]:
             if isinstance(effect, Reply):
                 found.setdefault(effect.ref, []).append(effect.answer)
             elif isinstance(effect, Send):
                 for message in effect.frame.messages:
-                    if isinstance(message, Response):
+                    if isinstance(message, ClientResponse):
                         asker = (effect.to, message.ref)
                         answer = message.answer
-                        if isinstance(answer, Listed):
+                        if isinstance(answer, JobList):
                             jobs = parts.setdefault(asker, [])
                             jobs += answer.jobs
                             if message.more:
                                 continue
-                            answer = Listed(parts.pop(asker), answer.total, answer.silent)
+                            answer = JobList(parts.pop(asker), answer.total, answer.unreachable)
                         found.setdefault(asker, []).append(answer)
         return found
 
-    def told_parts(self) -> set[Asker]:
+    def told_parts(self) -> set[Caller]:
         """Return the callers that received a part of a long job list and will receive more."""
         sent = [effect for effect in self.effects[: self.done_count] if isinstance(effect, Send)]
         return {
             (effect.to, message.ref)
             for effect in sent
             for message in effect.frame.messages
-            if isinstance(message, Response) and message.more
+            if isinstance(message, ClientResponse) and message.more
         }
 
     def sum_up(self) -> None:
@@ -142,38 +144,38 @@ class Step:
 
 
 def _is_about_jobs(effect: Effect) -> bool:
-    if isinstance(effect, Tell):
-        return not isinstance(effect.fact, _OF_MEMBERS)
+    if isinstance(effect, Emit):
+        return not isinstance(effect.event, _OF_MEMBERS)
     if isinstance(effect, Send):
-        return any(isinstance(message, Response) for message in effect.frame.messages)
+        return any(isinstance(message, ClientResponse) for message in effect.frame.messages)
     return isinstance(effect, (Reply, Start, Stop))
 
 
 def _effect_lines(effect: Effect, most: int) -> Iterator[str]:
-    if isinstance(effect, Tell):
-        said = line(effect.fact)
-        yield said[1].partition("\n")[0] if said is not None else f"· {text(effect.fact, most)}"
+    if isinstance(effect, Emit):
+        said = line(effect.event)
+        yield said[1].partition("\n")[0] if said is not None else f"· {text(effect.event, most)}"
     elif isinstance(effect, Start):
         for run in effect.runs:
             yield f"← start {_run_text(run)}"
     elif isinstance(effect, Send):
         yield f"← to {text(effect.to)}: {_frame_text(effect.frame, most)}"
-    elif isinstance(effect, Knock):
+    elif isinstance(effect, SendToEndpoint):
         yield f"← join request to {effect.endpoint}: {_frame_text(effect.frame, most)}"
     elif isinstance(effect, (Connect, Probe)):
-        yield f"← {type(effect).__name__.lower()} {effect.member.name} {text(effect.member.life)}"
+        yield f"← {type(effect).__name__.lower()} {effect.member.name} {text(effect.member.incarnation)}"
     elif isinstance(effect, Disconnect):
-        yield f"← disconnect {text(effect.life)}"
+        yield f"← disconnect {text(effect.incarnation)}"
     elif isinstance(effect, Stop):
         yield f"← stop {job_name(effect.job)}"
     elif isinstance(effect, Persist):
-        yield f"← persist {effect.ticket}: {text(effect.steps, most)}"
+        yield f"← persist {effect.ticket}: {text(effect.ops, most)}"
     else:
         yield f"← reply {effect.ref}: {text(effect.answer, most)}"
 
 
 def _frame_text(frame: Frame, most: int) -> str:
-    numbered = f" from {frame.first}: {text(frame.numbered, most)}" if frame.numbered else ""
+    numbered = f" from {frame.first_sequence}: {text(frame.reliable, most)}" if frame.reliable else ""
     return f"{text(frame.messages, most)}{numbered} ack={frame.ack}"
 
 
@@ -194,12 +196,12 @@ def text(value: Any, most: int = _LIST_MAX_COUNT) -> str:
     """
     if isinstance(value, Enum):
         return str(value.value)
-    if isinstance(value, Life):
-        return f"{value.node.hex()[:6]}-{value.boot % 1000:03}.{value.life}"
-    if isinstance(value, Member):
-        return f"{value.name} {text(value.life)}"
-    if isinstance(value, Rumour):
-        return f"<{text(value.member)} {value.standing.value} count={value.count} joined={value.joined}>"
+    if isinstance(value, Incarnation):
+        return f"{value.node.hex()[:6]}-{value.boot % 1000:03}.{value.rejoin_count}"
+    if isinstance(value, MemberInfo):
+        return f"{value.name} {text(value.incarnation)}"
+    if isinstance(value, MemberUpdate):
+        return f"<{text(value.member)} {value.state.value} count={value.refute_count} joined={value.join_number}>"
     if isinstance(value, Header):
         return f"{value.task}/{value.scope}/{value.priority}"
     if isinstance(value, bytes):

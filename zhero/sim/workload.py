@@ -20,39 +20,39 @@ from ..core.limits import SPAN_MAX_MS, Limits
 from ..core.schema.requests import (
     Accepted,
     Answer,
-    AskStats,
-    AskStatus,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
     CountJobs,
-    Discard,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    Listed,
+    GetStats,
+    GetStatus,
+    JobList,
     ListJobs,
     NewStep,
     PauseJobs,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
 )
 from ..core.schema.values import (
-    FLOWS,
     NO_JOB,
     NO_PARAMS,
+    WORKFLOW_TASK,
+    Disposition,
     Failure,
-    Finished,
     IdSource,
     JobId,
-    Limit,
+    JobState,
+    LimitSpec,
     Outcome,
     Run,
-    State,
+    RunReport,
     Status,
-    Step,
+    StepSpec,
     TaskSpec,
-    Verdict,
     keyed_id,
 )
 
@@ -81,7 +81,7 @@ class Kind:
     backoff_ms: tuple[int, int] = (1, 500)
     stoppable: bool = True
 
-    def course(self, run: Run, rng: Random) -> tuple[int, Finished]:
+    def course(self, run: Run, rng: Random) -> tuple[int, RunReport]:
         """Draw the duration and the outcome of one run.
 
         Returns:
@@ -91,17 +91,17 @@ class Kind:
         (end,) = rng.choices([end for end, _ in self.ends], [share for _, share in self.ends])
         if end == "done":
             result = encode({"by": run.attempt, "of": rng.getrandbits(16)}, "result")
-            return takes_ms, Finished(run.job, run.attempt, Verdict.DONE, Outcome(Status.SUCCEEDED, result))
+            return takes_ms, RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, result))
         if end == "snooze":
             outcome = Outcome(Status.FAILED, failure=Failure("Snooze", "not yet"))
-            return takes_ms, Finished(run.job, run.attempt, Verdict.SNOOZE, outcome, rng.randint(*self.backoff_ms))
+            return takes_ms, RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, rng.randint(*self.backoff_ms))
         if end == "discard":
             outcome = Outcome(Status.DISCARDED, failure=Failure("Discard", "never"))
-            return takes_ms, Finished(run.job, run.attempt, Verdict.DEAD, outcome)
+            return takes_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
         outcome = Outcome(_BAD[cast(Any, end)], failure=Failure("ValueError", f"run {run.attempt} went wrong"))
         if run.tries <= self.retries:
-            return takes_ms, Finished(run.job, run.attempt, Verdict.RETRY, outcome, rng.randint(*self.backoff_ms))
-        return takes_ms, Finished(run.job, run.attempt, Verdict.DEAD, outcome)
+            return takes_ms, RunReport(run.job, run.attempt, Disposition.RETRY, outcome, rng.randint(*self.backoff_ms))
+        return takes_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
 
 
 _TROUBLE: tuple[tuple[End, int], ...] = (("done", 10), ("raise", 4), ("time_out", 1), ("crash", 1), ("snooze", 2))
@@ -150,16 +150,23 @@ CALENDAR = (
 )
 """Tasks with a cron schedule, added by `--cron`."""
 
-FLOWING = (Kind(TaskSpec(FLOWS), run_ms=(0, 50), ends=(("snooze", 1),)),)
+FLOWING = (Kind(TaskSpec(WORKFLOW_TASK), run_ms=(0, 50), ends=(("snooze", 1),)),)
 """The built-in workflow task, added by `--flows`. Workflow steps are jobs of the other tasks."""
 
-_SHARED = Limit("shared", running=2)
+_SHARED = LimitSpec("shared", running=2)
 LIMITED = (
-    Kind(TaskSpec("serial", limits=(Limit("serial()", 1, in_order=True),)), run_ms=(0, 150), ends=_TROUBLE, retries=2),
-    Kind(TaskSpec("each", limits=(Limit("each(text)", 1, "text"), _SHARED)), run_ms=(0, 200), ends=_TROUBLE, retries=1),
+    Kind(
+        TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)), run_ms=(0, 150), ends=_TROUBLE, retries=2
+    ),
+    Kind(
+        TaskSpec("each", limits=(LimitSpec("each(text)", 1, "text"), _SHARED)),
+        run_ms=(0, 200),
+        ends=_TROUBLE,
+        retries=1,
+    ),
     Kind(TaskSpec("mine", priority=5, limits=(_SHARED,)), run_ms=(500, 6_000)),
-    Kind(TaskSpec("paced", limits=(Limit("paced()", starts=10, per_ms=1_000, burst=2),)), run_ms=(0, 50)),
-    Kind(TaskSpec("slow", limits=(Limit("slow()", running=2, starts=2, per_ms=3_000),)), run_ms=(0, 500)),
+    Kind(TaskSpec("paced", limits=(LimitSpec("paced()", starts=10, per_ms=1_000, burst=2),)), run_ms=(0, 50)),
+    Kind(TaskSpec("slow", limits=(LimitSpec("slow()", running=2, starts=2, per_ms=3_000),)), run_ms=(0, 500)),
 )
 """Tasks with concurrency limits or rate limits, added by `--limits`."""
 
@@ -272,7 +279,7 @@ class Workload:
         self._alone = alone
         self.kinds = [*KINDS, *_some_of(PERIODIC, periodic, rng)] if kinds is None else [*kinds]
         self.kinds += more
-        self._called = [kind for kind in self.kinds if not kind.spec.is_periodic and kind.spec.name != FLOWS]
+        self._called = [kind for kind in self.kinds if not kind.spec.is_periodic and kind.spec.name != WORKFLOW_TASK]
         self._periodic = [kind.spec.name for kind in self.kinds if kind.spec.is_periodic]
         ways: list[tuple[Callable[[IdSource], Call], float]] = [
             (self._one, 30),
@@ -283,8 +290,8 @@ class Workload:
             (self._again, 4),
             (self._twins, 1),
             (self._cancel, 12),
-            (lambda ids: Retry(self._dead_one()), 5),
-            (lambda ids: Discard(self._dead_one()), 2),
+            (lambda ids: RetryDeadLetter(self._dead_one()), 5),
+            (lambda ids: DiscardDeadLetter(self._dead_one()), 2),
             (lambda ids: AwaitResult(self._some()), 15),
             (lambda ids: StopTask(rng.choice(self._periodic)), 2),
             (lambda ids: StartTask(rng.choice(self._periodic)), 4),
@@ -293,8 +300,8 @@ class Workload:
             (lambda ids: ListJobs(dead=True), 5),
             (lambda ids: FindJob(self._some()), 4),
             (lambda ids: CountJobs(), 3),
-            (lambda ids: AskStats(), 1),
-            (lambda ids: AskStatus(), 1),
+            (lambda ids: GetStats(), 1),
+            (lambda ids: GetStatus(), 1),
             (self._wrong, 3),
         ]
         if more:
@@ -302,7 +309,7 @@ class Workload:
         self._limited = [kind.spec.name for kind in more if kind.spec.limits]
         if self._limited:
             ways.append((self._queue_up, 4))
-        if not alone and any(kind.spec.name == FLOWS for kind in self.kinds):
+        if not alone and any(kind.spec.name == WORKFLOW_TASK for kind in self.kinds):
             ways.append((self._flow, 40))
         self._ways = [way for way, _ in ways]
         self._shares = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in ways]
@@ -319,9 +326,9 @@ class Workload:
         """Remember the job ids in a reply, so that later calls can refer to them."""
         if isinstance(answer, Accepted):
             self._jobs.extend(answer.jobs[:3])
-        elif isinstance(answer, Listed):
+        elif isinstance(answer, JobList):
             for info in answer.jobs[:5]:
-                (self._dead if info.state is State.DEAD else self._jobs).append(info.job)
+                (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 
     def last_wish(self, ids: IdSource) -> Call:
         """Draw an ordinary enqueue call, to be sent to a node that is shutting down."""
@@ -405,7 +412,7 @@ class Workload:
         return self._enqueue([twin, ids.take(), twin])
 
     def _cancel(self, ids: IdSource) -> Call:
-        return Cancel(self._some())
+        return CancelJob(self._some())
 
     def _schedule(self, ids: IdSource) -> Call:
         delay_ms = self._rng.choice((0, 0, self._rng.randint(1, 5_000)))
@@ -421,9 +428,9 @@ class Workload:
         tasks = [kind.spec.name for kind in self._called if kind.spec.scope == "any"]
         for number in range(1, rng.randint(2, 9)):
             needs = tuple(sorted(rng.sample(range(1, number), rng.randint(0, min(3, number - 1)))))
-            step = Step(NO_JOB, number, needs, always=rng.random() < 0.1)
+            step = StepSpec(NO_JOB, number, needs, always=rng.random() < 0.1)
             steps.append(NewStep(rng.choice(tasks), self._params(), step))
-        return Enqueue(FLOWS, [(ids.take(), self._params())], steps=steps)
+        return Enqueue(WORKFLOW_TASK, [(ids.take(), self._params())], steps=steps)
 
     def _pause(self, ids: IdSource) -> Call:
         """Draw a call that pauses a task briefly or resumes it. Pauses are short because all jobs must finish."""

@@ -21,7 +21,7 @@ from typing import Literal
 
 from ..core.limits import PROFILES
 from ..core.schema.effects import Persist
-from ..core.schema.values import Finished, NodeId, Run, TaskSpec
+from ..core.schema.values import NodeId, Run, RunReport, TaskSpec
 from .faults.faults import Faults
 from .faults.outages import Outages
 from .faults.settling import Settling
@@ -467,7 +467,7 @@ class _Witnesses:
         if self._outside is not None:
             self._outside.after(node, step)
 
-    def ran(self, node: Node, run: Run, report: Finished | None) -> None:
+    def ran(self, node: Node, run: Run, report: RunReport | None) -> None:
         if self._outside is not None:
             self._outside.ran(node, run, report)
 

@@ -18,7 +18,7 @@ from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overl
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, STEPS_MAX_COUNT
 from ..core.schema.requests import Enqueue, NewStep
-from ..core.schema.values import FLOWS, NO_JOB, Given, Step, keyed_id
+from ..core.schema.values import NO_JOB, WORKFLOW_TASK, StepInput, StepSpec, keyed_id
 from ..errors import ParamsInvalid, TaskInvalid
 from . import options
 from .function_task import FunctionTask
@@ -292,7 +292,7 @@ class Flow:
         node = self._hub or node_for(repr(self), "flow.on(node).enqueue()")
         call = self._call(node)
         with enqueuing(call, node.around) if node.around else nullcontext():
-            return self._typed(Job(node, FLOWS, call.jobs[0][0], node.ask_soon(call), call.key))
+            return self._typed(Job(node, WORKFLOW_TASK, call.jobs[0][0], node.ask_soon(call), call.key))
 
     def _typed(self, job: Job[Any]) -> Job[Any]:
         last = self._steps[self._last()]
@@ -316,14 +316,14 @@ class Flow:
         order = list(self._in_order())
         number_of = {place: number for number, place in enumerate(order, 1)}
         key = self._options.key
-        flow = node.take_ids(1)[0] if key is None else keyed_id(FLOWS, key)
+        flow = node.take_ids(1)[0] if key is None else keyed_id(WORKFLOW_TASK, key)
         return Enqueue(
-            FLOWS,
-            [(flow, encode_params(node, FLOWS, {"flow": self.name}))],
+            WORKFLOW_TASK,
+            [(flow, encode_params(node, WORKFLOW_TASK, {"flow": self.name}))],
             keyed=key is not None,
             key=key if key is not None and len(key) <= KEY_MAX_LENGTH else "",
             steps=[_new(node, self._steps[place], number_of[place], number_of) for place in order],
-            gives=number_of[self._last()],
+            result_step=number_of[self._last()],
         )
 
     def _in_order(self) -> Iterator[int]:
@@ -377,10 +377,11 @@ def _check_options(task: Task) -> None:
 
 def _new(node: Channel, made: _Made, number: int, number_of: Mapping[int, int]) -> NewStep:
     given = [
-        Given(name, tuple([number_of[it] for it in steps]), is_list) for name, (steps, is_list) in made.given.items()
+        StepInput(name, tuple([number_of[it] for it in steps]), is_list)
+        for name, (steps, is_list) in made.given.items()
     ]
     its = NO_OPTIONS if made.found is None else internals(made.found).job_options
-    step = Step(
+    step = StepSpec(
         NO_JOB,
         number,
         tuple(sorted([number_of[it] for it in made.after])),

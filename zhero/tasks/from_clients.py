@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from ..codec.values import decode, encode
 from ..core.schema.requests import Enqueue, PauseJobs
-from ..core.schema.values import PLANS, JobId
+from ..core.schema.values import SCHEDULE_TASK, JobId
 from ..errors import ParamsInvalid
 from .task import Task, internals
 
@@ -31,8 +31,8 @@ def taken_in(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | 
         if its is not None:
             given = _table_of(new.params)
             internals(its).sent_params(given)
-            internals(its).bound_params((), {**given, **{one.name: None for one in new.step.given}})
-    if isinstance(call, Enqueue) and call.task == PLANS:
+            internals(its).bound_params((), {**given, **{one.name: None for one in new.step.inputs}})
+    if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:
         _check_schedules(call, tasks)
     return _pause(call, task) if isinstance(call, PauseJobs) else _jobs(call, task)
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-from ..core.schema.values import Header, IdSource, Run, shown_id
+from ..core.schema.values import Header, IdSource, Run, display_id
 from ..runtime.execution.handlers import INLINE, Context, Running
 
 
@@ -19,7 +19,7 @@ def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, 
     job = IdSource(int.from_bytes(os.urandom(8))).take()
     now_ms = time.time_ns() // 1_000_000
     running = Running(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)
-    context = Context(shown_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
+    context = Context(display_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
     with _current(context):
         result = call()
     return _await(result, context) if inspect.iscoroutine(result) else result
@@ -41,7 +41,7 @@ def _current(context: Context) -> Generator[None]:
 
 def _save(running: Running, state: bytes) -> concurrent.futures.Future[str]:
     """Keep a checkpoint in memory for the rest of this call."""
-    running.run.saved = state
+    running.run.checkpoint = state
     saved: concurrent.futures.Future[str] = concurrent.futures.Future()
     saved.set_result("")
     return saved

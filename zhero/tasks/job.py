@@ -24,18 +24,18 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, Limits
 from ..core.schema.requests import (
     Accepted,
+    ActionResult,
     Answer,
     AwaitResult,
     Call,
-    Cancel,
-    Did,
-    Ended,
+    CancelJob,
     Enqueue,
     FindJob,
-    Listed,
+    JobList,
+    JobResult,
     Refused,
 )
-from ..core.schema.values import IdSource, JobId, Status, UniqueRule, job_text, keyed_id, shown_id
+from ..core.schema.values import IdSource, JobId, Status, UniqueRule, display_id, format_job_id, keyed_id
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
 from ..logger import LOG
 from ..runtime.execution.handlers import RUNNING
@@ -332,7 +332,7 @@ async def enqueue_all(
     jobs: list[Job[Any]] = [Job(channel, task, job) for job in accepted.jobs]
     if accepted.existed:
         for made, (asked, _) in zip(jobs, call.jobs, strict=True):
-            made.existed = made.id != job_text(asked)
+            made.existed = made.id != format_job_id(asked)
     return jobs
 
 
@@ -453,7 +453,7 @@ class Job(Generic[R_co]):
     @property
     def id(self) -> str:
         """The job's id: the one chosen with `options(id=...)`, or else 32 hexadecimal digits."""
-        return shown_id(self._id, self._key)
+        return display_id(self._id, self._key)
 
     async def result(self, timeout: float | None = None) -> R_co:
         """Wait until the job finishes, and return its result.
@@ -497,9 +497,9 @@ class Job(Generic[R_co]):
             TimeoutError: The job did not finish in time. It is not cancelled.
         """
         ended = await self._ended(timeout)
-        if ended.parts is None:
+        if ended.children is None:
             raise TaskInvalid(f'task {self.task} has scope "any": use result() instead of outcomes()')
-        return Outcomes.of(ended.parts, self.id, self.task, self.load)
+        return Outcomes.of(ended.children, self.id, self.task, self.load)
 
     async def cancel(self) -> bool:
         """Cancel the job.
@@ -512,8 +512,8 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
         """
         await self._until_held()
-        answer = await self._channel.ask(Cancel(self._id))
-        if not isinstance(answer, Did):
+        answer = await self._channel.ask(CancelJob(self._id))
+        if not isinstance(answer, ActionResult):
             raise _unexpected(answer)
         return answer.done
 
@@ -525,7 +525,7 @@ class Job(Generic[R_co]):
         """
         await self._until_held()
         answer = await self._channel.ask(FindJob(self._id))
-        if not isinstance(answer, Listed) or not answer.jobs:
+        if not isinstance(answer, JobList) or not answer.jobs:
             raise _unexpected(answer)
         return JobView.of(answer.jobs[0])
 
@@ -615,7 +615,7 @@ class Job(Generic[R_co]):
                 raise self._too_late(timeout) from None
         return self._value_of(answer)
 
-    async def _ended(self, timeout: float | None) -> Ended:
+    async def _ended(self, timeout: float | None) -> JobResult:
         async with self._channel.waiting():
             if timeout is None:
                 return await self._until_ended()
@@ -628,11 +628,11 @@ class Job(Generic[R_co]):
                     raise self._too_late(timeout) from None
                 raise
 
-    async def _until_ended(self) -> Ended:
+    async def _until_ended(self) -> JobResult:
         if self._pending is not None:
             await self._until_accepted()
         answer = await self._channel.ask(AwaitResult(self._id))
-        if not isinstance(answer, Ended):
+        if not isinstance(answer, JobResult):
             raise _unexpected(answer)
         return answer
 
@@ -675,10 +675,10 @@ class Job(Generic[R_co]):
             LOG.error("! job not accepted task=%s id=%s error=%s", self.task, self.id, error)
 
     def _value_of(self, ended: Answer) -> R_co:
-        if type(ended) is not Ended:
+        if type(ended) is not JobResult:
             raise _unexpected(ended)
-        if ended.parts is not None:
-            return cast("R_co", Outcomes.of(ended.parts, self.id, self.task, self.load))
+        if ended.children is not None:
+            return cast("R_co", Outcomes.of(ended.children, self.id, self.task, self.load))
         if ended.outcome.status is not Status.SUCCEEDED or ended.outcome.failure is not None:
             raise failure_of(ended.outcome, self.id, self.task)
         sent = decode(ended.outcome.result)

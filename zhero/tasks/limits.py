@@ -20,8 +20,8 @@ from typing import Any, Protocol, cast
 from ..codec.function_adapter import FunctionAdapter
 from ..codec.values import encode
 from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES, RUNNING_MAX_COUNT, SPAN_MAX_MS
-from ..core.schema.values import FLOWS, PLANS, TaskSpec
-from ..core.schema.values import Limit as CoreLimit
+from ..core.schema.values import SCHEDULE_TASK, WORKFLOW_TASK, TaskSpec
+from ..core.schema.values import LimitSpec as CoreLimit
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .signature import Signature
 
@@ -304,7 +304,7 @@ def _default(name: str, signature: Signature) -> bytes:
 def with_all_tasks(spec: TaskSpec, running: int) -> TaskSpec:
     """Return the spec with the limit of the node setting `max_running` added. `running=0` means no limit."""
     # Internal tasks are exempt: a workflow that waits for its steps, for example, would keep them from running.
-    if not running or spec.scope == "all" or spec.name in (PLANS, FLOWS) or spec.name.startswith(TAKE):
+    if not running or spec.scope == "all" or spec.name in (SCHEDULE_TASK, WORKFLOW_TASK) or spec.name.startswith(TAKE):
         return spec
     return replace(spec, limits=(*spec.limits, CoreLimit(ALL_TASKS, running)))
 

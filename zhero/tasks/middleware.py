@@ -16,7 +16,7 @@ from typing import Any, cast
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CARRIED_MAX_BYTES
 from ..core.schema.requests import Enqueue
-from ..core.schema.values import Carried, job_text, size_of
+from ..core.schema.values import CarriedHeaders, carried_size, format_job_id
 from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.handlers import current
 
@@ -205,7 +205,7 @@ def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None
     Raises:
         ParamsInvalid: A header is not a string, or the headers are too large.
     """
-    ids = (call.key,) if call.key else tuple([job_text(job) for job, _ in call.jobs])
+    ids = (call.key,) if call.key else tuple([format_job_id(job) for job, _ in call.jobs])
     context = EnqueueContext(call.task, ids, call.delay_ms > 0)
     with ExitStack() as stack:
         for it in middleware:
@@ -214,20 +214,20 @@ def enqueuing(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None
         yield
 
 
-def _carried(context: EnqueueContext) -> Carried:
+def _carried(context: EnqueueContext) -> CarriedHeaders:
     for name, value in cast("dict[object, object]", context.headers).items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values must be strings")
     headers = dict(context.headers)
-    size = size_of(tuple(headers.items()))
+    size = carried_size(tuple(headers.items()))
     for name in sorted(context.optional & headers.keys(), key=lambda name: -len(headers[name])):
         if size <= CARRIED_MAX_BYTES:
             break
         value = headers.pop(name)
-        size -= size_of(((name, value),))
+        size -= carried_size(((name, value),))
         if name == "baggage" and (kept := _trim_baggage(value, CARRIED_MAX_BYTES - size - len(name))):
             headers[name] = kept
-            size += size_of(((name, kept),))
+            size += carried_size(((name, kept),))
     if size > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {context.task}: its headers have {size} bytes, more than the {CARRIED_MAX_BYTES} allowed: "

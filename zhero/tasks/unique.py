@@ -11,7 +11,7 @@ from ..codec.adapter import ParamsUnfit
 from ..codec.values import encode
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import UNIQUE_BY_MAX_COUNT
-from ..core.schema.values import Then, UniqueRule
+from ..core.schema.values import DuplicatePolicy, UniqueRule
 from ..errors import ParamsInvalid
 from .signature import Signature
 
@@ -47,7 +47,7 @@ class Unique:
     """
 
     by: str | Collection[str] = ()
-    then: Then = "keep"
+    then: DuplicatePolicy = "keep"
     per: float | timedelta | None = None
     max_wait: float | timedelta | None = None
 
@@ -67,8 +67,8 @@ def read(value: object, span_ms: Callable[[object], int]) -> UniqueRule | None:
     if value is True:
         return UniqueRule()
     said = value if isinstance(value, Unique) else Unique(cast("str", value))
-    if said.then not in get_args(Then):
-        raise ValueError(f"then={said.then!r}: expected one of {', '.join(map(repr, get_args(Then)))}")
+    if said.then not in get_args(DuplicatePolicy):
+        raise ValueError(f"then={said.then!r}: expected one of {', '.join(map(repr, get_args(DuplicatePolicy)))}")
     changes = said.then in ("replace", "again")
     if said.per is not None and changes:
         raise ValueError(f"per requires then='keep' or 'raise', not then={said.then!r}")

@@ -14,7 +14,7 @@ from typing import Literal, Self
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema import facts
-from ..core.schema.values import Failure, JobId, Member, shown_id
+from ..core.schema.values import Failure, JobId, MemberInfo, display_id
 from ..runtime.cron import shown
 from .pauses import where_text
 
@@ -269,7 +269,7 @@ class Events:
                 pass
 
 
-def event_of(fact: facts.Fact) -> Event | None:
+def event_of(fact: facts.EngineEvent) -> Event | None:
     """Convert a core event to its public event. Return None for events that are only logged."""
     match fact:
         case facts.JobQueued(job, task, _, _, key):
@@ -280,11 +280,11 @@ def event_of(fact: facts.Fact) -> Event | None:
             return _of_job("started", job, key, task, attempt)
         case facts.JobRetried(job, task, _, attempt, _, snoozed, failure, key):
             return _of_job("snoozed" if snoozed else "retried", job, key, task, attempt, failure=failure)
-        case facts.JobEnded(job, task, _, attempt, status, ran_ms, failure, key):
+        case facts.JobFinished(job, task, _, attempt, status, ran_ms, failure, key):
             return _of_job(status.value, job, key, task, attempt, ran_ms, failure)
         case facts.TaskPaused(task, where, _, _, lifted):
             return TaskEvent("resumed" if lifted else "paused", task, where_text(where))
-        case facts.RoundLeftOut(task, instant, why):
+        case facts.OccurrenceSkipped(task, instant, why):
             return TaskEvent("left_out", task, f"{shown(instant)}: {why}")
         case facts.TaskScheduled(task, run_in_ms, _, _):
             return TaskEvent("scheduled", task, f"next in {run_in_ms} ms")
@@ -296,19 +296,19 @@ def event_of(fact: facts.Fact) -> Event | None:
             return TaskEvent("mixed", task, f"{others} members have another definition")
         case facts.FunctionMissing(task, function, instead):
             return TaskEvent("renamed", task, f"{instead} runs in place of {function}")
-        case facts.DeadLetterDropped() | facts.VerdictIgnored() | facts.PeerMisbehaved():
+        case facts.DeadLetterDropped() | facts.ReportIgnored() | facts.PeerMisbehaved():
             return None
         case _:
             return _of_members(fact)
 
 
-def _of_members(fact: facts.Fact) -> Event | None:
+def _of_members(fact: facts.EngineEvent) -> Event | None:
     match fact:
         case facts.PeerJoined(member, joined):
             return _of_member("joined", member, f"number {joined}")
         case facts.PeerSuspected(member, dead_in_ms):
             return _of_member("suspected", member, f"dead in {dead_in_ms} ms")
-        case facts.PeerRefuted(member):
+        case facts.SuspicionCleared(member):
             return _of_member("refuted", member)
         case facts.PeerDied(member, how):
             return _of_member("died", member, how.value)
@@ -320,23 +320,23 @@ def _of_members(fact: facts.Fact) -> Event | None:
             return _of_member("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
         case facts.Joined(joined, others):
             return NodeEvent("joined", f"number {joined}, {others} others")
-        case facts.Paused(span_ms):
+        case facts.ProcessPaused(span_ms):
             return NodeEvent("paused", f"{span_ms} ms")
-        case facts.Confirmed():
+        case facts.MembershipConfirmed():
             return NodeEvent("confirmed")
         case facts.MajorityLost(why):
             return NodeEvent("majority_lost", why)
-        case facts.MajorityFound():
+        case facts.MajorityRegained():
             return NodeEvent("majority_found")
-        case facts.Reborn(life):
-            return NodeEvent("reborn", f"life {life.life}")
+        case facts.Rejoined(life):
+            return NodeEvent("reborn", f"life {life.rejoin_count}")
         case facts.IdentityTaken(other):
             return NodeEvent("identity_taken", f"{other.name} at {other.endpoint}")
         case facts.OwnerChanged(owner, epoch, mine):
             return _of_member("owner_changed", owner, f"epoch {epoch}{', this node' if mine else ''}")
-        case facts.TookOver(name, jobs):
+        case facts.TakeoverCompleted(name, jobs):
             return NodeEvent("took_over", name, jobs)
-        case facts.Doubted(name, jobs):
+        case facts.JobsInDoubt(name, jobs):
             return NodeEvent("doubtful", name, jobs)
         case facts.Degraded(jobs):
             return NodeEvent("degraded", jobs=jobs)
@@ -362,8 +362,8 @@ def _of_job(
     failure: Failure | None = None,
 ) -> JobEvent:
     error = f"{failure.kind}: {failure.message}" if failure is not None else None
-    return JobEvent(kind, shown_id(job, key), task, attempt, ran_ms, error)
+    return JobEvent(kind, display_id(job, key), task, attempt, ran_ms, error)
 
 
-def _of_member(kind: MemberEventKind, member: Member, detail: str = "") -> MemberEvent:
-    return MemberEvent(kind, member.name, member.life.node.hex(), member.endpoint, detail)
+def _of_member(kind: MemberEventKind, member: MemberInfo, detail: str = "") -> MemberEvent:
+    return MemberEvent(kind, member.name, member.incarnation.node.hex(), member.endpoint, detail)

@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 from ..core.dispatch.graph import could_not_start
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.facts import JobEnded
-from ..core.schema.values import Carried, Failure, Finished, Run, Status, Verdict, shown_id
+from ..core.schema.facts import JobFinished
+from ..core.schema.values import CarriedHeaders, Disposition, Failure, Run, RunReport, Status, display_id
 from ..logger import LOG
 
 JOB_FINISHED = "zhero_job_finished"
@@ -34,34 +34,34 @@ class FailureReport:
     job_id: str
     attempt: int
     failure: Failure
-    headers: Carried = ()
+    headers: CarriedHeaders = ()
 
 
 REPORTERS: set[Callable[[FailureReport], None]] = set()
 
 
-def report_run(run: Run, finished: Finished) -> None:
+def report_run(run: Run, finished: RunReport) -> None:
     """Report a run on this worker if it failed."""
     status, failure = finished.outcome.status, finished.outcome.failure
     if failure is None:
         return
-    if finished.verdict is Verdict.DEAD:
+    if finished.disposition is Disposition.DEAD:
         is_due = status is not Status.DISCARDED and status not in _REPORTED_BY_PRIMARY
     else:
         # A task that raises `Retry` has not failed until it runs out of retries.
         is_requested = failure.kind == "Retry" or (status is Status.FAILED and not failure.traceback)
-        is_due = finished.verdict is Verdict.RETRY and not is_requested
+        is_due = finished.disposition is Disposition.RETRY and not is_requested
     if is_due:
         header = run.header
-        _send(FailureReport(header.task, shown_id(run.job, header.key), run.attempt, failure, header.carried))
+        _send(FailureReport(header.task, display_id(run.job, header.key), run.attempt, failure, header.carried))
 
 
-def report_finished(event: JobEnded) -> None:
+def report_finished(event: JobFinished) -> None:
     """Report a job of this primary if it crashed, was lost, or is a workflow step that could not start."""
     # No worker ran a step that could not start, so none has reported it.
     default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
     if default is not None:
-        _send(FailureReport(event.task, shown_id(event.job, event.key), event.attempt, event.failure or default))
+        _send(FailureReport(event.task, display_id(event.job, event.key), event.attempt, event.failure or default))
 
 
 def _send(report: FailureReport) -> None:

@@ -10,47 +10,47 @@ from __future__ import annotations
 import logging
 
 from ..core.schema.facts import (
-    Confirmed,
     DeadLetterDropped,
     Degraded,
     DiskFailed,
     DiskFull,
-    Doubted,
-    Fact,
+    EngineEvent,
     FunctionMissing,
     IdentityTaken,
-    JobEnded,
+    JobFinished,
     JobMerged,
     JobQueued,
     JobRetried,
+    JobsInDoubt,
     JobStarted,
     Joined,
     JournalLate,
     JournalLost,
-    MajorityFound,
     MajorityLost,
+    MajorityRegained,
+    MembershipConfirmed,
+    OccurrenceSkipped,
     OwnerChanged,
-    Paused,
     PeerDied,
     PeerJoined,
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
-    PeerRefuted,
     PeerSuspected,
     PeerUnresponsive,
-    Reborn,
+    ProcessPaused,
     Recovered,
-    RoundLeftOut,
+    Rejoined,
+    ReportIgnored,
+    SuspicionCleared,
+    TakeoverCompleted,
     TaskMissing,
     TaskMixed,
     TaskPaused,
     TaskScheduled,
     TaskUnscheduled,
-    TookOver,
-    VerdictIgnored,
 )
-from ..core.schema.values import Failure, Member, Status, job_text, shown_id
+from ..core.schema.values import Failure, MemberInfo, Status, display_id, format_job_id
 from ..logger import indented, printable
 from ..runtime.cron import parted, shown
 from .pauses import where_text
@@ -58,29 +58,29 @@ from .pauses import where_text
 __all__ = ["TOLD_MAX_LENGTH", "line", "printable", "told_by_others"]
 
 MemberFact = (
-    Confirmed
+    MembershipConfirmed
     | Degraded
     | DiskFailed
     | DiskFull
     | JournalLate
     | JournalLost
-    | Doubted
+    | JobsInDoubt
     | IdentityTaken
     | Joined
-    | MajorityFound
+    | MajorityRegained
     | MajorityLost
     | OwnerChanged
-    | Paused
+    | ProcessPaused
     | PeerDied
     | PeerJoined
     | PeerLagging
     | PeerLeft
-    | PeerRefuted
+    | SuspicionCleared
     | PeerSuspected
     | PeerUnresponsive
-    | Reborn
+    | Rejoined
     | Recovered
-    | TookOver
+    | TakeoverCompleted
 )
 
 TOLD_MAX_LENGTH = 200
@@ -95,7 +95,7 @@ def told_by_others(text: str) -> str:
     return shown if len(text) <= TOLD_MAX_LENGTH and len(shown) <= TOLD_MAX_LENGTH else shown[:TOLD_MAX_LENGTH] + "..."
 
 
-def line(fact: Fact) -> tuple[int, str] | None:
+def line(fact: EngineEvent) -> tuple[int, str] | None:
     """Return the `logging` level and text for an event, or None if it is not logged.
 
     The text is one line without control characters. A traceback follows it indented, so it cannot forge a log line.
@@ -104,27 +104,29 @@ def line(fact: Fact) -> tuple[int, str] | None:
     if entry is None:
         return None
     level, text = entry[0], printable(entry[1])
-    if level >= logging.ERROR and isinstance(fact, JobEnded) and fact.failure is not None and fact.failure.traceback:
+    if level >= logging.ERROR and isinstance(fact, JobFinished) and fact.failure is not None and fact.failure.traceback:
         text += "\n" + indented(fact.failure.traceback.rstrip())
     return level, text
 
 
-def _unescaped_line(fact: Fact) -> tuple[int, str] | None:
+def _unescaped_line(fact: EngineEvent) -> tuple[int, str] | None:
     match fact:
         case JobQueued(job, task, announce, run_in_ms, key):
-            return _info_if(announce, f"· job queued task={task} id={shown_id(job, key)} run_in={run_in_ms}ms")
+            return _info_if(announce, f"· job queued task={task} id={display_id(job, key)} run_in={run_in_ms}ms")
         case JobMerged(job, task, announce, replaced, key):
             arguments = "replaced" if replaced else "unchanged"
-            return _info_if(announce, f"· job merged task={task} id={shown_id(job, key)} arguments={arguments}")
+            return _info_if(announce, f"· job merged task={task} id={display_id(job, key)} arguments={arguments}")
         case JobStarted(job, task, announce, attempt, key):
-            return _info_if(announce, f"· job started task={task} id={shown_id(job, key)} attempt={attempt}")
-        case JobEnded(job, task, announce, attempt, status, ran_ms, failure, key):
-            text = f"job {status.value} task={task} id={shown_id(job, key)} attempt={attempt} ran={ran_ms}ms"
+            return _info_if(announce, f"· job started task={task} id={display_id(job, key)} attempt={attempt}")
+        case JobFinished(job, task, announce, attempt, status, ran_ms, failure, key):
+            text = f"job {status.value} task={task} id={display_id(job, key)} attempt={attempt} ran={ran_ms}ms"
             if status in _FINE:
                 return _info_if(announce, f"· {text}")
             return logging.ERROR, f"! {text}{_error_field(failure)}"
         case JobRetried(job, task, announce, attempt, run_in_ms, snoozed, failure, key):
-            text = f"task={task} id={shown_id(job, key)} attempt={attempt} run_in={run_in_ms}ms{_error_field(failure)}"
+            text = (
+                f"task={task} id={display_id(job, key)} attempt={attempt} run_in={run_in_ms}ms{_error_field(failure)}"
+            )
             if snoozed:
                 return _info_if(announce, f"· job snoozed {text}")
             return logging.WARNING, f"! job will retry {text}"
@@ -137,7 +139,7 @@ def _unescaped_line(fact: Fact) -> tuple[int, str] | None:
                 return logging.INFO, f"· task resumed task={task}{where_field}"
             end = f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until it is resumed"
             return logging.WARNING, f"! task paused task={task}{where_field} since={since_ms}ms{end}"
-        case RoundLeftOut(task, due_at_ms, reason):
+        case OccurrenceSkipped(task, due_at_ms, reason):
             return logging.WARNING, f"! scheduled run skipped task={task} due={shown(due_at_ms)}: {reason}"
         case TaskUnscheduled(task, reason):
             return logging.INFO, f"· task unscheduled task={task} reason={reason}"
@@ -161,9 +163,9 @@ def _unescaped_line(fact: Fact) -> tuple[int, str] | None:
                 "no worker has the function that the jobs were enqueued for, so they run the replacement",
             )
         case DeadLetterDropped(job, task):
-            return logging.WARNING, f"! dead letter dropped task={task} id={job_text(job)}: the store is full"
-        case VerdictIgnored(job, attempt):
-            return logging.DEBUG, f"· stale result ignored id={job_text(job)} attempt={attempt}"
+            return logging.WARNING, f"! dead letter dropped task={task} id={format_job_id(job)}: the store is full"
+        case ReportIgnored(job, attempt):
+            return logging.DEBUG, f"· stale result ignored id={format_job_id(job)} attempt={attempt}"
         case PeerMisbehaved(peer, reason):
             return logging.WARNING, f"! peer message rejected node_id={peer.node.hex()[:8]}: {reason}"
         case _:
@@ -181,7 +183,7 @@ def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
             )
         case PeerSuspected(member, dead_in_ms):
             return logging.INFO, f"· member suspected {_member_fields(member)} dead_in={dead_in_ms}ms"
-        case PeerRefuted(member):
+        case SuspicionCleared(member):
             return logging.INFO, f"· suspicion cleared {_member_fields(member)}"
         case PeerDied(member, cause):
             return logging.WARNING, f"! member declared dead {_member_fields(member)} cause={cause.value}"
@@ -204,22 +206,25 @@ def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
                 "sends heartbeats but answers no requests; check that both nodes can reach each other's port, or "
                 "restart it",
             )
-        case Paused(duration_ms):
+        case ProcessPaused(duration_ms):
             return (
                 logging.WARNING,
                 f"! node stalled duration={duration_ms}ms: it starts no jobs until a peer confirms its membership",
             )
-        case Confirmed():
+        case MembershipConfirmed():
             return logging.INFO, "· membership confirmed: this node starts jobs again"
         case MajorityLost(reason):
             return (
                 logging.WARNING,
                 f"! majority lost: {reason}; this node neither starts nor accepts jobs, but running jobs continue",
             )
-        case MajorityFound():
+        case MajorityRegained():
             return logging.INFO, "· majority restored: this node starts and accepts jobs again"
-        case Reborn(life):
-            return logging.WARNING, f"! rejoining cluster incarnation={life.life}: peers had declared this node dead"
+        case Rejoined(life):
+            return (
+                logging.WARNING,
+                f"! rejoining cluster incarnation={life.rejoin_count}: peers had declared this node dead",
+            )
         case IdentityTaken(other):
             return (
                 logging.ERROR,
@@ -231,9 +236,9 @@ def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
                 logging.INFO,
                 f"· owner elected {_member_fields(owner)} term={term}{': this node' if is_local else ''}",
             )
-        case TookOver(name, jobs):
+        case TakeoverCompleted(name, jobs):
             return logging.INFO, f"· failover complete from={name} jobs={jobs}"
-        case Doubted(name, jobs):
+        case JobsInDoubt(name, jobs):
             return (
                 logging.WARNING,
                 f"! jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on that "
@@ -266,9 +271,9 @@ def _format_cluster_event(fact: MemberFact) -> tuple[int, str]:
             return logging.WARNING, f"! jobs under-replicated jobs={jobs}: they have fewer backups than configured"
 
 
-def _member_fields(member: Member) -> str:
+def _member_fields(member: MemberInfo) -> str:
     """Return the log fields that identify a member. They include its id, because names need not be unique."""
-    return f"node={member.name} node_id={member.life.node.hex()[:8]}"
+    return f"node={member.name} node_id={member.incarnation.node.hex()[:8]}"
 
 
 def _error_field(failure: Failure | None) -> str:

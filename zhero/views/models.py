@@ -14,19 +14,19 @@ from typing import Any, Literal, Self, cast
 
 from ..codec.values import decode
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.requests import ClusterStatus, MemberStatus, PlanInfo, Stats
+from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.values import (
-    BY_CALENDAR_MS,
+    CRON_FREQUENCY_MS,
+    FAR_FUTURE_MS,
     NO_JOB,
-    QUEUE_OF,
-    SOMEDAY_MS,
+    QUEUE_BY_STATE,
+    Incarnation,
     JobInfo,
-    Life,
+    MemberState,
     Progress,
     Scope,
-    Standing,
-    job_text,
-    shown_id,
+    display_id,
+    format_job_id,
 )
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, parted
@@ -36,7 +36,7 @@ from .redaction import text_of, veiled
 QueueName = Literal["global", "local", "delayed", "processing"]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_HERE = (Standing.ALIVE, Standing.SUSPECT)
+_HERE = (MemberState.ALIVE, MemberState.SUSPECT)
 _INT_MAX_BITS = 2_000  # Python refuses to convert very long integers, both here and in the JSON's reader.
 _LEVELS_MAX = 100
 """The nesting depth at which `to_json_value` replaces a container with "..."."""
@@ -95,17 +95,17 @@ class JobView:
     waits_for: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, info: JobInfo, names: Mapping[Life, str] | None = None) -> JobView:
+    def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
         """Build a view from the core's description of a job.
 
         Args:
             info: The job, as the core reports it.
             names: The names of the known members, by incarnation.
         """
-        queue = QUEUE_OF.get(info.state)
+        queue = QUEUE_BY_STATE.get(info.state)
         failure = info.outcome.failure if info.outcome is not None else None
         return cls(
-            id=shown_id(info.job, info.key),
+            id=display_id(info.job, info.key),
             name=info.task,
             scope=info.scope,
             params=veiled(_params(info.params), info.sensitive),
@@ -115,10 +115,10 @@ class JobView:
             attempt=info.attempt,
             tries=info.tries,
             enqueued_at=_instant(info.enqueued_at_ms),
-            run_at=_instant(info.run_at_ms) if info.run_at_ms < SOMEDAY_MS // 2 else None,
+            run_at=_instant(info.run_at_ms) if info.run_at_ms < FAR_FUTURE_MS // 2 else None,
             started_at=_instant(info.started_at_ms),
             node=_name_of(info.node, names or {}) if info.node is not None else None,
-            parent=job_text(info.parent) if info.parent != NO_JOB else None,
+            parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
             number=info.number,
             status=info.outcome.status.value if info.outcome is not None else None,
             error=f"{failure.kind}: {failure.message}" if failure is not None else None,
@@ -214,7 +214,7 @@ class MemberView:
     answered: bool = True
 
     @classmethod
-    def of(cls, status: MemberStatus, me: Life | None = None, silent: Collection[str] = ()) -> MemberView:
+    def of(cls, status: MemberStatus, me: Incarnation | None = None, silent: Collection[str] = ()) -> MemberView:
         """Build a view from the core's description of a member.
 
         Args:
@@ -224,7 +224,7 @@ class MemberView:
         """
         member = status.member
         return cls(
-            id=member.life.node.hex(),
+            id=member.incarnation.node.hex(),
             name=member.name,
             endpoint=member.endpoint,
             pid=member.pid,
@@ -233,11 +233,11 @@ class MemberView:
             slots=status.slots,
             busy=status.busy,
             tasks=tuple(status.tasks),
-            standing=status.standing.value,
-            joined=status.joined,
+            standing=status.state.value,
+            joined=status.join_number,
             lagging=status.lagging,
             silent_ms=status.silent_ms,
-            is_me=member.life == me,
+            is_me=member.incarnation == me,
             degraded=status.degraded,
             fenced=status.fenced,
             answered=member.name not in silent,
@@ -273,9 +273,9 @@ class PlanView:
     next_at: datetime | None = None
 
     @classmethod
-    def of(cls, info: PlanInfo) -> PlanView:
+    def of(cls, info: ScheduleInfo) -> PlanView:
         """Build a view from the core's description of a schedule."""
-        by_calendar = info.frequency_ms == BY_CALENDAR_MS
+        by_calendar = info.frequency_ms == CRON_FREQUENCY_MS
         cron, zone = parted(info.cron) if by_calendar else (None, None)
         return cls(
             name=info.task,
@@ -285,7 +285,7 @@ class PlanView:
             stopped=info.stopped,
             cron=cron,
             tz=zone,
-            next_at=_time_of_day(info.instant, zone) if info.instant and zone else None,
+            next_at=_time_of_day(info.next_at_ms, zone) if info.next_at_ms and zone else None,
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -330,14 +330,14 @@ class ClusterView:
     def of(cls, status: ClusterStatus) -> ClusterView:
         """Build a view from the core's status report."""
         return cls(
-            members=tuple(MemberView.of(member, silent=status.silent) for member in status.members),
+            members=tuple(MemberView.of(member, silent=status.unreachable) for member in status.members),
             queues=cast("dict[QueueName, int]", dict(status.queues)),
             dead=status.dead,
-            plans=tuple(PlanView.of(plan) for plan in status.plans),
+            plans=tuple(PlanView.of(plan) for plan in status.schedules),
             missing=tuple(status.missing),
             uptime_ms=status.uptime_ms,
-            degraded=sum(member.degraded for member in status.members if member.standing in _HERE),
-            silent=tuple(status.silent),
+            degraded=sum(member.degraded for member in status.members if member.state in _HERE),
+            silent=tuple(status.unreachable),
             mixed=tuple(status.mixed),
             pauses=tuple(PauseView.of(pause) for pause in status.pauses),
             waits_ms=status.waits_ms,
@@ -379,7 +379,7 @@ class StatsView:
             totals=dict(stats.totals),
             tasks={task: dict(counts) for task, counts in stats.tasks.items()},
             dropped=dict(stats.dropped),
-            silent=tuple(stats.silent),
+            silent=tuple(stats.unreachable),
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -443,5 +443,5 @@ def _time_of_day(instant: int, zone: str) -> datetime:
         return in_zone(instant, "UTC")
 
 
-def _name_of(life: Life, names: Mapping[Life, str]) -> str:
+def _name_of(life: Incarnation, names: Mapping[Incarnation, str]) -> str:
     return names.get(life) or life.node.hex()[:8]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
 
 from ..codec.values import decode
-from ..core.schema.requests import PartEnded
+from ..core.schema.requests import ChildResult
 from ..core.schema.values import Outcome, Status
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobTimedOut
 
@@ -85,7 +85,7 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
 
     @classmethod
     def of(
-        cls, parts: Sequence[PartEnded], job_id: str, task: str, load: Callable[[Any], Any] | None = None
+        cls, parts: Sequence[ChildResult], job_id: str, task: str, load: Callable[[Any], Any] | None = None
     ) -> Outcomes[Any]:
         """Build the outcomes of a broadcast from its finished child jobs.
 
@@ -100,7 +100,7 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
         for part in parts:
             name, outcome = part.member.name, part.outcome
             if named[name] > 1:
-                name = f"{name}-{part.member.life.node.hex()[:8]}"
+                name = f"{name}-{part.member.incarnation.node.hex()[:8]}"
             if outcome.status is Status.SUCCEEDED and outcome.failure is None:
                 value = decode(outcome.result)
                 members[name] = MemberOutcome(name, outcome.status.value, value if load is None else load(value))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..core.schema.requests import Refusal, Refused
-from ..core.schema.values import JobId, job_from_text, job_text
+from ..core.schema.values import JobId, format_job_id, parse_job_id
 from ..errors import (
     AlreadyQueued,
     JobNotFound,
@@ -38,7 +38,7 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
         "majority side",
     ),
     Refusal.LEAVING: (NotRunning, "{}"),
-    Refusal.NOT_HOME: (NotReached, "job {} is moving to another node and is not lost; try again shortly"),
+    Refusal.NOT_PRIMARY: (NotReached, "job {} is moving to another node and is not lost; try again shortly"),
 }
 
 
@@ -49,18 +49,18 @@ def error_of(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroError:
         refused: The refusal. Its detail is the task name, job id or limit concerned.
         jobs: The ids of the jobs that the request tried to enqueue.
     """
-    if refused.why is Refusal.NOT_ACCEPTED:
+    if refused.reason is Refusal.NOT_ACCEPTED:
         return _not_accepted(refused.detail, jobs)
-    if refused.why is Refusal.ALREADY_QUEUED and job_from_text(refused.detail) is not None:
+    if refused.reason is Refusal.ALREADY_QUEUED and parse_job_id(refused.detail) is not None:
         there = refused.detail
         return AlreadyQueued(f"this is a duplicate of unique job {there}, so nothing was enqueued", job_id=there)
-    kind, text = _ERRORS[refused.why]
+    kind, text = _ERRORS[refused.reason]
     return kind(text.format(refused.detail))
 
 
 def _not_accepted(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
-    told = job_from_text(detail)  # Only the owner knows the id of a periodic task's run.
-    ids = [job_text(job) for job in (jobs if told is None or len(jobs) > 1 else [told])]
+    told = parse_job_id(detail)  # Only the owner knows the id of a periodic task's run.
+    ids = [format_job_id(job) for job in (jobs if told is None or len(jobs) > 1 else [told])]
     single = f"job {ids[0]} was" if ids else "the job was"
     subject = single if len(ids) < 2 else f"{len(ids)} jobs, of which the first is {ids[0]}, were"
     reason = f" ({detail})" if told is None and detail else ""

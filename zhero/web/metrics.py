@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from ..core.schema.requests import SPANS_MS, AskStats, AskStatus, ClusterStatus, MemberStats, Refused, Stats
-from ..core.schema.values import QUEUE_OF, Life, Member, Standing, State
+from ..core.schema.requests import DURATION_BUCKETS_MS, ClusterStatus, GetStats, GetStatus, MemberStats, Refused, Stats
+from ..core.schema.values import QUEUE_BY_STATE, Incarnation, JobState, MemberInfo, MemberState
 from ..errors import Bug
 from ..hub import Hub
 from ..views.refusals import error_of
@@ -21,7 +21,10 @@ from ..views.refusals import error_of
 KIND = "text/plain; version=0.0.4; charset=utf-8"
 
 _ENDS = {"succeeded": "succeeded", "dead": "failed", "cancelled": "cancelled"}
-_STATES = {QUEUE_OF[state].value: state.value for state in (State.READY, State.LENT, State.DELAYED, State.RUNNING)}
+_STATES = {
+    QUEUE_BY_STATE[state].value: state.value
+    for state in (JobState.READY, JobState.ASSIGNED, JobState.DELAYED, JobState.RUNNING)
+}
 
 _Labels = Mapping[str, str]
 _Samples = Iterable[tuple[str, _Labels, float]]
@@ -35,7 +38,7 @@ async def metrics(hub: Hub) -> str:
         NotRunning: The node or client is not running.
         NotReached: No node replied.
     """
-    status, stats = await asyncio.gather(hub.ask(AskStatus()), hub.ask(AskStats(each=True)))
+    status, stats = await asyncio.gather(hub.ask(GetStatus()), hub.ask(GetStats(per_member=True)))
     for answer in (status, stats):
         if isinstance(answer, Refused):
             raise error_of(answer)
@@ -45,44 +48,45 @@ async def metrics(hub: Hub) -> str:
 
 
 def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
-    here = [it for it in status.members if it.standing in (Standing.ALIVE, Standing.SUSPECT)]
+    here = [it for it in status.members if it.state in (MemberState.ALIVE, MemberState.SUSPECT)]
     names = _names([*[it.member for it in here], *[it.member for it in stats.members]])
-    tasks = {it.member.life: it.tasks for it in here}
+    tasks = {it.member.incarnation: it.tasks for it in here}
     members = [
-        _with_zeros(it, {*tasks.get(it.member.life, ())}, set[str]().union(*tasks.values())) for it in stats.members
+        _with_zeros(it, {*tasks.get(it.member.incarnation, ())}, set[str]().union(*tasks.values()))
+        for it in stats.members
     ]
     yield from _of_jobs(members, names)
     yield from _of_backlog(status, members)
     yield _family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(here))])
-    yield _family("zhero_members_silent", "gauge", "Members that did not reply", [("", {}, len(status.silent))])
+    yield _family("zhero_members_silent", "gauge", "Members that did not reply", [("", {}, len(status.unreachable))])
     what = "Tasks that have waiting jobs but that no member defines"
     yield _family("zhero_tasks_missing", "gauge", what, [("", {}, len(status.missing))])
     what = "Number of active pauses"
     yield _family("zhero_pauses", "gauge", what, [("", {}, len(status.pauses))])
     slots = [
-        ("", {"node": names[it.member.life], "state": state}, count)
+        ("", {"node": names[it.member.incarnation], "state": state}, count)
         for it in here
         for state, count in (("busy", min(it.busy, it.slots)), ("free", max(0, it.slots - it.busy)))
     ]
     yield _family("zhero_slots", "gauge", "Worker slots by member and state", slots)
 
-    def each(name: str, what: str, value: Mapping[Life, int]) -> str:
+    def each(name: str, what: str, value: Mapping[Incarnation, int]) -> str:
         return _family(name, "gauge", what, [("", {"node": names[life]}, count) for life, count in value.items()])
 
     yield each(
         "zhero_jobs_degraded",
         "Under-replicated jobs by member",
-        {it.member.life: it.degraded for it in here},
+        {it.member.incarnation: it.degraded for it in here},
     )
     yield each(
         "zhero_owner",
         "1 for the elected leader, which holds the delayed queue",
-        {it.member.life: int(it.owner) for it in here},
+        {it.member.incarnation: int(it.owner) for it in here},
     )
     yield each(
         "zhero_member_lagging",
         "1 for a member whose event loop is lagging",
-        {it.member.life: int(it.lagging) for it in here},
+        {it.member.incarnation: int(it.lagging) for it in here},
     )
 
 
@@ -114,13 +118,13 @@ def _of_backlog(status: ClusterStatus, members: list[MemberStats]) -> Iterator[s
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:
     """Add the missing series with the value 0. Prometheus sees no increase in a series that starts at 1."""
     counts: dict[str, dict[str, int]] = {task: {} for task in all_tasks}  # any member can be a job's primary
-    spans = {task: [0] * (len(SPANS_MS) + 2) for task in own_tasks}
-    return replace(stats, tasks=counts | stats.tasks, spans=spans | stats.spans)
+    spans = {task: [0] * (len(DURATION_BUCKETS_MS) + 2) for task in own_tasks}
+    return replace(stats, tasks=counts | stats.tasks, durations=spans | stats.durations)
 
 
-def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[str]:
+def _of_jobs(members: list[MemberStats], names: Mapping[Incarnation, str]) -> Iterator[str]:
     rows = [
-        ({"task": task, "node": names[it.member.life]}, counts)
+        ({"task": task, "node": names[it.member.incarnation]}, counts)
         for it in members
         for task, counts in sorted(it.tasks.items())
     ]
@@ -136,8 +140,8 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
     spans = [
         sample
         for it in members
-        for task, cells in sorted(it.spans.items())
-        for sample in _histogram({"task": task, "node": names[it.member.life]}, cells)
+        for task, cells in sorted(it.durations.items())
+        for sample in _histogram({"task": task, "node": names[it.member.incarnation]}, cells)
     ]
     yield _family("zhero_job_duration_seconds", "histogram", "Duration of job runs", spans)
     waits = [
@@ -146,12 +150,15 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
         if it.waits is not None
         for task in sorted(it.tasks)
         for sample in _histogram(
-            {"task": task, "node": names[it.member.life]}, it.waits.get(task, [0] * (len(SPANS_MS) + 2))
+            {"task": task, "node": names[it.member.incarnation]},
+            it.waits.get(task, [0] * (len(DURATION_BUCKETS_MS) + 2)),
         )
     ]
     yield _family("zhero_job_wait_seconds", "histogram", "Time from when a job is due until it is assigned", waits)
     lags = [
-        ("", {"node": names[it.member.life]}, it.loop_lag_ms / 1000) for it in members if it.loop_lag_ms is not None
+        ("", {"node": names[it.member.incarnation]}, it.loop_lag_ms / 1000)
+        for it in members
+        if it.loop_lag_ms is not None
     ]
     yield _family("zhero_loop_lag_seconds", "gauge", "Largest recent delay of the event loop", lags)
 
@@ -159,7 +166,7 @@ def _of_jobs(members: list[MemberStats], names: Mapping[Life, str]) -> Iterator[
 def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels, float]]:
     total_ms, *counts = cells
     sum_of = 0
-    for limit_ms, count in zip(SPANS_MS, counts, strict=False):
+    for limit_ms, count in zip(DURATION_BUCKETS_MS, counts, strict=False):
         sum_of += count
         yield "_bucket", {**labels, "le": f"{limit_ms / 1000:g}"}, sum_of
     yield "_bucket", {**labels, "le": "+Inf"}, sum(counts)
@@ -167,9 +174,9 @@ def _histogram(labels: _Labels, cells: list[int]) -> Iterator[tuple[str, _Labels
     yield "_count", labels, sum(counts)
 
 
-def _names(members: Iterable[Member]) -> dict[Life, str]:
+def _names(members: Iterable[MemberInfo]) -> dict[Incarnation, str]:
     """Return a unique `node` label for each member. Members may share a name, but series must not share labels."""
-    found = {it.life: it.name for it in members}
+    found = {it.incarnation: it.name for it in members}
     times = Counter(found.values())
     return {life: name if times[name] == 1 else f"{name} ({life.node.hex()[:8]})" for life, name in found.items()}
 

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ..client import Client
-from ..core.schema.requests import SPANS_MS, AskStats, Refused, Stats
-from ..core.schema.values import PLANS
+from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, Refused, Stats
+from ..core.schema.values import SCHEDULE_TASK
 from ..errors import Bug, JobFailed, JobNotFound, TaskNotFound
 from ..hub import Hub
 from ..node import Node
@@ -30,7 +30,7 @@ Screen = Callable[[Hub, Query], Awaitable[dict[str, Any]]]
 
 async def overview(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the cluster status, and the counters from which the page computes rates."""
-    status, stats = await asyncio.gather(hub.status(), _stats(hub, AskStats(task="")))
+    status, stats = await asyncio.gather(hub.status(), _stats(hub, GetStats(task="")))
     return _told(
         cluster=_cluster_of(hub),
         queues=dict(status.queues),
@@ -131,7 +131,7 @@ async def _ended(hub: Hub, job_id: str) -> dict[str, Any]:
 
 async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     """Return each task with its member count, counters, durations and pauses."""
-    status, stats = await asyncio.gather(hub.status(), _stats(hub, AskStats(each=True)))
+    status, stats = await asyncio.gather(hub.status(), _stats(hub, GetStats(per_member=True)))
     at: dict[str, int] = {}
     for member in status.members:
         if member.standing == "alive":
@@ -150,7 +150,7 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
                 "pauses": pauses.get(name, []),
                 **_durations(spans.get(name, [])),
             }
-            for name in sorted({*at, *stats.tasks, *pauses} - {PLANS})  # Schedules have their own screen.
+            for name in sorted({*at, *stats.tasks, *pauses} - {SCHEDULE_TASK})  # Schedules have their own screen.
         ],
         silent=status.silent,
     )
@@ -160,12 +160,12 @@ def _spans(stats: Stats) -> dict[str, list[int]]:
     """Return the duration histogram of each task, summed over all members."""
     spans: dict[str, list[int]] = {}
     for of_member in stats.members:
-        for name, cells in of_member.spans.items():
+        for name, cells in of_member.durations.items():
             spans[name] = [sum(both) for both in zip(spans.get(name, [0] * len(cells)), cells, strict=True)]
     return spans
 
 
-async def _stats(hub: Hub, call: AskStats) -> Stats:
+async def _stats(hub: Hub, call: GetStats) -> Stats:
     answer = await hub.ask(call)
     if isinstance(answer, Refused):
         raise error_of(answer)
@@ -184,7 +184,7 @@ def _durations(cells: list[int]) -> dict[str, float | None]:
         return {"mean_ms": None, "most_ms": None}
     seen = 0
     most_ms: float | None = None
-    for limit_ms, count in zip(SPANS_MS, cells[1:], strict=False):
+    for limit_ms, count in zip(DURATION_BUCKETS_MS, cells[1:], strict=False):
         seen += count
         if seen >= 0.95 * runs:
             most_ms = limit_ms
@@ -195,7 +195,7 @@ def _durations(cells: list[int]) -> dict[str, float | None]:
 async def task(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the details of one task: its last hour, durations, members, options and parameters."""
     name = query.get("name", "")
-    status, stats = await asyncio.gather(hub.status(), _stats(hub, AskStats(each=True, task=name)))
+    status, stats = await asyncio.gather(hub.status(), _stats(hub, GetStats(per_member=True, task=name)))
     spans = _spans(stats).get(name, [])
     known = [it for it in status.members if name in it.tasks and it.standing == "alive"]
     if not (known or name in stats.tasks or any(it.name == name for it in status.pauses)):
@@ -206,7 +206,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         members=[{"name": it.name, "runs": _runs_at(stats, it.name, name)} for it in known],
         counts=stats.tasks.get(name, {}),
         minutes=stats.minutes,
-        spans=[*zip([*SPANS_MS, None], spans[1:], strict=False)],
+        spans=[*zip([*DURATION_BUCKETS_MS, None], spans[1:], strict=False)],
         **_durations(spans),
         pauses=[cut(it, ROW_LENGTH) for it in status.pauses if it.name == name],
         silent=status.silent,
@@ -214,7 +214,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 def _runs_at(stats: Stats, member: str, task: str) -> int:
-    return sum(sum(it.spans.get(task, [0])[1:]) for it in stats.members if it.member.name == member)
+    return sum(sum(it.durations.get(task, [0])[1:]) for it in stats.members if it.member.name == member)
 
 
 def _described(found: Task | None) -> dict[str, Any]:

@@ -20,50 +20,50 @@ from zhero.client import Client
 from zhero.codec import values as codec
 from zhero.core.schema.requests import (
     Accepted,
+    ActionResult,
     Answer,
-    AskStats,
-    AskStatus,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
+    ChildResult,
     ClusterStatus,
-    Did,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    Listed,
+    GetStats,
+    GetStatus,
+    JobList,
+    JobResult,
     ListJobs,
     MemberStatus,
-    PartEnded,
     PauseJobs,
-    PlanInfo,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
+    ScheduleInfo,
     Stats,
     StopTask,
 )
 from zhero.core.schema.values import (
-    BY_CALENDAR_MS,
+    CRON_FREQUENCY_MS,
     NO_JOB,
     Failure,
     IdSource,
+    Incarnation,
     JobId,
     JobInfo,
-    Life,
-    Member,
+    JobState,
+    MemberInfo,
+    MemberState,
     NodeId,
     Outcome,
-    Standing,
-    State,
     Status,
-    job_text,
+    format_job_id,
 )
 from zhero.errors import JobFailed
 
-LIFE = Life(NodeId(bytes(16)), 1, 0)
-MEMBER = Member(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
+LIFE = Incarnation(NodeId(bytes(16)), 1, 0)
+MEMBER = MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
 AN_ID = "0123456789abcdef0123456789abcdef"
 
 Capture = pytest.CaptureFixture[str]
@@ -109,14 +109,14 @@ def test_enqueue_prints_the_job_id(capsys: Capture) -> None:
     assert isinstance(call, Enqueue)
     ((job, params),) = call.jobs
     assert done
-    assert capsys.readouterr().out == f"{job_text(job)}\n"
+    assert capsys.readouterr().out == f"{format_job_id(job)}\n"
     assert codec.decode(params) == {"a": 1, "b": 3}
     assert (call.task, call.delay_ms, call.priority) == ("add", 2000, 7)
 
 
-def ended(outcome: Outcome, parts: list[PartEnded] | None = None) -> Callable[[Any], Answer]:
+def ended(outcome: Outcome, parts: list[ChildResult] | None = None) -> Callable[[Any], Answer]:
     def node(call: Any) -> Answer:
-        return Ended(call.job, outcome, parts) if isinstance(call, AwaitResult) else accept(call)
+        return JobResult(call.job, outcome, parts) if isinstance(call, AwaitResult) else accept(call)
 
     return node
 
@@ -138,7 +138,7 @@ def test_enqueue_wait_raises_when_the_job_fails() -> None:
 def test_enqueue_wait_prints_broadcast_outcome_per_member(status: Status, capsys: Capture) -> None:
     fine = status is Status.SUCCEEDED
     outcome = Outcome(status, codec.encode(1, "result")) if fine else Outcome(status, b"", Failure("ValueError", "no"))
-    done, _ = do(ended(outcome, [PartEnded(MEMBER, outcome)]), "enqueue", "add", "--wait")
+    done, _ = do(ended(outcome, [ChildResult(MEMBER, outcome)]), "enqueue", "add", "--wait")
     assert done is fine
     assert json.loads(capsys.readouterr().out) == {
         "web-1": {
@@ -153,10 +153,10 @@ STATUS = ClusterStatus(
     members=[MemberStatus(MEMBER, True, 8, 2, ["add", "tick"])],
     queues={"global": 3, "local": 0, "delayed": 1, "processing": 2},
     dead=4,
-    plans=[
-        PlanInfo("tick", 1000, 7, None, False),
-        PlanInfo("tock", 90_000, 1, 1500, False),
-        PlanInfo("rest", 90_000, 1, None, True),
+    schedules=[
+        ScheduleInfo("tick", 1000, 7, None, False),
+        ScheduleInfo("tock", 90_000, 1, 1500, False),
+        ScheduleInfo("rest", 90_000, 1, None, True),
     ],
     missing=["gone"],
     uptime_ms=65_000,
@@ -187,16 +187,18 @@ def test_long_status_shows_members_queues_and_schedules(capsys: Capture) -> None
 
 def answering(status: ClusterStatus) -> Callable[[Any], Answer]:
     """Return a fake node that reports this status and has no jobs."""
-    return lambda call: status if isinstance(call, AskStatus) else Listed([], 0)
+    return lambda call: status if isinstance(call, GetStatus) else JobList([], 0)
 
 
 def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
     by_cron = [
-        PlanInfo("report", BY_CALENDAR_MS, 7, 7_200_000, False, "0 9 * * mon-fri Europe/Berlin", 1_800_000_000_000),
-        PlanInfo("nightly", BY_CALENDAR_MS, 7, None, True, "@daily UTC", 0),
-        PlanInfo("digest", BY_CALENDAR_MS, 7, None, False),
+        ScheduleInfo(
+            "report", CRON_FREQUENCY_MS, 7, 7_200_000, False, "0 9 * * mon-fri Europe/Berlin", 1_800_000_000_000
+        ),
+        ScheduleInfo("nightly", CRON_FREQUENCY_MS, 7, None, True, "@daily UTC", 0),
+        ScheduleInfo("digest", CRON_FREQUENCY_MS, 7, None, False),
     ]
-    do(answering(replace(STATUS, plans=[*STATUS.plans, *by_cron])), "schedules")
+    do(answering(replace(STATUS, schedules=[*STATUS.schedules, *by_cron])), "schedules")
     assert [re.split(r"  +", line) for line in capsys.readouterr().out.splitlines()] == [
         ["PERIODIC", "RUNS", "ZONE", "NEXT"],
         ["tick", "every 1s", "-", "running"],
@@ -208,7 +210,7 @@ def test_schedules_lists_rule_and_next_run(capsys: Capture) -> None:
     ]
     do(answering(STATUS), "schedules", "--json")
     assert [plan["name"] for plan in json.loads(capsys.readouterr().out)] == ["tick", "tock", "rest"]
-    do(answering(replace(STATUS, plans=[])), "schedules")
+    do(answering(replace(STATUS, schedules=[])), "schedules")
     assert "there are no schedules" in capsys.readouterr().err
 
 
@@ -248,15 +250,15 @@ def test_status_and_members_print_json(capsys: Capture) -> None:
 
 
 def test_members_shows_states_and_unreachable_members(capsys: Capture) -> None:
-    late = replace(MEMBER, name="web-2", life=Life(LIFE.node, 2, 0))
+    late = replace(MEMBER, name="web-2", incarnation=Incarnation(LIFE.node, 2, 0))
     found = replace(
         STATUS,
         members=[
-            MemberStatus(MEMBER, True, 8, 2, ["add"], joined=1, mine=True),
-            MemberStatus(late, False, 4, 4, [], Standing.SUSPECT, 3, lagging=True, silent_ms=2500, degraded=7),
-            MemberStatus(replace(late, name="web-3"), False, 4, 0, [], joined=0),
+            MemberStatus(MEMBER, True, 8, 2, ["add"], join_number=1, is_self=True),
+            MemberStatus(late, False, 4, 4, [], MemberState.SUSPECT, 3, lagging=True, silent_ms=2500, degraded=7),
+            MemberStatus(replace(late, name="web-3"), False, 4, 0, [], join_number=0),
         ],
-        silent=["web-2"],
+        unreachable=["web-2"],
     )
     do(lambda call: found, "members")
     told = capsys.readouterr()
@@ -281,7 +283,7 @@ def test_members_shows_states_and_unreachable_members(capsys: Capture) -> None:
     assert json.loads(capsys.readouterr().out) == status["members"]
 
 
-def info(params: dict[str, Any], state: State = State.READY, outcome: Outcome | None = None) -> JobInfo:
+def info(params: dict[str, Any], state: JobState = JobState.READY, outcome: Outcome | None = None) -> JobInfo:
     data = codec.encode(params, "params")
     return JobInfo(JobId(5), "add", "any", state, 0, data, 0, 0, 1, 0, 0, LIFE, None, NO_JOB, 0, outcome)
 
@@ -295,34 +297,34 @@ def nested(levels: int) -> list[Any]:
 
 def test_jobs_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     def node(call: Any) -> Answer:
-        return Listed([info({"a": 1})], 1)
+        return JobList([info({"a": 1})], 1)
 
     done, client = do(node, "jobs", "--name", "add")
     assert done
     assert client.asked == [ListJobs("add", limit=51)]
     header, row = capsys.readouterr().out.splitlines()
     assert header.split()[:3] == ["ID", "TASK", "QUEUE"]
-    assert row.split() == [job_text(JobId(5)), "add", "global", "-", "0", "-", "-", "a=1"]
+    assert row.split() == [format_job_id(JobId(5)), "add", "global", "-", "0", "-", "-", "a=1"]
     do(node, "jobs", "--json")
     (shown,) = json.loads(capsys.readouterr().out)
-    assert (shown["id"], shown["params"]) == (job_text(JobId(5)), {"a": 1})
+    assert (shown["id"], shown["params"]) == (format_job_id(JobId(5)), {"a": 1})
 
 
 def test_jobs_table_is_limited_and_reports_the_total(capsys: Capture) -> None:
     many = [replace(info({}), job=JobId(number)) for number in range(1, 4)]
-    do(lambda call: Listed(many[: call.limit], 1234), "jobs", "--limit", "2")
+    do(lambda call: JobList(many[: call.limit], 1234), "jobs", "--limit", "2")
     told = capsys.readouterr()
     assert len(told.out.splitlines()) == 3
     assert told.err == "zhero: showing the first 2 of 1234 jobs: --limit 1234 shows all\n"
-    _, client = do(lambda call: Listed(many, 3), "jobs", "--json")
+    _, client = do(lambda call: JobList(many, 3), "jobs", "--json")
     assert client.asked == [ListJobs()]
     assert len(json.loads(capsys.readouterr().out)) == 3
 
 
 def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     outcome = Outcome(Status.TIMED_OUT, b"", Failure("JobTimedOut", "after 5 s", "Traceback:\n  line 7\x1b[2J"))
-    dead = replace(info({"to": "ann"}, State.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
-    done, client = do(lambda call: Listed([dead], 1), "job", "order-17")
+    dead = replace(info({"to": "ann"}, JobState.DEAD, outcome), key="order-17", attempt=3, ended_at_ms=1_000)
+    done, client = do(lambda call: JobList([dead], 1), "job", "order-17")
     assert done
     assert client.asked == [FindJob(NO_JOB, "order-17"), FindJob(JobId(5))]
     fields, _, trace = capsys.readouterr().out.partition("\n\n")
@@ -336,7 +338,7 @@ def test_job_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     }
     assert "`zhero retry order-17` runs it again" in shown["state"]
     assert trace == "Traceback:\n  line 7\\x1b[2J\n"
-    do(lambda call: Listed([dead], 1), "job", "order-17", "--json")
+    do(lambda call: JobList([dead], 1), "job", "order-17", "--json")
     assert json.loads(capsys.readouterr().out)["attempt"] == 3
 
 
@@ -345,7 +347,7 @@ def test_job_shows_the_outcome_of_a_finished_job(status: Status, capsys: Capture
     def node(call: Any) -> Answer:
         if isinstance(call, FindJob):
             return Refused(Refusal.UNKNOWN_JOB, AN_ID)
-        return Ended(call.job, Outcome(status, codec.encode([1, "a"], "result")))
+        return JobResult(call.job, Outcome(status, codec.encode([1, "a"], "result")))
 
     done, _ = do(node, "job", AN_ID)
     assert done
@@ -355,15 +357,15 @@ def test_job_shows_the_outcome_of_a_finished_job(status: Status, capsys: Capture
 
 
 @pytest.mark.parametrize(
-    ("command", "call", "said"), [("retry", Retry, "run again"), ("discard", Discard, "discarded")]
+    ("command", "call", "said"), [("retry", RetryDeadLetter, "run again"), ("discard", DiscardDeadLetter, "discarded")]
 )
 def test_all_option_acts_on_every_failed_job(command: str, call: type[Call], said: str, capsys: Capture) -> None:
-    left = [replace(info({}, State.DEAD), job=JobId(number), ended_at_ms=number) for number in range(250, 0, -1)]
+    left = [replace(info({}, JobState.DEAD), job=JobId(number), ended_at_ms=number) for number in range(250, 0, -1)]
 
     def node(asked: Any) -> Answer:
         if isinstance(asked, ListJobs):
-            return Listed([it for it in left if asked.after is None or it.place > asked.after][: asked.limit], 250)
-        return Did(asked.job != JobId(7))  # Another user acted on job 7 first.
+            return JobList([it for it in left if asked.after is None or it.sort_key > asked.after][: asked.limit], 250)
+        return ActionResult(asked.job != JobId(7))  # Another user acted on job 7 first.
 
     done, client = do(node, command, "--all", "add")
     assert done
@@ -372,22 +374,22 @@ def test_all_option_acts_on_every_failed_job(command: str, call: type[Call], sai
 
 
 def test_jobs_marks_a_doubtful_job(capsys: Capture) -> None:
-    do(lambda call: Listed([info({"a": 1}, State.DOUBTFUL)], 1), "jobs")
+    do(lambda call: JobList([info({"a": 1}, JobState.DOUBTFUL)], 1), "jobs")
     _, row = capsys.readouterr().out.splitlines()
-    assert row.split()[:3] == [job_text(JobId(5)), "add", "doubtful"]
+    assert row.split()[:3] == [format_job_id(JobId(5)), "add", "doubtful"]
 
 
 @pytest.mark.parametrize("value", [10**5_000, {10**5_000: [10**5_000]}, {10**5_000}, nested(800)], ids=type)
 def test_jobs_lists_arguments_that_have_no_repr(value: Any, capsys: Capture) -> None:
     for form in ([], ["--json"]):
-        done, _ = do(lambda call: Listed([info({"a": value}), info({"a": 1})], 2), "jobs", *form)
+        done, _ = do(lambda call: JobList([info({"a": value}), info({"a": 1})], 2), "jobs", *form)
         assert done
         assert "add" in capsys.readouterr().out
 
 
 def test_failed_prints_each_error_on_one_line(capsys: Capture) -> None:
     outcome = Outcome(Status.FAILED, b"", Failure("ValueError", "one\ntwo\x1b[31m"))
-    done, client = do(lambda call: Listed([info({}, State.DEAD, outcome)], 1), "failed")
+    done, client = do(lambda call: JobList([info({}, JobState.DEAD, outcome)], 1), "failed")
     assert done
     assert client.asked == [ListJobs(None, dead=True, limit=51)]
     _, row = capsys.readouterr().out.splitlines()
@@ -395,9 +397,9 @@ def test_failed_prints_each_error_on_one_line(capsys: Capture) -> None:
 
 
 def test_empty_job_list_prints_header_or_empty_json(capsys: Capture) -> None:
-    do(lambda call: Listed([], 0), "jobs")
+    do(lambda call: JobList([], 0), "jobs")
     assert len(capsys.readouterr().out.splitlines()) == 1
-    do(lambda call: Listed([], 0), "jobs", "--json")
+    do(lambda call: JobList([], 0), "jobs", "--json")
     assert json.loads(capsys.readouterr().out) == []
 
 
@@ -405,7 +407,7 @@ def test_stats_shows_counters_by_task_and_in_total(capsys: Capture) -> None:
     stats = Stats({"started": 3, "dead": 1}, {"b": {"started": 2, "dead": 1}, "a": {"started": 1, "dead": 0}})
     done, client = do(lambda call: stats, "stats")
     assert done
-    assert client.asked == [AskStats()]
+    assert client.asked == [GetStats()]
     rows = [row.split() for row in capsys.readouterr().out.splitlines()]
     assert rows == [["TASK", "STARTED", "DEAD"], ["a", "1", "0"], ["b", "2", "1"], ["all", "3", "1"]]
     do(lambda call: stats, "stats", "--json")
@@ -415,18 +417,18 @@ def test_stats_shows_counters_by_task_and_in_total(capsys: Capture) -> None:
 @pytest.mark.parametrize("command", ["jobs", "failed", "stats"])
 @pytest.mark.parametrize("form", [[], ["--json"]])
 def test_unreachable_members_are_reported_on_stderr(command: str, form: list[str], capsys: Capture) -> None:
-    answer = Stats({}, {}, ["web-2"]) if command == "stats" else Listed([], 0, ["web-2"])
+    answer = Stats({}, {}, ["web-2"]) if command == "stats" else JobList([], 0, ["web-2"])
     do(lambda call: answer, command, *form)
     assert capsys.readouterr().err == "zhero: no reply from web-2: their jobs are not counted\n"
 
 
 @pytest.mark.parametrize(
     ("command", "target", "call"),
-    [("cancel", AN_ID, Cancel(JobId(int(AN_ID, 16)))), ("stop-task", "tick", StopTask("tick"))],
+    [("cancel", AN_ID, CancelJob(JobId(int(AN_ID, 16)))), ("stop-task", "tick", StopTask("tick"))],
 )
 @pytest.mark.parametrize("did", [True, False])
 def test_action_without_effect_is_reported(command: str, target: str, call: Call, did: bool, capsys: Capture) -> None:
-    done, client = do(lambda call: Did(did), command, target)
+    done, client = do(lambda call: ActionResult(did), command, target)
     assert done is did
     assert client.asked[0] == call
     told = capsys.readouterr()
@@ -438,7 +440,7 @@ def test_action_without_effect_is_reported(command: str, target: str, call: Call
 def test_pause_sends_filter_and_duration_and_reports_unreachable_members(
     span: str, for_ms: int, capsys: Capture
 ) -> None:
-    done, client = do(lambda call: Did(True, ["web-2"]), "pause", "add", "-p", "n=7", "--for", span)
+    done, client = do(lambda call: ActionResult(True, ["web-2"]), "pause", "add", "-p", "n=7", "--for", span)
     assert done
     assert client.asked == [PauseJobs("add", codec.encode({"n": 7}, "params"), for_ms, False, {"n": "7"})]
     assert "no reply from web-2: they may still start such jobs" in capsys.readouterr().err

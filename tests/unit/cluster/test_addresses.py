@@ -26,7 +26,7 @@ from zhero.cluster.addresses import (
     resolve,
 )
 from zhero.cluster.directory import address_of, endpoint_of, nearby
-from zhero.core.schema.values import Listener
+from zhero.core.schema.values import ProbeResult
 from zhero.runtime.network.sockets import bind, new_context, new_socket
 
 PATIENCE_S = 10.0
@@ -220,10 +220,10 @@ def test_local_probe_distinguishes_dead_listener_from_firewall(host: str, monkey
             endpoint = nearby(endpoint_of(host, listening.getsockname()[1]))
             with monkeypatch.context() as patch:
                 patch.setattr("zhero.cluster.addresses._refuses", refuses)
-                assert await look_for_listener(endpoint) is Listener.REFUSED
+                assert await look_for_listener(endpoint) is ProbeResult.REFUSED
             with socket.create_connection(address_of(endpoint) or ("", 0)):
                 listening.accept()[0].close()  # a lingering closed connection is not a listener
-        assert await look_for_listener(endpoint) is Listener.GONE
+        assert await look_for_listener(endpoint) is ProbeResult.GONE
 
     asyncio.run(main())
 

@@ -26,146 +26,146 @@ from zhero.codec.type_ids import KINDS
 from zhero.core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
 from zhero.core.schema.entries import (
     Adopted,
-    Advanced,
-    CancelAsked,
-    Cleared,
+    Assigned,
+    BroadcastStarted,
+    CancelRequested,
+    CheckpointSaved,
     DeadLettered,
+    DeadLetterRemoved,
     Done,
+    DoubtCleared,
     Due,
     Entry,
     Imported,
-    Lent,
-    LetterDropped,
     Moved,
     Orphaned,
-    Planned,
-    PlanStopped,
+    PrimaryRejoined,
     Put,
-    Rehomed,
-    Rejoined,
     Replaced,
     RetryAt,
-    Returned,
     Revived,
-    Saved,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    ScheduleStopped,
+    Unassigned,
+    WorkerRejoined,
 )
 from zhero.core.schema.gossip import (
-    AskTasks,
+    GetTaskTable,
     Heartbeat,
     IdentityInUse,
+    IndirectPing,
+    IndirectPong,
+    IndirectProbe,
+    IndirectProbeResult,
+    MemberUpdates,
     Ping,
-    PingFor,
     Pong,
-    PongFor,
-    ProbedFor,
-    ProbeFor,
-    Rumours,
-    Sync,
-    Tasks,
+    SyncMembers,
+    TaskTable,
 )
 from zhero.core.schema.messages import (
-    AskLoans,
-    Began,
+    ActiveAssignment,
+    ActiveAssignments,
+    AppendEntries,
+    AssignJobs,
+    AssignmentBatch,
+    AssignmentsMissing,
+    BackupList,
     CannotStop,
-    CheckLoans,
-    Copied,
-    Entries,
-    Follow,
-    Followers,
+    CheckAssignments,
+    DropReplica,
     Frame,
-    GiveBack,
-    Grant,
-    GrantedLot,
-    LoanHeld,
-    LoansHeld,
+    HandoffAccepted,
+    HandoffChunk,
+    HandoffRefused,
     Message,
-    NotHeld,
-    NotYours,
     NoWork,
-    Offer,
-    OfferRefused,
-    OfferTaken,
-    Owns,
-    Recall,
-    Received,
+    OwnerAnnouncement,
+    QueryAssignments,
+    RecallJobs,
     Rejected,
-    ReplicaReach,
-    Reported,
-    Settled,
+    ReplicaAck,
+    ReplicaPosition,
+    ReportsAcked,
+    ReturnJobs,
+    RunsFinished,
+    RunsObsolete,
+    RunsStarted,
     ShardMoved,
-    Unfollow,
+    SnapshotChunk,
+    StartReplica,
     WindowUpdate,
     WorkAvailable,
 )
-from zhero.core.schema.records import Chunk, Plan, Record, Remembered, SpreadOut, UniqueSpan
+from zhero.core.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult, UniqueWindow
 from zhero.core.schema.requests import (
+    AbandonRequest,
     Accepted,
+    ActionResult,
     Answer,
-    Answered,
-    Ask,
-    AskStats,
-    AskStatus,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
+    ChildResult,
+    ClientRequest,
+    ClientResponse,
     ClusterStatus,
-    Counted,
     CountJobs,
-    Did,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    GiveUp,
+    GetStats,
+    GetStatus,
     Hello,
+    JobCounts,
+    JobList,
+    JobResult,
     Leave,
-    Left,
-    Listed,
+    LeaveResult,
     ListJobs,
     MemberStats,
     MemberStatus,
     NewStep,
-    PartEnded,
     PauseJobs,
-    PlanInfo,
+    PeerRequest,
+    PeerResponse,
     Refusal,
     Refused,
-    Request,
-    Response,
-    Retry,
-    Save,
+    RetryDeadLetter,
+    SaveCheckpoint,
+    ScheduleInfo,
     StartTask,
     Stats,
     StopTask,
     Welcome,
 )
 from zhero.core.schema.values import (
+    Disposition,
     Failure,
-    Finished,
-    Given,
     Header,
+    Incarnation,
     JobId,
     JobInfo,
-    Life,
-    Limit,
-    Member,
+    JobState,
+    LimitSpec,
+    MemberInfo,
+    MemberState,
+    MemberUpdate,
     NodeId,
     Outcome,
-    Pace,
     Pause,
     Progress,
-    Rumour,
+    RateLimiterState,
     Run,
+    RunReport,
     ShardId,
-    Standing,
-    State,
     Status,
-    Step,
+    StepInput,
+    StepSpec,
     TaskSpec,
     UniqueKey,
     UniqueRule,
-    Verdict,
 )
 from zhero.errors import ZheroError
 
@@ -174,18 +174,18 @@ EARLIER = Path(__file__).parents[1] / "golden_earlier"
 REWRITE = os.environ.get("ZHERO_REWRITE") == "1"
 
 TAG = wire.cluster_tag("garden")
-ME = Life(NodeId(bytes(range(16))), 1_800_000_000_000, 1)
-PEER = Life(NodeId(b"\xff" * 16), 1_800_000_000_001, 0)
+ME = Incarnation(NodeId(bytes(range(16))), 1_800_000_000_000, 1)
+PEER = Incarnation(NodeId(b"\xff" * 16), 1_800_000_000_001, 0)
 JOB = JobId(0x0123456789ABCDEF << 64 | 1)
-MEMBER = Member(ME, "web-1", "tcp://127.0.0.1:7040", 4711, "0.1.0", "tcp://127.0.0.1:7041")
-RUMOUR = Rumour(MEMBER, Standing.SUSPECT, 3, 2)
+MEMBER = MemberInfo(ME, "web-1", "tcp://127.0.0.1:7040", 4711, "0.1.0", "tcp://127.0.0.1:7041")
+RUMOUR = MemberUpdate(MEMBER, MemberState.SUSPECT, 3, 2)
 FAILURE = Failure("ValueError", "no such user: Jürgen", "Traceback ...")
 OUTCOME = Outcome(Status.SUCCEEDED, b"\xa2ok")
 JOB_INFO = JobInfo(
     job=JOB,
     task="send_email",
     scope="any",
-    state=State.RUNNING,
+    state=JobState.RUNNING,
     priority=-5,
     params=b"\x81\xa2to\xa3ann",
     attempt=2,
@@ -193,7 +193,7 @@ JOB_INFO = JobInfo(
     enqueued_at_ms=1_800_000_000_100,
     run_at_ms=0,
     started_at_ms=1_800_000_000_200,
-    home=ME,
+    primary=ME,
     node=PEER,
     parent=JobId(0),
     number=0,
@@ -203,8 +203,10 @@ JOB_INFO = JobInfo(
 CARRIED = (("traceparent", "00-01-02-01"), ("user", "Jürgen"))
 UNIQUE = UniqueKey(b"\x07" * 16, 60_000, True)
 RULE = UniqueRule(("to",), "again", 60_000, 5_000, b"\x81\xa2to\xa3ann")
-LIMIT = Limit("send_email(to)", 3, "to", b"\xa0", True)
-STEP = Step(JOB, 3, (1, 2), (Given("pages", (1, 2), True), Given("page", (1,))), "page", True, True, 5, 1_000)
+LIMIT = LimitSpec("send_email(to)", 3, "to", b"\xa0", True)
+STEP = StepSpec(
+    JOB, 3, (1, 2), (StepInput("pages", (1, 2), True), StepInput("page", (1,))), "page", True, True, 5, 1_000
+)
 HEADER = Header(
     *(
         "send_email",
@@ -225,31 +227,33 @@ HEADER = Header(
 )
 STREAM = ShardId("delayed", PEER, 7)
 RUN = Run(JOB, HEADER, b"\x80", 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
-LOT = GrantedLot([(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
-REPORT = Finished(JOB, 2, Verdict.RETRY, Outcome(Status.FAILED, b"", FAILURE), 5_000, True)
-RECORD = Record(
-    JOB, HEADER, b"\x80", 1_800_000_000_100, State.LENT, 2, 1, ME, 0, 0, True, JobId(9), PEER, OUTCOME, True, 1
+LOT = AssignmentBatch([(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
+REPORT = RunReport(JOB, 2, Disposition.RETRY, Outcome(Status.FAILED, b"", FAILURE), 5_000, True)
+RECORD = JobRecord(
+    JOB, HEADER, b"\x80", 1_800_000_000_100, JobState.ASSIGNED, 2, 1, ME, 0, 0, True, JobId(9), PEER, OUTCOME, True, 1
 )
-PACE = Pace("send_email(to)", b"\xa0", 1_800_000_000_500)
+PACE = RateLimiterState("send_email(to)", b"\xa0", 1_800_000_000_500)
 CHUNK = Chunk(
     headers=[HEADER],
     ready=[(JobId(1), bytes(16) + b"\x80")],
     delayed=[(JobId(2), bytes(16))],
     records=[RECORD],
-    dead=[Record(JobId(4), HEADER, b"\x80", 1_800_000_000_100, State.DEAD, 3, 3, outcome=Outcome(Status.CRASHED))],
-    parts=[SpreadOut(JobId(9), [(JOB, PEER)], [(ME, OUTCOME)])],
-    plans=[Plan("tick", 1_000, True, 12, 1_800_000_001_000, JobId(5), True, "0 9 * * mon UTC")],
-    rounds=[(JobId(5), "tick", 12)],
+    dead=[
+        JobRecord(JobId(4), HEADER, b"\x80", 1_800_000_000_100, JobState.DEAD, 3, 3, outcome=Outcome(Status.CRASHED))
+    ],
+    broadcasts=[BroadcastRecord(JobId(9), [(JOB, PEER)], [(ME, OUTCOME)])],
+    schedules=[ScheduleState("tick", 1_000, True, 12, 1_800_000_001_000, JobId(5), True, "0 9 * * mon UTC")],
+    occurrences=[(JobId(5), "tick", 12)],
     keyed=[JobId(2)],
-    ended=[
-        Remembered(
-            JobId(6), OUTCOME, 1_800_000_000_400, 60_000, [(ME, OUTCOME)], UniqueSpan(b"\x07", 1_800_000_060_400)
+    results=[
+        StoredResult(
+            JobId(6), OUTCOME, 1_800_000_000_400, 60_000, [(ME, OUTCOME)], UniqueWindow(b"\x07", 1_800_000_060_400)
         )
     ],
-    ids=[(JobId(7), 1_800_000_000_400)],
-    tombs=[(JobId(10), 1_800_000_060_400)],
+    keyed_ids=[(JobId(7), 1_800_000_000_400)],
+    tombstones=[(JobId(10), 1_800_000_060_400)],
     epoch=3,
-    paces=[PACE],
+    limiter_states=[PACE],
 )
 
 CALLS: list[Call] = [
@@ -265,20 +269,20 @@ CALLS: list[Call] = [
         carried=CARRIED,
         unique=RULE,
         steps=[NewStep("read_page", b"\x80", STEP, 5, True, "pages:read")],
-        gives=1,
+        result_step=1,
     ),
-    Cancel(JOB),
-    Retry(JOB),
-    Discard(JOB),
+    CancelJob(JOB),
+    RetryDeadLetter(JOB),
+    DiscardDeadLetter(JOB),
     AwaitResult(JOB),
-    Save(JOB, b"\x81\xa4page\x28"),
+    SaveCheckpoint(JOB, b"\x81\xa4page\x28"),
     StopTask("tick"),
     StartTask("tick"),
     ListJobs("send_email", True, 100, queue="global", text="ann"),
     FindJob(JOB, stack=True),
     CountJobs(),
-    AskStats(True, "send_email"),
-    AskStatus(),
+    GetStats(True, "send_email"),
+    GetStatus(),
     Leave(5_000),
     PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
 ]
@@ -286,10 +290,10 @@ PAUSE = Pause("send_email", b"\x81\xa1n\x07", 1_800_000_000_000, 1_800_000_060_0
 ANSWERS: list[Answer] = [
     Refused(Refusal.UNKNOWN_TASK, "no task send_mail; there is send_email"),
     Accepted([JOB]),
-    Did(True),
-    Ended(JOB, OUTCOME, [PartEnded(MEMBER, Outcome(Status.FAILED, b"", FAILURE))]),
-    Listed([JOB_INFO], 7, stack="line 7"),
-    Counted({"global": 1, "local": 0}),
+    ActionResult(True),
+    JobResult(JOB, OUTCOME, [ChildResult(MEMBER, Outcome(Status.FAILED, b"", FAILURE))]),
+    JobList([JOB_INFO], 7, stack="line 7"),
+    JobCounts({"global": 1, "local": 0}),
     Stats(
         {"enqueued": 2},
         {"send_email": {"enqueued": 2}},
@@ -302,31 +306,31 @@ ANSWERS: list[Answer] = [
         [MemberStatus(MEMBER, True, 8, 3, ["send_email", "tick"])],
         {"global": 1},
         0,
-        [PlanInfo("tick", 1_000, 12, None, True, "0 9 * * mon UTC", 1_800_000_001_000)],
+        [ScheduleInfo("tick", 1_000, 12, None, True, "0 9 * * mon UTC", 1_800_000_001_000)],
         ["gone"],
         60_000,
         waits_ms=900,
     ),
-    Left(1),
+    LeaveResult(1),
 ]
 MESSAGES: list[Message] = [
-    GiveUp(3),
+    AbandonRequest(3),
     Hello(),
     Welcome(MEMBER, 1_048_576, 1_800_000_000_300),
     Rejected("another cluster"),
-    Request(1, CALLS[0]),
-    Response(1, ANSWERS[0], True),
+    ClientRequest(1, CALLS[0]),
+    ClientResponse(1, ANSWERS[0], True),
     Heartbeat(17, 2, 2**64 - 1, 2**63, 8, 3, 250, True, 1_800_000_000_500),
     Ping(5),
     Pong(5),
-    PingFor(6, PEER),
-    PongFor(6, PEER, True),
-    ProbeFor(7, PEER),
-    ProbedFor(7, PEER, False),
-    Rumours([RUMOUR]),
-    Sync([RUMOUR, Rumour(MEMBER, Standing.LEFT, 0, 1)], True),
-    AskTasks(),
-    Tasks(
+    IndirectPing(6, PEER),
+    IndirectPong(6, PEER, True),
+    IndirectProbe(7, PEER),
+    IndirectProbeResult(7, PEER, False),
+    MemberUpdates([RUMOUR]),
+    SyncMembers([RUMOUR, MemberUpdate(MEMBER, MemberState.LEFT, 0, 1)], True),
+    GetTaskTable(),
+    TaskTable(
         [
             TaskSpec(
                 "tick", frequency_ms=1_000, sensitive=("token",), function="clock:tick", limits=(LIMIT,), unique=RULE
@@ -336,67 +340,69 @@ MESSAGES: list[Message] = [
         0x0123456789ABCDEF,
         [PAUSE],
     ),
-    Ask(8, CALLS[-2]),
-    Answered(8, ANSWERS[0], True),
+    PeerRequest(8, CALLS[-2]),
+    PeerResponse(8, ANSWERS[0], True),
     IdentityInUse(MEMBER),
-    Follow(STREAM, 41, 1_800_000_000_500),
-    Copied(STREAM, CHUNK, True),
-    Entries(STREAM, 42, [Lent([JOB], ME, [PACE]), Due([])]),
-    Received(STREAM, 43),
-    Followers(STREAM, [ME, PEER]),
-    Unfollow(STREAM),
-    ReplicaReach(STREAM, 43),
-    AskLoans(9, STREAM, 41),
-    LoansHeld(9, [LoanHeld(RUN, True, REPORT), LoanHeld(RUN, False)], ShardId("own", ME, 1), True),
+    StartReplica(STREAM, 41, 1_800_000_000_500),
+    SnapshotChunk(STREAM, CHUNK, True),
+    AppendEntries(STREAM, 42, [Assigned([JOB], ME, [PACE]), Due([])]),
+    ReplicaAck(STREAM, 43),
+    BackupList(STREAM, [ME, PEER]),
+    DropReplica(STREAM),
+    ReplicaPosition(STREAM, 43),
+    QueryAssignments(9, STREAM, 41),
+    ActiveAssignments(
+        9, [ActiveAssignment(RUN, True, REPORT), ActiveAssignment(RUN, False)], ShardId("own", ME, 1), True
+    ),
     ShardMoved(STREAM, ShardId("delayed", ME, 8)),
-    Owns(STREAM),
-    Offer(STREAM, CHUNK, False, 1_800_000_000_500, 12),
-    OfferTaken(STREAM, ShardId("delayed", ME, 8)),
-    OfferRefused(STREAM),
-    Grant(STREAM, [LOT], True, 12),
-    Began(STREAM, [JOB], [Progress(40, 200, "page 40")]),
-    Reported(STREAM, [REPORT], 2),
-    GiveBack(STREAM, [JOB], None),
-    Settled(STREAM, [JOB]),
-    Recall(STREAM, [JOB]),
+    OwnerAnnouncement(STREAM),
+    HandoffChunk(STREAM, CHUNK, False, 1_800_000_000_500, 12),
+    HandoffAccepted(STREAM, ShardId("delayed", ME, 8)),
+    HandoffRefused(STREAM),
+    AssignJobs(STREAM, [LOT], True, 12),
+    RunsStarted(STREAM, [JOB], [Progress(40, 200, "page 40")]),
+    RunsFinished(STREAM, [REPORT], 2),
+    ReturnJobs(STREAM, [JOB], None),
+    ReportsAcked(STREAM, [JOB]),
+    RecallJobs(STREAM, [JOB]),
     CannotStop(STREAM, JOB),
     WindowUpdate(3),
     NoWork(),
     WorkAvailable(),
-    CheckLoans(STREAM, [JOB]),
-    NotHeld(STREAM, [JOB]),
-    NotYours(STREAM, [JOB]),
+    CheckAssignments(STREAM, [JOB]),
+    AssignmentsMissing(STREAM, [JOB]),
+    RunsObsolete(STREAM, [JOB]),
 ]
 ENTRIES: list[Entry] = [
     Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True),
     Due([JOB]),
-    Lent([JOB], PEER),
-    Returned([JOB]),
+    Assigned([JOB], PEER),
+    Unassigned([JOB]),
     Orphaned([JOB, JobId(8)], [JOB]),
     Adopted([JOB], [2], PEER),
     Done([JOB], [OUTCOME], 1_800_000_000_400),
     Replaced(JOB, b"\x81\xa2to\xa3bob", 1_800_000_030_100),
     RetryAt(JOB, Outcome(Status.FAILED, b"", FAILURE), 1_800_000_005_400, True, [PACE]),
     DeadLettered(JOB, Outcome(Status.FAILED, b"", FAILURE), 1_800_000_000_400),
-    CancelAsked(JOB),
-    Saved(JOB, b"\x81\xa4page\x28"),
+    CancelRequested(JOB),
+    CheckpointSaved(JOB, b"\x81\xa4page\x28"),
     Revived(JOB, PEER),
-    LetterDropped(JOB),
-    Spread(JOB, [ME], [PEER], 1_800_000_000_100),
-    Planned("tick", 1_000, True, 12, 1_800_000_001_000, "0 9 * * mon UTC"),
-    PlanStopped("tick"),
-    Advanced(Header("tick"), JobId(5), 13, 1_800_000_001_000, 1_800_000_002_000),
+    DeadLetterRemoved(JOB),
+    BroadcastStarted(JOB, [ME], [PEER], 1_800_000_000_100),
+    ScheduleSet("tick", 1_000, True, 12, 1_800_000_001_000, "0 9 * * mon UTC"),
+    ScheduleStopped("tick"),
+    ScheduleAdvanced(Header("tick"), JobId(5), 13, 1_800_000_001_000, 1_800_000_002_000),
     Imported(STREAM, CHUNK),
     Moved([JOB]),
-    Rehomed(ME),
-    Rejoined(PEER, ME),
-    Cleared([JOB]),
+    PrimaryRejoined(ME),
+    WorkerRejoined(PEER, ME),
+    DoubtCleared([JOB]),
 ]
 SAMPLES: dict[type, Message] = {
-    **{type(call): Request(1, call) for call in CALLS},
-    **{type(answer): Response(1, answer) for answer in ANSWERS},
+    **{type(call): ClientRequest(1, call) for call in CALLS},
+    **{type(answer): ClientResponse(1, answer) for answer in ANSWERS},
     **{type(message): message for message in MESSAGES},
-    **{type(entry): Entries(STREAM, 44, [entry]) for entry in ENTRIES},
+    **{type(entry): AppendEntries(STREAM, 44, [entry]) for entry in ENTRIES},
 }
 HELLO = Frame(ME, PEER, [Hello()])
 
@@ -438,7 +444,7 @@ def test_encoding_matches_the_golden_bytes(kind: type) -> None:
     golden = path.read_bytes()
     assert wire.encode(frame, TAG) == golden
     assert wire.decode(golden, TAG) == frame
-    assert type(wire.decode(golden, TAG).sender) is Life
+    assert type(wire.decode(golden, TAG).sender) is Incarnation
 
 
 def test_every_golden_file_belongs_to_a_type() -> None:
@@ -453,11 +459,11 @@ def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
     frame = wire.decode(golden, TAG)
     (message,) = frame.messages
     kind = type(message)
-    if isinstance(message, Request) and not path.name.startswith("01_"):
+    if isinstance(message, ClientRequest) and not path.name.startswith("01_"):
         kind = type(message.call)
-    elif isinstance(message, Response):
+    elif isinstance(message, ClientResponse):
         kind = type(message.answer)
-    elif isinstance(message, Entries) and not path.name.startswith("23_"):
+    elif isinstance(message, AppendEntries) and not path.name.startswith("23_"):
         kind = type(message.entries[0])
     assert path.name.startswith(f"{KINDS[kind]:02}_{kind.__name__}.")
     assert grew_from(unpackb(golden[3:]), row_of(frame))
@@ -474,10 +480,10 @@ def grew_from(earlier: Any, row: Any) -> bool:
 
 
 def test_frame_is_a_header_and_an_array() -> None:
-    data = wire.encode(Frame(ME, None, [Hello(), GiveUp(7)]), TAG)
+    data = wire.encode(Frame(ME, None, [Hello(), AbandonRequest(7)]), TAG)
     assert data[:3] == b"zh\x01"
-    assert unpackb(data[3:]) == [TAG, [ME.node, ME.boot, ME.life], None, [[4], [3, 7]], [], 0, 0]
-    assert wire.decode(data, TAG) == Frame(ME, None, [Hello(), GiveUp(7)])
+    assert unpackb(data[3:]) == [TAG, [ME.node, ME.boot, ME.rejoin_count], None, [[4], [3, 7]], [], 0, 0]
+    assert wire.decode(data, TAG) == Frame(ME, None, [Hello(), AbandonRequest(7)])
 
 
 def test_empty_frame_round_trips() -> None:
@@ -504,7 +510,7 @@ def test_frame_of_another_version_raises_wire_version() -> None:
 
 
 def test_unknown_fields_are_ignored() -> None:
-    frame = Frame(ME, PEER, [Response(1, Ended(JOB, OUTCOME, [PartEnded(MEMBER, OUTCOME)]))])
+    frame = Frame(ME, PEER, [ClientResponse(1, JobResult(JOB, OUTCOME, [ChildResult(MEMBER, OUTCOME)]))])
     row = row_of(frame)
     row.append("new in the frame")
     message = row[3][0]
@@ -517,10 +523,10 @@ def test_unknown_fields_are_ignored() -> None:
 
 
 def test_missing_fields_take_their_defaults() -> None:
-    row = row_of(Frame(ME, PEER, [Request(1, Enqueue("tick", [(JOB, b"\x80")]))]))
+    row = row_of(Frame(ME, PEER, [ClientRequest(1, Enqueue("tick", [(JOB, b"\x80")]))]))
     call = row[3][0][2]
     del call[3:]
-    assert wire.decode(bytes_of(row), TAG).messages == [Request(1, Enqueue("tick", [(JOB, b"\x80")]))]
+    assert wire.decode(bytes_of(row), TAG).messages == [ClientRequest(1, Enqueue("tick", [(JOB, b"\x80")]))]
     del call[2:]
     with pytest.raises(wire.WireInvalid, match="Enqueue"):
         wire.decode(bytes_of(row), TAG)
@@ -528,10 +534,10 @@ def test_missing_fields_take_their_defaults() -> None:
 
 def test_lone_surrogates_are_sent_escaped() -> None:
     outcome = Outcome(Status.FAILED, b"", Failure("OSError", "no file caf\udce9", "é"))
-    frame = Frame(ME, PEER, [Response(1, Ended(JOB, outcome))])
+    frame = Frame(ME, PEER, [ClientResponse(1, JobResult(JOB, outcome))])
     back = wire.decode(wire.encode(frame, TAG), TAG)
     escaped = Outcome(Status.FAILED, b"", Failure("OSError", "no file caf\\udce9", "é"))
-    assert back.messages == [Response(1, Ended(JOB, escaped))]
+    assert back.messages == [ClientResponse(1, JobResult(JOB, escaped))]
 
 
 # --- lists of jobs ------------------------------------------------------------------------------------------------
@@ -539,7 +545,7 @@ def test_lone_surrogates_are_sent_escaped() -> None:
 
 def runs_of(jobs: list[JobId]) -> bytes:
     """Check that the ids round-trip, and return their encoded form."""
-    message = Settled(STREAM, jobs)
+    message = ReportsAcked(STREAM, jobs)
     sent: bytes = row_of(Frame(ME, PEER, [message]))[3][0][2]
     assert wire.decode(wire.encode(Frame(ME, PEER, [message]), TAG), TAG).messages == [message]
     return sent
@@ -560,41 +566,41 @@ def test_ids_in_any_order_round_trip() -> None:
 
 def test_id_range_beyond_128_bits_is_rejected() -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
-        wire.encode(Frame(ME, PEER, [Settled(STREAM, [JobId(2**128 - 1), JobId(2**128)])]), TAG)
+        wire.encode(Frame(ME, PEER, [ReportsAcked(STREAM, [JobId(2**128 - 1), JobId(2**128)])]), TAG)
 
 
 def test_column_of_equal_values_is_sent_once() -> None:
-    reports = [Finished(JobId(place), 1, Verdict.DONE, OUTCOME) for place in range(1, 31)]
-    table = row_of(Frame(ME, PEER, [Reported(STREAM, reports, None)]))[3][0][2]
+    reports = [RunReport(JobId(place), 1, Disposition.DONE, OUTCOME) for place in range(1, 31)]
+    table = row_of(Frame(ME, PEER, [RunsFinished(STREAM, reports, None)]))[3][0][2]
     assert [len(column) for column in table[1:]] == [1, 1, 1, 1, 1]
     reports[7].attempt = 2
-    frame = Frame(ME, PEER, [Reported(STREAM, reports, None)])
+    frame = Frame(ME, PEER, [RunsFinished(STREAM, reports, None)])
     assert [len(column) for column in row_of(frame)[3][0][2][1:]] == [30, 1, 1, 1, 1]
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
 def test_equal_arguments_are_sent_for_each_job() -> None:
     jobs = [(JobId(place), b"\x80") for place in range(1, 4)]
-    table = row_of(Frame(ME, PEER, [Entries(STREAM, 1, [Put(HEADER, jobs, 1)])]))[3][0][3][0][2]
+    table = row_of(Frame(ME, PEER, [AppendEntries(STREAM, 1, [Put(HEADER, jobs, 1)])]))[3][0][3][0][2]
     assert table[1] == [b"\x80"] * 3
 
 
 def test_consecutive_equal_outcomes_are_sent_once() -> None:
     jobs = [JobId(place) for place in range(1, 6)]
     outcomes = [OUTCOME, OUTCOME, Outcome(Status.CANCELLED), OUTCOME, OUTCOME]
-    frame = Frame(ME, PEER, [Entries(STREAM, 1, [Done(jobs, outcomes, 1)])])
+    frame = Frame(ME, PEER, [AppendEntries(STREAM, 1, [Done(jobs, outcomes, 1)])])
     assert [it is None for it in row_of(frame)[3][0][3][0][2]] == [False, True, False, False, True]
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
 def test_tables_allow_extra_and_missing_optional_columns() -> None:
-    frame = Frame(ME, PEER, [Reported(STREAM, [REPORT, REPORT], 3)])
+    frame = Frame(ME, PEER, [RunsFinished(STREAM, [REPORT, REPORT], 3)])
     row = row_of(frame)
     row[3][0][2].append(["a column", "of a later version"])
     assert wire.decode(bytes_of(row), TAG) == frame
     del row[3][0][2][4:]  # Drop the delay and the later columns, which have defaults.
     assert wire.decode(bytes_of(row), TAG).messages == [
-        Reported(STREAM, [replace(REPORT, delay_ms=0, rests=False)] * 2, 3)
+        RunsFinished(STREAM, [replace(REPORT, delay_ms=0, pauses_limits=False)] * 2, 3)
     ]
     del row[3][0][2][3:]
     with pytest.raises(wire.WireInvalid, match="RunReport: expected a table"):
@@ -606,7 +612,7 @@ def test_tables_allow_extra_and_missing_optional_columns() -> None:
 
 def test_frame_size_is_limited() -> None:
     def frame(size: int) -> Frame:
-        return Frame(ME, PEER, [Request(1, Enqueue("tick", [(JOB, bytes(size))]))])
+        return Frame(ME, PEER, [ClientRequest(1, Enqueue("tick", [(JOB, bytes(size))]))])
 
     spare = FRAME_MAX_BYTES - len(wire.encode(frame(FRAME_MAX_BYTES // 2), TAG)) + FRAME_MAX_BYTES // 2
     largest = wire.encode(frame(spare), TAG)
@@ -639,30 +645,30 @@ def test_array_count_per_frame_is_limited(one: bytes) -> None:
 
 def test_largest_valid_frames_stay_below_the_array_limit() -> None:
     calls: list[Message] = [
-        Request(number, Enqueue("greet", [(JobId(number << 70), b"\x91\x90" * 40)]))
+        ClientRequest(number, Enqueue("greet", [(JobId(number << 70), b"\x91\x90" * 40)]))
         for number in range(MESSAGES_MAX_COUNT)
     ]
     jobs = [(JobId(number << 70), b"\x90") for number in range(Limits().batch_max_count)]
-    for messages in (calls, [Request(1, Enqueue("greet", jobs))]):
+    for messages in (calls, [ClientRequest(1, Enqueue("greet", jobs))]):
         assert wire.decode(wire.encode(Frame(ME, PEER, messages), TAG), TAG).messages == messages
 
 
 @pytest.mark.parametrize("number", [2**64, -(2**63) - 1])
 def test_integer_beyond_64_bits_is_rejected(number: int) -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
-        wire.encode(Frame(ME, PEER, [GiveUp(number)]), TAG)
+        wire.encode(Frame(ME, PEER, [AbandonRequest(number)]), TAG)
 
 
 @pytest.mark.parametrize("number", [2**64 - 1, -(2**63)])
 def test_64_bit_integer_round_trips(number: int) -> None:
-    frame = Frame(ME, PEER, [GiveUp(number)])
+    frame = Frame(ME, PEER, [AbandonRequest(number)])
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 
 @pytest.mark.parametrize("number", [2**128, -1])
 def test_job_id_beyond_128_bits_is_rejected(number: int) -> None:
     with pytest.raises(wire.WireInvalid, match="integer"):
-        wire.encode(Frame(ME, PEER, [Request(1, Cancel(JobId(number)))]), TAG)
+        wire.encode(Frame(ME, PEER, [ClientRequest(1, CancelJob(JobId(number)))]), TAG)
 
 
 # --- invalid input ----------------------------------------------------------------------------------------------------
@@ -711,9 +717,9 @@ def put(*places: int, value: Any) -> Callable[[list[Any]], None]:
     return change
 
 
-ENQUEUE, ENDED, LISTED = Request(1, CALLS[0]), Response(1, ANSWERS[3]), Response(1, ANSWERS[4])
-STATS, REFUSED = Response(1, ANSWERS[6]), Response(1, ANSWERS[0])
-DONE = Entries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_000_400)])
+ENQUEUE, ENDED, LISTED = ClientRequest(1, CALLS[0]), ClientResponse(1, ANSWERS[3]), ClientResponse(1, ANSWERS[4])
+STATS, REFUSED = ClientResponse(1, ANSWERS[6]), ClientResponse(1, ANSWERS[0])
+DONE = AppendEntries(STREAM, 1, [Done([JOB, JobId(8)], [OUTCOME, OUTCOME], 1_800_000_000_400)])
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ import pytest
 from msgpack import ExtType, packb
 
 from zhero.codec.values import LEVELS_MAX, NESTED_MAX, SAME_HASH_MAX, decode, encode
-from zhero.core.schema.values import NO_PARAMS, NOTHING
+from zhero.core.schema.values import ENCODED_NONE, NO_PARAMS
 from zhero.errors import ParamsInvalid
 
 BERLIN = "Europe/Berlin"
@@ -174,7 +174,7 @@ def test_later_mutation_does_not_change_encoded_value() -> None:
 
 
 def test_core_constants_match_encoded_none_and_empty_dict() -> None:
-    assert encode(None, "result") == NOTHING
+    assert encode(None, "result") == ENCODED_NONE
     assert encode({}, "params") == NO_PARAMS
 
 

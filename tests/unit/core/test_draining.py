@@ -8,11 +8,20 @@ from functools import partial
 import pytest
 
 from tests.unit.cluster import ALL, T, formed
-from zhero.core.schema.requests import Accepted, AwaitResult, Did, Ended, Enqueue, Leave, Left, Save
-from zhero.core.schema.values import NO_PARAMS, Limit, Status, TaskSpec
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    AwaitResult,
+    Enqueue,
+    JobResult,
+    Leave,
+    LeaveResult,
+    SaveCheckpoint,
+)
+from zhero.core.schema.values import NO_PARAMS, LimitSpec, Status, TaskSpec
 
-ONE = TaskSpec("one", limits=(Limit("one", running=1),))
-ORDERED = TaskSpec("ordered", limits=(Limit("ordered", running=1, in_order=True),))
+ONE = TaskSpec("one", limits=(LimitSpec("one", running=1),))
+ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))
 
 
 def enqueue(peer, task="t", **fields):
@@ -75,7 +84,7 @@ def test_last_node_runs_the_job_that_a_running_job_waits_for():
     assert not cluster.runs_of([child])  # The job is left in the journal.
     set_slots(node, 5, waiting=1)
     answer = node.hear(AwaitResult(child))
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
 
 
@@ -89,7 +98,7 @@ def test_permit_is_kept_until_the_interrupted_run_has_stopped():
     cluster.run(1_900)
     assert len(cluster.runs_of([first, second])) == 1
     cluster.run(1_000)
-    assert b.replies[ref] == Left(0)
+    assert b.replies[ref] == LeaveResult(0)
     assert a.outcomes([first, second]) == {"succeeded": 2}
 
 
@@ -106,7 +115,7 @@ def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
         assert worker.executing[job].tries == 1
         if is_thread:
             worker._interrupt = lambda run, worker=worker: worker.do(partial(worker.engine.cannot_stop, run.job))
-        assert worker.hear(Leave(100)) == Left(0)
+        assert worker.hear(Leave(100)) == LeaveResult(0)
         cluster.run(10)
         cluster.kill(worker.name)
 
@@ -118,8 +127,8 @@ def test_new_member_can_save_a_checkpoint_immediately():
     worker.works_ms = 600_000
     worker.define(T)
     cluster.until(lambda: job in worker.executing)
-    assert worker.hear(Save(job, b"\x01")) == Did(True)
-    assert cluster.peers["web"].engine.shards.own.shard.record(job).saved == b"\x01"
+    assert worker.hear(SaveCheckpoint(job, b"\x01")) == ActionResult(True)
+    assert cluster.peers["web"].engine.shards.own.shard.record(job).checkpoint == b"\x01"
 
 
 def test_handoff_keeps_the_order_of_jobs_with_different_headers():
@@ -127,7 +136,7 @@ def test_handoff_keeps_the_order_of_jobs_with_different_headers():
     owner, other = sorted(cluster.peers.values(), key=lambda peer: not peer.owns)
     kinds = [{}, {"carried": (("trace", "1"),)}, {"function": "new:ordered"}]
     jobs = [enqueue(owner, "ordered", **kinds[number % 3]) for number in range(12)]
-    assert owner.hear(Leave(5_000)) == Left(0)
+    assert owner.hear(Leave(5_000)) == LeaveResult(0)
     set_slots(other, 4)
     cluster.run(5_000)
     assert [it.run.job for it in cluster.runs_of(jobs)] == jobs
@@ -137,7 +146,7 @@ def test_at_most_once_job_is_not_repeated_after_an_interruption():
     cluster = formed("a", "b", specs=(replace(T, name="careful", once=True),))
     a, b = cluster.peers.values()
     job = start_long_job(cluster, b, "careful")
-    assert b.hear(Leave(500)) == Left(0)
+    assert b.hear(Leave(500)) == LeaveResult(0)
     assert a.outcomes([job]) == {"lost": 1}
     assert len(cluster.runs_of([job])) == 1
 

@@ -13,7 +13,7 @@ import pytest
 from tests.unit.cluster import TICK, WRITES_MS, Cluster, Peer, T, formed
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.draining import Draining
-from zhero.core.schema.requests import AwaitResult, Ended, Leave, Left
+from zhero.core.schema.requests import AwaitResult, JobResult, Leave, LeaveResult
 from zhero.core.schema.values import JobId
 
 WITHIN_MS = 8_000
@@ -50,7 +50,7 @@ class Deploy:
             for peer, ref in list(self.asked.items()):
                 if ref in peer.replies:
                     left = peer.replies[ref]
-                    assert isinstance(left, Left)
+                    assert isinstance(left, LeaveResult)
                     self.lost += left.lost
                     del self.asked[peer]
                     self.cluster.run(WRITES_MS)  # A process closes its journal before it exits.
@@ -60,7 +60,7 @@ class Deploy:
         refs = [peer.ask(AwaitResult(job)) for job in jobs]
         self.cluster.run(within_ms)
         answers = [peer.replies.get(ref) for ref in refs]
-        return Counter(it.outcome.status.value if isinstance(it, Ended) else repr(it) for it in answers)
+        return Counter(it.outcome.status.value if isinstance(it, JobResult) else repr(it) for it in answers)
 
 
 @pytest.mark.parametrize("disks", [False, True])
@@ -146,7 +146,7 @@ def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
         backups.setattr(Draining, "_backup", lambda self, log: following[log.home])
         refs = [peer.ask(Leave(WITHIN_MS)) for peer in peers]
     cluster.run(WITHIN_MS // 2)
-    assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [Left(0)] * len(ring)
+    assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [LeaveResult(0)] * len(ring)
     assert sorted(it.run.job for it in cluster.runs_of(jobs)) == jobs
 
 
@@ -159,5 +159,5 @@ def test_refused_handoff_keeps_the_reports_received_meanwhile(after_ms, disks) -
     cluster.run(after_ms)
     refs = [peer.ask(Leave(WITHIN_MS)) for peer in peers]
     cluster.run(CHECK_MS // 5)
-    assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [Left(0)] * 3
+    assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [LeaveResult(0)] * 3
     assert not cluster.repeats(jobs)

@@ -10,38 +10,38 @@ import pytest
 from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
 from zhero.core.draining import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, PRIORITY_MAX, SPAN_MAX_MS, Limits
-from zhero.core.schema.effects import Reply, Send, Start, Stop, Tell
+from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.facts import (
     DeadLetterDropped,
-    JobEnded,
+    JobFinished,
     JobQueued,
     JobRetried,
     JobStarted,
     OwnerChanged,
     PeerMisbehaved,
-    VerdictIgnored,
+    ReportIgnored,
 )
 from zhero.core.schema.requests import (
+    AbandonRequest,
     Accepted,
+    ActionResult,
     AwaitResult,
     Call,
-    Cancel,
-    Counted,
+    CancelJob,
+    ClientRequest,
+    ClientResponse,
     CountJobs,
-    Did,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
-    GiveUp,
     Hello,
+    JobCounts,
+    JobResult,
     Leave,
-    Left,
+    LeaveResult,
     Refusal,
     Refused,
-    Request,
-    Response,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
     Welcome,
@@ -49,15 +49,15 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import (
     NO_JOB,
     NO_PARAMS,
-    Finished,
+    Disposition,
     JobId,
+    JobState,
     Outcome,
-    State,
+    RunReport,
     Status,
     TaskSpec,
-    Verdict,
+    child_job_id,
     keyed_id,
-    part_id,
 )
 
 MAIL, CLEAN = TaskSpec("mail"), TaskSpec("clean", "all")
@@ -71,7 +71,7 @@ def refusal(node: Node, call: Enqueue) -> Refusal:
     assert isinstance(answer, Refused)
     assert node.starts == []
     assert node.queues() == before
-    return answer.why
+    return answer.reason
 
 
 def mail(*jobs: JobId, size: int = 1, delay_ms: int = 0, priority: int | None = None) -> Enqueue:
@@ -85,7 +85,7 @@ def test_enqueue_returns_before_the_job_starts_even_with_a_free_slot() -> None:
     node = Node(MAIL, capacity=1)
     node.ask(mail(A))
     kinds = [type(effect) for effect in node.effects]
-    assert kinds == [Tell, Reply, Start]
+    assert kinds == [Emit, Reply, Start]
 
 
 def test_local_jobs_send_no_messages() -> None:
@@ -95,7 +95,7 @@ def test_local_jobs_send_no_messages() -> None:
         node.started(job)
         node.finished(job)
     (job,) = node.enqueue("clean")
-    node.finished(part_id(job, ME.life.node))
+    node.finished(child_job_id(job, ME.incarnation.node))
     node.tick(1001)
     assert len(node.starts) == 1
     assert not [effect for effect in node.all_effects if isinstance(effect, Send)]
@@ -144,7 +144,7 @@ def test_full_queue_refuses_the_whole_batch() -> None:
     assert refusal(node, mail(JobId(3), size=99)) is Refusal.QUEUE_FULL
     assert node.ask(mail(JobId(3), size=98)) == Accepted([JobId(3)])
     assert node.queues() == {"global": 3}
-    node.ask(Cancel(JobId(3)))
+    node.ask(CancelJob(JobId(3)))
     assert node.ask(mail(JobId(4), size=0)) == Accepted([JobId(4)])
 
 
@@ -155,18 +155,18 @@ def test_nearly_full_primary_refuses_new_jobs(limits: Limits) -> None:
     for job in jobs:
         assert node.ask(mail(job, size=10)) == Accepted([job])
     assert refusal(node, mail(JobId(97), size=0)) is Refusal.QUEUE_FULL
-    node.ask(Cancel(jobs[0]))
+    node.ask(CancelJob(jobs[0]))
     assert node.ask(mail(JobId(97), size=10)) == Accepted([JobId(97)])
 
 
 def test_full_queue_still_allows_retries_occurrences_and_child_jobs() -> None:
     node = Node(MAIL, TICK, CLEAN, limits=Limits(jobs_max=2), capacity=2)
     first, second = node.enqueue("mail", 2)
-    node.finished(first, Verdict.RETRY, delay_ms=10)
-    node.finished(second, Verdict.DEAD)
+    node.finished(first, Disposition.RETRY, delay_ms=10)
+    node.finished(second, Disposition.DEAD)
     node.enqueue("clean")
     node.tick(1001)
-    assert node.ask(Retry(second)) == Did(True)
+    assert node.ask(RetryDeadLetter(second)) == ActionResult(True)
     assert sum(node.queues().values()) == 4
 
 
@@ -176,10 +176,10 @@ def test_repeated_job_id_is_one_job_in_every_state() -> None:
     node.ask(call)
     for step in (
         lambda: node.started(A),
-        lambda: node.finished(A, Verdict.RETRY, delay_ms=10),
+        lambda: node.finished(A, Disposition.RETRY, delay_ms=10),
         lambda: node.tick(11),
-        lambda: node.finished(A, Verdict.DEAD),
-        lambda: node.ask(Retry(A)),
+        lambda: node.finished(A, Disposition.DEAD),
+        lambda: node.ask(RetryDeadLetter(A)),
         lambda: node.finished(A),
     ):
         step()
@@ -228,10 +228,10 @@ def test_custom_id_expiry_restarts_after_a_dead_letter_retry() -> None:
     job = keyed_id("mail", "invoice-17")
     call = Enqueue("mail", [(job, NO_PARAMS)], keyed=True)
     node.ask(call)
-    node.finished(job, Verdict.DEAD)
+    node.finished(job, Disposition.DEAD)
     node.tick(80_000)
     assert node.ask(call) == Accepted([job], existed=True)  # The dead letter still exists.
-    node.ask(Retry(job))
+    node.ask(RetryDeadLetter(job))
     node.finished(job)
     node.tick(69_999)
     assert node.ask(call) == Accepted([job], existed=True)
@@ -266,41 +266,45 @@ def test_changed_task_options_apply_to_the_next_job() -> None:
 # --- run reports ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("verdict", list(Verdict))
-def test_each_disposition_sets_the_state_and_frees_the_slot(verdict: Verdict) -> None:
+@pytest.mark.parametrize("verdict", list(Disposition))
+def test_each_disposition_sets_the_state_and_frees_the_slot(verdict: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     node.finished(first, verdict, delay_ms=100)
     assert node.started_jobs == [second]
-    states = {Verdict.DONE: State.ABSENT, Verdict.CANCELLED: State.ABSENT, Verdict.DEAD: State.DEAD}
+    states = {
+        Disposition.DONE: JobState.ABSENT,
+        Disposition.CANCELLED: JobState.ABSENT,
+        Disposition.DEAD: JobState.DEAD,
+    }
     info = node.find(first)
-    assert (info.state if info else State.ABSENT) is states.get(verdict, State.DELAYED)
+    assert (info.state if info else JobState.ABSENT) is states.get(verdict, JobState.DELAYED)
 
 
 def test_report_for_wrong_attempt_or_unknown_job_is_ignored() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
-    node.finished(job, Verdict.RETRY, delay_ms=10)
+    node.finished(job, Disposition.RETRY, delay_ms=10)
     node.tick(11)
     for stale in (
-        Finished(job, 1, Verdict.DONE, GOOD),
-        Finished(job, 3, Verdict.DONE, GOOD),
-        Finished(JobId(99), 1, Verdict.DEAD, BAD),
+        RunReport(job, 1, Disposition.DONE, GOOD),
+        RunReport(job, 3, Disposition.DONE, GOOD),
+        RunReport(JobId(99), 1, Disposition.DEAD, BAD),
     ):
         node.report(stale)
-        assert node.facts == [VerdictIgnored(stale.job, stale.attempt)]
+        assert node.facts == [ReportIgnored(stale.job, stale.attempt)]
     info = node.find(job)
     assert info is not None
-    assert (info.state, info.attempt) == (State.LENT, 2)
+    assert (info.state, info.attempt) == (JobState.ASSIGNED, 2)
 
 
-@pytest.mark.parametrize("second", list(Verdict))
-def test_first_of_two_reports_for_one_run_wins(second: Verdict) -> None:
+@pytest.mark.parametrize("second", list(Disposition))
+def test_first_of_two_reports_for_one_run_wins(second: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.report(node.verdict(job), node.verdict(job, second, delay_ms=10))
-    assert VerdictIgnored(job, 1) in node.facts
-    assert node.ask(AwaitResult(job)) == Ended(job, GOOD)
+    assert ReportIgnored(job, 1) in node.facts
+    assert node.ask(AwaitResult(job)) == JobResult(job, GOOD)
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
 
 
@@ -308,7 +312,7 @@ def test_batch_of_reports_applies_each_disposition() -> None:
     node = Node(MAIL, capacity=9)
     jobs = [*node.enqueue("mail", 3), *node.enqueue("mail", 2, delay_ms=5)]
     node.tick(6)
-    verdicts = (Verdict.DONE, Verdict.DEAD, Verdict.RETRY, Verdict.DONE, Verdict.CANCELLED)
+    verdicts = (Disposition.DONE, Disposition.DEAD, Disposition.RETRY, Disposition.DONE, Disposition.CANCELLED)
     node.report(*(node.verdict(job, verdict, delay_ms=50) for job, verdict in zip(jobs, verdicts, strict=True)))
     assert node.stats() == {"enqueued": 5, "started": 2, "succeeded": 2, "dead": 1, "retried": 1, "cancelled": 1}
     assert node.queues() == {"delayed": 1}
@@ -317,8 +321,8 @@ def test_batch_of_reports_applies_each_disposition() -> None:
 def test_retry_delay_is_clamped_to_the_allowed_range() -> None:
     node = Node(MAIL, capacity=2)
     long, short = node.enqueue("mail", 2)
-    node.finished(long, Verdict.RETRY, delay_ms=10 * SPAN_MAX_MS)
-    node.finished(short, Verdict.RETRY, delay_ms=-5)
+    node.finished(long, Disposition.RETRY, delay_ms=10 * SPAN_MAX_MS)
+    node.finished(short, Disposition.RETRY, delay_ms=-5)
     runs_at = {info.job: info.run_at_ms - START_MS for info in node.jobs()}
     assert runs_at == {long: SPAN_MAX_MS + 1, short: 2}
 
@@ -326,9 +330,9 @@ def test_retry_delay_is_clamped_to_the_allowed_range() -> None:
 def test_evicted_dead_letter_emits_an_event() -> None:
     node = Node(MAIL, capacity=2, limits=Limits(dead_max_count=1))
     first, second = node.enqueue("mail", 2)
-    node.finished(first, Verdict.DEAD)
+    node.finished(first, Disposition.DEAD)
     assert DeadLetterDropped(first, "mail") not in node.facts
-    node.finished(second, Verdict.DEAD)
+    node.finished(second, Disposition.DEAD)
     assert DeadLetterDropped(first, "mail") in node.facts
 
 
@@ -339,9 +343,9 @@ def test_waiting_job_is_cancelled_immediately() -> None:
     node = Node(MAIL)
     for delay_ms in (0, 1000):
         (job,) = node.enqueue("mail", delay_ms=delay_ms)
-        assert node.ask(Cancel(job)) == Did(True)
-        assert node.ask(AwaitResult(job)) == Ended(job, Outcome(Status.CANCELLED))
-        assert node.ask(Cancel(job)) == Did(False)
+        assert node.ask(CancelJob(job)) == ActionResult(True)
+        assert node.ask(AwaitResult(job)) == JobResult(job, Outcome(Status.CANCELLED))
+        assert node.ask(CancelJob(job)) == ActionResult(False)
     assert node.engine.deadline_ms() == START_MS + MAIL.result_ttl_ms
 
 
@@ -353,11 +357,11 @@ def test_each_cancel_of_an_assigned_job_requests_a_stop(started: bool) -> None:
         node.started(job)
     refs: list[int] = []
     for _ in range(2):
-        assert node.ask(Cancel(job)) is None
+        assert node.ask(CancelJob(job)) is None
         assert node.effects == [Stop(job)]
         refs.append(node.last_ref)
-    node.finished(job, Verdict.CANCELLED)
-    assert node.answers == dict.fromkeys(refs, Did(True))
+    node.finished(job, Disposition.CANCELLED)
+    assert node.answers == dict.fromkeys(refs, ActionResult(True))
 
 
 def test_failed_cancel_answers_immediately_and_prevents_the_retry() -> None:
@@ -365,37 +369,37 @@ def test_failed_cancel_answers_immediately_and_prevents_the_retry() -> None:
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
     waiting = node.last_ref
-    node.ask(Cancel(job))
+    node.ask(CancelJob(job))
     node.cannot_stop(job)
-    assert node.answers == {node.last_ref: Did(False)}
+    assert node.answers == {node.last_ref: ActionResult(False)}
     node.cannot_stop(job)
     assert node.answers == {}
-    node.finished(job, Verdict.RETRY, delay_ms=10)
-    assert node.answers == {waiting: Ended(job, Outcome(Status.CANCELLED))}
+    node.finished(job, Disposition.RETRY, delay_ms=10)
+    assert node.answers == {waiting: JobResult(job, Outcome(Status.CANCELLED))}
     assert node.jobs() == []
 
 
 def test_dead_letter_retry_clears_the_cancel_request() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
-    node.ask(Cancel(job))
-    node.finished(job, Verdict.DEAD)
-    node.ask(Retry(job))
-    node.finished(job, Verdict.RETRY, delay_ms=10)
+    node.ask(CancelJob(job))
+    node.finished(job, Disposition.DEAD)
+    node.ask(RetryDeadLetter(job))
+    node.finished(job, Disposition.RETRY, delay_ms=10)
     assert node.queues() == {"delayed": 1}
 
 
 def test_only_dead_letters_can_be_retried_or_discarded() -> None:
     node = Node(MAIL, capacity=1)
     live, dead = node.enqueue("mail", 2)
-    node.finished(live, Verdict.RETRY, delay_ms=10)
-    node.finished(dead, Verdict.DEAD)
+    node.finished(live, Disposition.RETRY, delay_ms=10)
+    node.finished(dead, Disposition.DEAD)
     unknown = Refused(Refusal.UNKNOWN_JOB, f"{99:032x}")
-    for call in (Retry, Discard):
-        assert node.ask(call(live)) == Did(False)
+    for call in (RetryDeadLetter, DiscardDeadLetter):
+        assert node.ask(call(live)) == ActionResult(False)
         assert node.ask(call(JobId(99))) == unknown
-    assert node.ask(Discard(dead)) == Did(True)
-    assert node.ask(Retry(dead)) == Refused(Refusal.UNKNOWN_JOB, f"{dead:032x}")
+    assert node.ask(DiscardDeadLetter(dead)) == ActionResult(True)
+    assert node.ask(RetryDeadLetter(dead)) == Refused(Refusal.UNKNOWN_JOB, f"{dead:032x}")
 
 
 # --- events -----------------------------------------------------------------------------------------------------------
@@ -403,23 +407,23 @@ def test_only_dead_letters_can_be_retried_or_discarded() -> None:
 
 def test_routine_job_events_are_emitted_only_while_listening() -> None:
     node = Node(MAIL, capacity=4)
-    single = (JobQueued, JobStarted, JobRetried, JobEnded)
+    single = (JobQueued, JobStarted, JobRetried, JobFinished)
 
     def live() -> list[type[object]]:
         node.all_effects.clear()
         fine, again, later, failed = node.enqueue("mail", 4)
         node.started(fine, again, later, failed)
         node.finished(fine)
-        node.finished(again, Verdict.RETRY, delay_ms=10)
-        node.finished(later, Verdict.SNOOZE, delay_ms=10)
-        node.finished(failed, Verdict.DEAD)
-        facts = [effect.fact for effect in node.all_effects if isinstance(effect, Tell)]
+        node.finished(again, Disposition.RETRY, delay_ms=10)
+        node.finished(later, Disposition.SNOOZE, delay_ms=10)
+        node.finished(failed, Disposition.DEAD)
+        facts = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
         return [type(fact) for fact in facts if isinstance(fact, single)]
 
     assert node.engine.listening
-    assert live() == [*[JobQueued] * 4, *[JobStarted] * 4, JobEnded, JobRetried, JobRetried, JobEnded]
+    assert live() == [*[JobQueued] * 4, *[JobStarted] * 4, JobFinished, JobRetried, JobRetried, JobFinished]
     node.engine.listening = False
-    assert live() == [JobRetried, JobEnded]
+    assert live() == [JobRetried, JobFinished]
 
 
 def test_finish_event_has_the_run_duration() -> None:
@@ -429,17 +433,17 @@ def test_finish_event_has_the_run_duration() -> None:
     node.started(job)
     node.tick(70)
     node.finished(job)
-    assert node.facts == [JobEnded(job, "mail", True, 1, Status.SUCCEEDED, 70, None)]
+    assert node.facts == [JobFinished(job, "mail", True, 1, Status.SUCCEEDED, 70, None)]
 
 
 def test_run_that_never_started_has_zero_duration() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.started(job)
-    node.finished(job, Verdict.RETRY, delay_ms=10)
+    node.finished(job, Disposition.RETRY, delay_ms=10)
     node.tick(11)
-    node.finished(job, Verdict.CANCELLED)
-    assert node.facts == [JobEnded(job, "mail", True, 2, Status.CANCELLED, 0, None)]
+    node.finished(job, Disposition.CANCELLED)
+    assert node.facts == [JobFinished(job, "mail", True, 2, Status.CANCELLED, 0, None)]
 
 
 # --- clients ----------------------------------------------------------------------------------------------------------
@@ -447,25 +451,25 @@ def test_run_that_never_started_has_zero_duration() -> None:
 
 def test_answers_to_one_frame_share_one_frame() -> None:
     node = Node(MAIL, capacity=1)
-    calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), Cancel(JobId(99))]
-    node.say("cli", Hello(), *(Request(ref, call) for ref, call in enumerate(calls)))
+    calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), CancelJob(JobId(99))]
+    node.say("cli", Hello(), *(ClientRequest(ref, call) for ref, call in enumerate(calls)))
     (send,) = [effect for effect in node.effects if isinstance(effect, Send)]
     assert send.to == node.clients["cli"]
     assert send.frame.messages == [
         Welcome(ME, Limits().payload_max_bytes, node.now_ms),
-        Response(0, Accepted([A])),
-        Response(2, Counted({"global": 1, "local": 0, "delayed": 0, "processing": 0})),
-        Response(3, Did(False)),
+        ClientResponse(0, Accepted([A])),
+        ClientResponse(2, JobCounts({"global": 1, "local": 0, "delayed": 0, "processing": 0})),
+        ClientResponse(3, ActionResult(False)),
     ]
     node.finished(A)
-    assert node.messages == [Response(1, Ended(A, GOOD))]
+    assert node.messages == [ClientResponse(1, JobResult(A, GOOD))]
 
 
 def test_client_cannot_send_leave_or_responses() -> None:
     node = Node(MAIL)
-    node.say("cli", Request(1, Leave(0)))
-    node.say("cli", Response(1, Did(True)))
-    told = [effect.fact for effect in node.all_effects if isinstance(effect, Tell)]
+    node.say("cli", ClientRequest(1, Leave(0)))
+    node.say("cli", ClientResponse(1, ActionResult(True)))
+    told = [effect.event for effect in node.all_effects if isinstance(effect, Emit)]
     assert [type(fact) for fact in told] == [OwnerChanged, PeerMisbehaved, PeerMisbehaved]
     assert isinstance(node.ask(mail(A)), Accepted)
 
@@ -485,9 +489,9 @@ def test_random_client_requests_never_raise() -> None:
                 rng.choice((0, 0, 10, -1)),
                 rng.random() < 0.2,
             ),
-            Cancel(job),
-            Retry(job),
-            Discard(job),
+            CancelJob(job),
+            RetryDeadLetter(job),
+            DiscardDeadLetter(job),
             AwaitResult(job),
             StopTask(rng.choice(("tick", "mail", "unknown"))),
             StartTask(rng.choice(("tick", "mail", "unknown"))),
@@ -495,12 +499,14 @@ def test_random_client_requests_never_raise() -> None:
         ]
         ref = rng.randint(1, 3)
         node.say(
-            rng.choice(("one", "two")), Request(ref, rng.choice(calls)), *([GiveUp(ref)] if rng.random() < 0.2 else [])
+            rng.choice(("one", "two")),
+            ClientRequest(ref, rng.choice(calls)),
+            *([AbandonRequest(ref)] if rng.random() < 0.2 else []),
         )
         if rng.random() < 0.3:
             node.tick(rng.randint(0, 600))
         if node.runs and rng.random() < 0.5:
-            node.finished(rng.choice(list(node.runs)), rng.choice(list(Verdict)), delay_ms=20)
+            node.finished(rng.choice(list(node.runs)), rng.choice(list(Disposition)), delay_ms=20)
 
 
 # --- leaving ----------------------------------------------------------------------------------------------------------
@@ -508,8 +514,8 @@ def test_random_client_requests_never_raise() -> None:
 
 def test_idle_node_answers_every_leave_immediately() -> None:
     node = Node(MAIL, TICK, capacity=1)
-    assert node.ask(Leave(1000)) == Left(0)
-    assert node.ask(Leave(1000)) == Left(0)
+    assert node.ask(Leave(1000)) == LeaveResult(0)
+    assert node.ask(Leave(1000)) == LeaveResult(0)
 
 
 def test_node_leaves_when_its_last_job_finishes() -> None:
@@ -519,7 +525,7 @@ def test_node_leaves_when_its_last_job_finishes() -> None:
     for job in jobs:
         assert node.answers == {}
         node.finished(job)
-    assert list(node.answers.values()) == [Left(0)]
+    assert list(node.answers.values()) == [LeaveResult(0)]
 
 
 def test_node_leaves_even_if_an_interrupted_run_never_stops() -> None:
@@ -534,7 +540,7 @@ def test_node_leaves_even_if_an_interrupted_run_never_stops() -> None:
     node.tick(STOP_MS - 1)
     assert node.answers == {}
     node.tick(1)
-    assert list(node.answers.values()) == [Left(3)]
+    assert list(node.answers.values()) == [LeaveResult(3)]
     assert node.engine.deadline_ms() is None
 
 
@@ -542,18 +548,18 @@ def test_node_leaves_even_if_an_interrupted_run_never_stops() -> None:
 def test_leave_does_not_wait_for_delayed_jobs(delay_ms: int) -> None:
     node = Node(MAIL, capacity=1)
     node.enqueue("mail", delay_ms=delay_ms)
-    assert node.ask(Leave(1000)) == Left(1)
+    assert node.ask(Leave(1000)) == LeaveResult(1)
 
 
 def test_leave_does_not_wait_for_jobs_it_cannot_run() -> None:
     node = Node(MAIL)
     node.enqueue("mail")
-    assert node.ask(Leave(1000)) == Left(1)
+    assert node.ask(Leave(1000)) == LeaveResult(1)
     node = Node(MAIL, capacity=1)
     node.enqueue("mail", delay_ms=10)
     node.define()
     node.tick(11)
-    assert node.ask(Leave(1000)) == Left(1)
+    assert node.ask(Leave(1000)) == LeaveResult(1)
 
 
 def test_leave_does_not_wait_for_cancelled_jobs() -> None:
@@ -561,9 +567,9 @@ def test_leave_does_not_wait_for_cancelled_jobs() -> None:
     (running,) = node.enqueue("mail")
     for task in ("mail", "clean"):
         (job,) = node.enqueue(task)
-        node.ask(Cancel(job))
+        node.ask(CancelJob(job))
     node.finished(running)
-    assert node.ask(Leave(60_000)) == Left(0)
+    assert node.ask(Leave(60_000)) == LeaveResult(0)
 
 
 def test_lost_broadcast_counts_as_one_job() -> None:
@@ -572,7 +578,7 @@ def test_lost_broadcast_counts_as_one_job() -> None:
     node.enqueue("clean", 2)
     node.ask(Leave(0))
     node.cannot_stop(running)
-    assert list(node.answers.values()) == [Left(3)]
+    assert list(node.answers.values()) == [LeaveResult(3)]
 
 
 # --- time -------------------------------------------------------------------------------------------------------------

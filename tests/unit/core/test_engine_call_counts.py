@@ -15,7 +15,7 @@ import pytest
 
 from tests.unit.cluster import Cluster, formed
 from zhero.codec import frames as wire
-from zhero.core.schema.requests import AwaitResult, Ended
+from zhero.core.schema.requests import AwaitResult, JobResult
 
 WAS = {
     "memory": {
@@ -72,7 +72,7 @@ def test_call_counts_stay_within_5_percent_of_the_baseline(kept_in, monkeypatch)
         jobs.append(defaultdict(Counter))
         sys.setprofile(note)
         try:
-            assert isinstance(home.hear(AwaitResult(*home.put("t"))), Ended)
+            assert isinstance(home.hear(AwaitResult(*home.put("t"))), JobResult)
             cluster.run(100)
         finally:
             sys.setprofile(None)

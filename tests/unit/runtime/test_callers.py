@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from zhero.core.schema.effects import Reply
-from zhero.core.schema.requests import Accepted, AwaitResult, Call, Did, Enqueue
+from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, Call, Enqueue
 from zhero.core.schema.values import NO_PARAMS, JobId
 from zhero.errors import Bug, NotRunning
 from zhero.runtime.callers import CALLS_PER_TURN, Callers
@@ -71,7 +71,7 @@ def test_cancelled_call_is_abandoned_in_the_engine(after: int) -> None:
         future = desk.soon(AwaitResult(JobId(1)))
         await turns(after)
         future.cancel()
-        future.set_result(Did(True))  # the answer may race with the cancellation
+        future.set_result(ActionResult(True))  # the answer may race with the cancellation
         await turns()
         assert desk.given_up == [1]
 

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from zhero.core.schema.facts import JobStarted, PeerJoined, PeerMisbehaved
-from zhero.core.schema.values import JobId, Life, Member, NodeId
+from zhero.core.schema.values import Incarnation, JobId, MemberInfo, NodeId
 from zhero.runtime.log_limit import LINES_MAX_COUNT, TELL_S, Telling
 
 
@@ -20,8 +20,8 @@ class Clock:
 
 
 def joined(number: int) -> PeerJoined:
-    life = Life(NodeId(number.to_bytes(16)), 1, 0)
-    return PeerJoined(Member(life, f"invented {number}", "tcp://127.0.0.1:1", 1, "0"), number)
+    life = Incarnation(NodeId(number.to_bytes(16)), 1, 0)
+    return PeerJoined(MemberInfo(life, f"invented {number}", "tcp://127.0.0.1:1", 1, "0"), number)
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_misbehaving_peer_is_logged_once_a_minute(lines: pytest.LogCaptureFixtur
     telling = Telling(logging.getLogger("zhero"), clock)
     for number in range(2):
         for _ in range(100):
-            telling.tell(PeerMisbehaved(Life(NodeId(bytes(16)), 1, 0), "sent a Put"))
+            telling.tell(PeerMisbehaved(Incarnation(NodeId(bytes(16)), 1, 0), "sent a Put"))
         assert len(lines.messages) == number + 1
         clock.now_s += TELL_S
 

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import pytest
 
-from zhero.core.schema.values import Finished, Status, Verdict
+from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, Retry, TaskInvalid
 from zhero.runtime.execution.child import find
 from zhero.runtime.execution.handlers import attempted
@@ -56,8 +56,8 @@ class InClassForm(Task):
         raise ERRORS[which]
 
 
-def ran(it: Task, which: str) -> Finished:
-    async def scenario() -> Finished:
+def ran(it: Task, which: str) -> RunReport:
+    async def scenario() -> RunReport:
         async with Stage(it.handler(None)) as stage:
             return await stage.run(it.name, which=which)
 
@@ -68,20 +68,20 @@ def ran(it: Task, which: str) -> Finished:
 @pytest.mark.parametrize(
     ("which", "disposition", "status", "kind"),
     [
-        ("gone", Verdict.DEAD, Status.DISCARDED, "Gone"),
-        ("away", Verdict.RETRY, Status.FAILED, "Away"),
-        ("other", Verdict.DEAD, Status.FAILED, "ValueError"),
-        ("discard", Verdict.DEAD, Status.DISCARDED, "Discard"),
-        ("retry", Verdict.RETRY, Status.FAILED, "Retry"),
+        ("gone", Disposition.DEAD, Status.DISCARDED, "Gone"),
+        ("away", Disposition.RETRY, Status.FAILED, "Away"),
+        ("other", Disposition.DEAD, Status.FAILED, "ValueError"),
+        ("discard", Disposition.DEAD, Status.DISCARDED, "Discard"),
+        ("retry", Disposition.RETRY, Status.FAILED, "Retry"),
     ],
 )
 def test_exception_type_decides_retry_or_dead_letter(
-    failing_task: Task, which: str, disposition: Verdict, status: Status, kind: str
+    failing_task: Task, which: str, disposition: Disposition, status: Status, kind: str
 ) -> None:
     finished = ran(failing_task, which)
     failure = finished.outcome.failure
     assert failure is not None
-    assert (finished.verdict, finished.outcome.status, failure.kind) == (disposition, status, kind)
+    assert (finished.disposition, finished.outcome.status, failure.kind) == (disposition, status, kind)
     assert failure.message == str(ERRORS[which])
     assert bool(failure.traceback) == (kind not in ("Discard", "Retry")), "only signals have no traceback"
 
@@ -106,7 +106,7 @@ def test_discard_records_the_traceback_of_its_cause() -> None:
         except Gone as error:
             raise Discard("it is gone") from error
 
-    async def scenario() -> Finished:
+    async def scenario() -> RunReport:
         async with Stage(discards.handler(None)) as stage:
             return await stage.run("discards")
 

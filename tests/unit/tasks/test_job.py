@@ -18,31 +18,31 @@ from zhero.codec.values import decode, encode
 from zhero.core.limits import SPAN_MAX_MS, Limits
 from zhero.core.schema.requests import (
     Accepted,
+    ActionResult,
     AwaitResult,
-    Cancel,
-    Did,
-    Ended,
+    CancelJob,
+    ChildResult,
     Enqueue,
     FindJob,
-    Left,
-    Listed,
-    PartEnded,
+    JobList,
+    JobResult,
+    LeaveResult,
     Refusal,
     Refused,
 )
 from zhero.core.schema.values import (
-    NOTHING,
+    ENCODED_NONE,
     SUCCEEDED,
     Failure,
+    Incarnation,
     JobId,
     JobInfo,
-    Life,
-    Member,
+    JobState,
+    MemberInfo,
     NodeId,
     Outcome,
-    State,
     Status,
-    job_text,
+    format_job_id,
     keyed_id,
 )
 from zhero.errors import (
@@ -81,13 +81,13 @@ def job_of(hub: FakeHub) -> Job[Any]:
     return Job(hub, "tick", JobId(7))
 
 
-def ended(outcome: Outcome, parts: list[PartEnded] | None = None) -> Ended:
-    return Ended(JobId(7), outcome, parts)
+def ended(outcome: Outcome, parts: list[ChildResult] | None = None) -> JobResult:
+    return JobResult(JobId(7), outcome, parts)
 
 
-def part(name: str, number: int, outcome: Outcome) -> PartEnded:
-    life = Life(NodeId(bytes([number]) * 16), 1, 0)
-    return PartEnded(Member(life, name, "tcp://127.0.0.1:1", 1, "0"), outcome)
+def part(name: str, number: int, outcome: Outcome) -> ChildResult:
+    life = Incarnation(NodeId(bytes([number]) * 16), 1, 0)
+    return ChildResult(MemberInfo(life, name, "tcp://127.0.0.1:1", 1, "0"), outcome)
 
 
 # --- run_in and run_at ------------------------------------------------------------------------------------------------
@@ -230,17 +230,17 @@ def test_oversized_batch_is_rejected(hub: FakeHub) -> None:
 
 def test_batch_returns_jobs_in_argument_order(hub: FakeHub) -> None:
     jobs = asyncio.run(enqueue_all(hub, "mail", [{"n": 1}, {"n": 2}]))
-    assert [job.id for job in jobs] == [job_text(JobId(1)), job_text(JobId(2))]
+    assert [job.id for job in jobs] == [format_job_id(JobId(1)), format_job_id(JobId(2))]
     assert repr(jobs[0]) == f"<Job {jobs[0].id} of mail>"
 
 
 def test_job_takes_the_id_chosen_by_the_node(hub: FakeHub) -> None:
     hub.answers[Enqueue] = Accepted([JobId(99)])  # as for a periodic task, whose occurrence determines the id
     (job,) = asyncio.run(enqueue_all(hub, "tick", [{}]))
-    assert job.id == job_text(JobId(99))
+    assert job.id == format_job_id(JobId(99))
     job = enqueue_soon(hub, "tick", {})
     job.wait_accepted()
-    assert job.id == job_text(JobId(99))
+    assert job.id == format_job_id(JobId(99))
 
 
 def test_empty_batch_sends_no_call(hub: FakeHub) -> None:
@@ -274,7 +274,11 @@ def test_result_raises_the_error_for_each_failure_status(status: Status, kind: t
         asyncio.run(job_of(hub).result())
     error = caught.value
     assert type(error) is kind
-    assert (error.job_id, error.kind, error.remote_traceback) == (job_text(JobId(7)), "KeyError", "Traceback: there")
+    assert (error.job_id, error.kind, error.remote_traceback) == (
+        format_job_id(JobId(7)),
+        "KeyError",
+        "Traceback: there",
+    )
     assert any("Traceback: there" in note for note in error.__notes__)
 
 
@@ -331,7 +335,7 @@ def test_waiting_frees_a_slot_only_inside_a_job(hub: FakeHub, is_job: bool) -> N
 
 
 def test_unexpected_reply_type_raises_bug(hub: FakeHub) -> None:
-    hub.answers[AwaitResult] = Left(0)
+    hub.answers[AwaitResult] = LeaveResult(0)
     with pytest.raises(Bug):
         asyncio.run(job_of(hub).result())
 
@@ -372,7 +376,7 @@ def test_broadcast_is_ok_with_one_success_and_no_failure() -> None:
     assert Outcomes.of([part("a", 1, SUCCEEDED), skipped], "", "").ok
     assert not Outcomes.of([skipped], "", "").ok
     assert not Outcomes.of([], "", "").ok
-    assert Outcomes.of([part("a", 1, Outcome(Status.SUCCEEDED, NOTHING))], "", "").results() == {"a": None}
+    assert Outcomes.of([part("a", 1, Outcome(Status.SUCCEEDED, ENCODED_NONE))], "", "").results() == {"a": None}
 
 
 def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
@@ -386,28 +390,28 @@ def test_outcomes_rejects_a_job_of_scope_any(hub: FakeHub) -> None:
 
 @pytest.mark.parametrize("done", [True, False])
 def test_cancel_returns_whether_the_job_was_cancelled(done: bool, hub: FakeHub) -> None:
-    hub.answers[Cancel] = Did(done)
+    hub.answers[CancelJob] = ActionResult(done)
     assert asyncio.run(job_of(hub).cancel()) is done
-    assert hub.calls == [Cancel(JobId(7))]
+    assert hub.calls == [CancelJob(JobId(7))]
 
 
 def test_view_shows_the_current_job_state(hub: FakeHub) -> None:
-    home = Life(NodeId(b"n" * 16), 1, 0)
-    info = JobInfo(JobId(7), "tick", "any", State.READY, 3, b"\x80", 0, 0, 5, 0, 0, home, None, JobId(0), 0, None)
-    hub.answers[FindJob] = Listed([info], 1)
+    home = Incarnation(NodeId(b"n" * 16), 1, 0)
+    info = JobInfo(JobId(7), "tick", "any", JobState.READY, 3, b"\x80", 0, 0, 5, 0, 0, home, None, JobId(0), 0, None)
+    hub.answers[FindJob] = JobList([info], 1)
     view = asyncio.run(job_of(hub).view())
-    assert (view.id, view.name, view.state, view.priority) == (job_text(JobId(7)), "tick", "ready", 3)
+    assert (view.id, view.name, view.state, view.priority) == (format_job_id(JobId(7)), "tick", "ready", 3)
 
 
 @pytest.mark.parametrize("ask", [Job.cancel, Job.view, Job.result], ids=str)
 def test_unknown_job_raises_job_not_found(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
-    refused = Refused(Refusal.UNKNOWN_JOB, job_text(JobId(7)))
-    hub.answers |= {Cancel: refused, FindJob: refused, AwaitResult: refused}
+    refused = Refused(Refusal.UNKNOWN_JOB, format_job_id(JobId(7)))
+    hub.answers |= {CancelJob: refused, FindJob: refused, AwaitResult: refused}
 
     async def main() -> None:
         await ask(job_of(hub))
 
-    with pytest.raises(JobNotFound, match=job_text(JobId(7))):
+    with pytest.raises(JobNotFound, match=format_job_id(JobId(7))):
         asyncio.run(main())
 
 
@@ -448,7 +452,7 @@ def test_late_refusal_is_raised_and_logged(hub: FakeHub, caplog: pytest.LogCaptu
 
 
 def test_unaccepted_job_can_still_be_cancelled(hub: FakeHub) -> None:
-    hub.answers |= {Enqueue: Refused(Refusal.NOT_ACCEPTED, ""), Cancel: Did(True)}
+    hub.answers |= {Enqueue: Refused(Refusal.NOT_ACCEPTED, ""), CancelJob: ActionResult(True)}
     job = enqueue_soon(hub, "tick", {})
     with pytest.raises(NotAccepted) as caught:
         job.wait_accepted()
@@ -457,7 +461,7 @@ def test_unaccepted_job_can_still_be_cancelled(hub: FakeHub) -> None:
 
 
 def test_enqueue_soon_job_can_be_awaited(hub: FakeHub) -> None:
-    hub.answers |= {Enqueue: None, AwaitResult: ended(SUCCEEDED), Cancel: Did(True)}
+    hub.answers |= {Enqueue: None, AwaitResult: ended(SUCCEEDED), CancelJob: ActionResult(True)}
 
     async def main() -> None:
         job = enqueue_soon(hub, "tick", {})
@@ -532,7 +536,7 @@ def test_draft_accepts_camel_case_and_snake_case_fields(fields: dict[str, Any], 
     job = asyncio.run(draft_of(hub, **fields).enqueue())
     (call,) = hub.enqueued
     assert (call.task, call.delay_ms, call.announce) == ("sendEmail", 5000, False)
-    assert [(job_text(made), decode(data)) for made, data in call.jobs] == [(job.id, {"to": "ann"})]
+    assert [(format_job_id(made), decode(data)) for made, data in call.jobs] == [(job.id, {"to": "ann"})]
 
 
 def test_draft_without_params_sends_empty_arguments(hub: FakeHub) -> None:
@@ -614,7 +618,7 @@ def test_draft_runs_a_plain_function_in_a_thread(hub: FakeHub) -> None:
 
 
 def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
-    hub.answers[Cancel] = Did(True)
+    hub.answers[CancelJob] = ActionResult(True)
 
     async def main() -> bool:
         draft = draft_of(hub, name="where")
@@ -625,7 +629,7 @@ def test_cancelling_a_draft_cancels_its_latest_job(hub: FakeHub) -> None:
         return await draft.cancel()
 
     assert asyncio.run(main()) is True
-    assert hub.calls[-1] == Cancel(JobId(2))
+    assert hub.calls[-1] == CancelJob(JobId(2))
 
 
 @pytest.mark.parametrize("field", [it.name for it in fields(NO_OPTIONS)])

@@ -13,7 +13,7 @@ import pytest
 
 import zhero
 from zhero.core.limits import SPAN_MAX_MS
-from zhero.core.schema.values import Limit as CoreLimit
+from zhero.core.schema.values import LimitSpec as CoreLimit
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import TaskInvalid
 from zhero.runtime.execution.handlers import Backoff

@@ -11,14 +11,14 @@ from typing import Any, get_args
 import pytest
 
 from zhero.core.schema import facts
-from zhero.core.schema.values import Failure, JobId, Life, Member, NodeId, Status
+from zhero.core.schema.values import Failure, Incarnation, JobId, MemberInfo, NodeId, Status
 from zhero.views import events as module
 from zhero.views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent, event_of
 from zhero.views.log import line
 
 PATIENCE_S = 10.0
-LIFE = Life(NodeId(bytes(range(16))), 1, 0)
-MEMBER = Member(LIFE, "web-1", "tcp://10.0.0.7:7040", 1, "0")
+LIFE = Incarnation(NodeId(bytes(range(16))), 1, 0)
+MEMBER = MemberInfo(LIFE, "web-1", "tcp://10.0.0.7:7040", 1, "0")
 JOB = JobId(17)
 VALUES: dict[str, Any] = {
     "job": JOB,
@@ -37,7 +37,7 @@ VALUES: dict[str, Any] = {
     "member": MEMBER,
     "joined": 4,
     "dead_in_ms": 900,
-    "how": facts.Death.REFUSED,
+    "how": facts.DeathCause.REFUSED,
     "age_ms": 1_500,
     "lagging": True,
     "waited_ms": 10_000,
@@ -60,8 +60,8 @@ VALUES: dict[str, Any] = {
     "function": "shop:add",
     "instead": "shop:plus",
 }
-KINDS: tuple[type[Any], ...] = get_args(facts.Fact)
-SILENT = {facts.DeadLetterDropped, facts.VerdictIgnored, facts.PeerMisbehaved}
+KINDS: tuple[type[Any], ...] = get_args(facts.EngineEvent)
+SILENT = {facts.DeadLetterDropped, facts.ReportIgnored, facts.PeerMisbehaved}
 
 
 def fact(kind: type[Any], **given: Any) -> Any:
@@ -108,13 +108,13 @@ def test_every_engine_event_is_logged_and_most_are_public(kind: type[Any]) -> No
             fact(facts.OwnerChanged, mine=True),
             MemberEvent("owner_changed", "web-1", LIFE.node.hex(), MEMBER.endpoint, "epoch 3, this node"),
         ),
-        (fact(facts.TookOver), NodeEvent("took_over", "web-2", 6)),
+        (fact(facts.TakeoverCompleted), NodeEvent("took_over", "web-2", 6)),
         (fact(facts.Degraded), NodeEvent("degraded", jobs=6)),
         (fact(facts.Degraded, jobs=0), NodeEvent("degraded", jobs=0)),
         (fact(facts.JobStarted), JobEvent("started", f"{17:032x}", "add", 2)),
         (fact(facts.JobRetried), JobEvent("retried", f"{17:032x}", "add", 2, 0, "ValueError: no luck")),
         (fact(facts.JobRetried, snoozed=True, failure=None), JobEvent("snoozed", f"{17:032x}", "add", 2)),
-        (fact(facts.JobEnded), JobEvent("failed", f"{17:032x}", "add", 2, 7, "ValueError: no luck")),
+        (fact(facts.JobFinished), JobEvent("failed", f"{17:032x}", "add", 2, 7, "ValueError: no luck")),
         (fact(facts.TaskMissing), TaskEvent("missing", "add", "3 jobs wait")),
     ],
     ids=str,
@@ -132,7 +132,7 @@ def test_engine_event_converts_to_the_expected_public_event(told: Any, expected:
             logging.INFO,
             "· owner elected node=web-1 node_id=00010203 term=3: this node",
         ),
-        (fact(facts.TookOver), logging.INFO, "· failover complete from=web-2 jobs=6"),
+        (fact(facts.TakeoverCompleted), logging.INFO, "· failover complete from=web-2 jobs=6"),
         (
             fact(facts.Degraded),
             logging.WARNING,
@@ -148,7 +148,7 @@ def test_owner_failover_and_replication_log_lines(told: Any, level: int, text: s
 
 @pytest.mark.parametrize("status", Status)
 def test_every_job_status_is_an_event_kind(status: Status) -> None:
-    found = event_of(fact(facts.JobEnded, status=status))
+    found = event_of(fact(facts.JobFinished, status=status))
     assert isinstance(found, JobEvent)
     assert found.kind in get_args(module.JobEventKind)
 

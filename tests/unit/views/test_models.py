@@ -11,25 +11,25 @@ from typing import Any
 import pytest
 
 from zhero.codec import values as codec
-from zhero.core.schema.requests import ClusterStatus, MemberStatus, PlanInfo, Stats
+from zhero.core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from zhero.core.schema.values import (
-    BY_CALENDAR_MS,
+    CRON_FREQUENCY_MS,
     NO_JOB,
     Failure,
+    Incarnation,
     JobId,
     JobInfo,
-    Life,
-    Member,
+    JobState,
+    MemberInfo,
+    MemberState,
     NodeId,
     Outcome,
-    Standing,
-    State,
     Status,
 )
 from zhero.views.models import ClusterView, JobView, MemberView, PlanView, StatsView, plain
 
-LIFE = Life(NodeId(bytes(range(16))), 1_700_000_000_000, 0)
-MEMBER = Member(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
+LIFE = Incarnation(NodeId(bytes(range(16))), 1_700_000_000_000, 0)
+MEMBER = MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
 
 
 def info(**changes: Any) -> JobInfo:
@@ -38,7 +38,7 @@ def info(**changes: Any) -> JobInfo:
             job=JobId(0xABC),
             task="sendEmail",
             scope="any",
-            state=State.READY,
+            state=JobState.READY,
             priority=3,
             params=codec.encode({"to": "ann"}, "params"),
             attempt=0,
@@ -46,7 +46,7 @@ def info(**changes: Any) -> JobInfo:
             enqueued_at_ms=1_700_000_000_123,
             run_at_ms=0,
             started_at_ms=0,
-            home=LIFE,
+            primary=LIFE,
             node=None,
             parent=NO_JOB,
             number=0,
@@ -83,15 +83,15 @@ def test_waiting_job_has_no_run_details() -> None:
 @pytest.mark.parametrize(
     ("state", "queue"),
     [
-        (State.READY, "global"),
-        (State.LENT, "local"),
-        (State.DELAYED, "delayed"),
-        (State.RUNNING, "processing"),
-        (State.DEAD, None),
-        (State.SPREAD, None),
+        (JobState.READY, "global"),
+        (JobState.ASSIGNED, "local"),
+        (JobState.DELAYED, "delayed"),
+        (JobState.RUNNING, "processing"),
+        (JobState.DEAD, None),
+        (JobState.BROADCAST, None),
     ],
 )
-def test_each_job_state_maps_to_its_queue(state: State, queue: str | None) -> None:
+def test_each_job_state_maps_to_its_queue(state: JobState, queue: str | None) -> None:
     assert JobView.of(info(state=state)).queue == queue
 
 
@@ -113,7 +113,9 @@ def test_child_job_has_its_parent_id() -> None:
 
 
 def test_failed_job_has_status_error_and_traceback() -> None:
-    view = JobView.of(info(state=State.DEAD, outcome=Outcome(Status.FAILED, b"", Failure("ValueError", "no", "Trace"))))
+    view = JobView.of(
+        info(state=JobState.DEAD, outcome=Outcome(Status.FAILED, b"", Failure("ValueError", "no", "Trace")))
+    )
     assert (view.status, view.error, view.traceback) == ("failed", "ValueError: no", "Trace")
 
 
@@ -163,7 +165,7 @@ def test_cluster_view_has_members_owner_and_schedules() -> None:
         members=[MemberStatus(MEMBER, True, 8, 2, ["sayHello"])],
         queues={"global": 1, "local": 0, "delayed": 2, "processing": 2},
         dead=4,
-        plans=[PlanInfo("sayHello", 1000, 7, None, False)],
+        schedules=[ScheduleInfo("sayHello", 1000, 7, None, False)],
         missing=["gone"],
         uptime_ms=5000,
     )
@@ -173,7 +175,7 @@ def test_cluster_view_has_members_owner_and_schedules() -> None:
     )
     assert view.owner == view.members[0]
     assert ClusterView.of(replace(status, members=[MemberStatus(MEMBER, False, 8, 2, [])])).owner is None
-    silent = ClusterView.of(replace(status, silent=["web-1"]))
+    silent = ClusterView.of(replace(status, unreachable=["web-1"]))
     assert (silent.silent, silent.members[0].answered, view.members[0].answered) == (("web-1",), False, True)
     shown = view.to_dict()
     assert json.loads(json.dumps(shown)) == shown
@@ -191,7 +193,7 @@ def test_cluster_view_has_members_owner_and_schedules() -> None:
     ("zone", "next_at"), [("Asia/Tokyo", "2027-01-15T17:00:00+09:00"), ("Mars/Olympus", "2027-01-15T08:00:00+00:00")]
 )
 def test_cron_schedule_shows_next_run_in_its_time_zone(zone: str, next_at: str) -> None:
-    info = PlanInfo("report", BY_CALENDAR_MS, 7, 5, False, f"0 17 * * * {zone}", 1_800_000_000_000)
+    info = ScheduleInfo("report", CRON_FREQUENCY_MS, 7, 5, False, f"0 17 * * * {zone}", 1_800_000_000_000)
     shown = PlanView.of(info).to_dict()
     assert (shown["frequency_ms"], shown["cron"], shown["tz"], shown["next_at"]) == (0, "0 17 * * *", zone, next_at)
 
@@ -199,8 +201,8 @@ def test_cron_schedule_shows_next_run_in_its_time_zone(zone: str, next_at: str) 
 def test_under_replicated_total_excludes_dead_members() -> None:
     members = [
         MemberStatus(MEMBER, True, 8, 2, [], degraded=2),
-        MemberStatus(MEMBER, False, 8, 2, [], Standing.SUSPECT, degraded=1),
-        MemberStatus(MEMBER, False, 8, 0, [], Standing.DEAD, degraded=5),
+        MemberStatus(MEMBER, False, 8, 2, [], MemberState.SUSPECT, degraded=1),
+        MemberStatus(MEMBER, False, 8, 0, [], MemberState.DEAD, degraded=5),
         MemberStatus(MEMBER, False, 8, 0, []),
     ]
     view = ClusterView.of(ClusterStatus(members, {}, 0, [], [], 1))

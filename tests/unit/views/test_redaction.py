@@ -8,7 +8,7 @@ import pytest
 
 import zhero
 from zhero.codec.values import encode
-from zhero.core.schema.values import Failure, Header, JobId, Run, Verdict
+from zhero.core.schema.values import Disposition, Failure, Header, JobId, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.handlers import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, Raised, attempted
 from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Veil, veiled
@@ -110,7 +110,7 @@ def failed(error: str, token: str) -> Failure:
     ending = attempted(handler.call, run.params, 1_000)
     assert isinstance(ending, Raised)
     finished = handler.verdict(run, ending, None, None)  # type: ignore[arg-type]  # a last try draws no wait
-    assert finished.verdict is Verdict.DEAD
+    assert finished.disposition is Disposition.DEAD
     assert finished.outcome is not None
     assert finished.outcome.failure is not None
     return finished.outcome.failure

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from zhero.core.schema.requests import Enqueue, Refusal, Refused
-from zhero.core.schema.values import JobId, job_text
+from zhero.core.schema.values import JobId, format_job_id
 from zhero.errors import (
     AlreadyQueued,
     JobNotFound,
@@ -43,7 +43,7 @@ def hub() -> FakeHub:
         (Refusal.NOT_PERIODIC, TaskInvalid),
         (Refusal.LEAVING, NotRunning),
         (Refusal.NOT_ACCEPTED, NotAccepted),
-        (Refusal.NOT_HOME, NotReached),
+        (Refusal.NOT_PRIMARY, NotReached),
     ],
 )
 def test_refusal_maps_to_its_exception_and_keeps_the_detail(why: Refusal, kind: type[ZheroError], hub: FakeHub) -> None:
@@ -65,21 +65,21 @@ def test_not_accepted_error_has_the_job_id(hub: FakeHub) -> None:
     with pytest.raises(NotAccepted, match="may still run") as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))
     assert caught.value.may_run
-    assert caught.value.job_id == job_text(JobId(1))
+    assert caught.value.job_id == format_job_id(JobId(1))
     assert caught.value.job_ids == (caught.value.job_id,)
     assert caught.value.job_id in str(caught.value)
 
 
 def test_not_accepted_batch_has_all_job_ids(hub: FakeHub) -> None:
-    hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, job_text(JobId(1)))
+    hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, format_job_id(JobId(1)))
     with pytest.raises(NotAccepted, match=f"3 jobs, of which the first is {1:032x}") as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}, {}, {}]))
-    assert caught.value.job_ids == tuple(job_text(JobId(number)) for number in (1, 2, 3))
+    assert caught.value.job_ids == tuple(format_job_id(JobId(number)) for number in (1, 2, 3))
     assert caught.value.job_id == caught.value.job_ids[0]
 
 
 def test_not_accepted_periodic_run_has_the_id_from_the_owner(hub: FakeHub) -> None:
-    hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, job_text(JobId(99)))
+    hub.answers[Enqueue] = Refused(Refusal.NOT_ACCEPTED, format_job_id(JobId(99)))
     with pytest.raises(NotAccepted) as caught:
         asyncio.run(enqueue_all(hub, "tick", [{}]))
-    assert caught.value.job_ids == (job_text(JobId(99)),)
+    assert caught.value.job_ids == (format_job_id(JobId(99)),)

@@ -16,7 +16,7 @@ import pytest
 
 from zhero.codec.values import encode
 from zhero.core.schema.requests import Answer, Call
-from zhero.core.schema.values import Failure, JobId, Outcome, Status, TaskSpec, Verdict
+from zhero.core.schema.values import Disposition, Failure, JobId, Outcome, Status, TaskSpec
 from zhero.errors import BindFailed, ConfigError, JobNotFound
 from zhero.hub import Hub
 from zhero.web import app, guard, local, wsgi
@@ -56,7 +56,7 @@ class Engine(Hub):
 
     def fail(self, job: JobId, message: str = "no") -> None:
         outcome = Outcome(Status.FAILED, failure=Failure("ValueError", message, "Traceback"))
-        self.node.finished(job, Verdict.DEAD, outcome)
+        self.node.finished(job, Disposition.DEAD, outcome)
 
 
 @pytest.fixture(autouse=True)
@@ -188,7 +188,7 @@ def test_backlog_separates_paused_jobs_from_ready_ones(hub: Engine) -> None:
 
 
 def test_wait_of_a_finished_job_is_observed(hub: Engine) -> None:
-    hub.node.finished(hub.put({}), Verdict.DONE, Outcome(Status.SUCCEEDED))
+    hub.node.finished(hub.put({}), Disposition.DONE, Outcome(Status.SUCCEEDED))
     assert b'zhero_job_wait_seconds_count{task="mail",node="n1"} 1' in ask(app(hub), "/metrics").body
 
 

@@ -28,7 +28,17 @@ from ..schema.entries import Put
 from ..schema.facts import JobMerged, JobQueued
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.validation import is_valid_unique
-from ..schema.values import FLOWS, NO_JOB, Header, JobId, TaskSpec, UniqueRule, after, params_bytes, size_of
+from ..schema.values import (
+    NO_JOB,
+    WORKFLOW_TASK,
+    Header,
+    JobId,
+    TaskSpec,
+    UniqueRule,
+    carried_size,
+    deadline_after,
+    params_bytes,
+)
 from .flows import puts_of_flow, size_of_params, why_no_flow
 from .unique import KeyOf, merge, none
 
@@ -111,7 +121,7 @@ class Admission:
         if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
             text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
             return Refused(Refusal.PARAMS_INVALID, text)
-        if call.carried and size_of(call.carried) > CARRIED_MAX_BYTES:
+        if call.carried and carried_size(call.carried) > CARRIED_MAX_BYTES:
             return Refused(Refusal.TOO_LARGE, f"headers of more than {CARRIED_MAX_BYTES} bytes")
         if call.unique is not None and not is_valid_unique(call.unique):
             return Refused(Refusal.PARAMS_INVALID, "the unique rule is too large, or its durations are out of range")
@@ -135,7 +145,7 @@ class Admission:
 
     def flow_refusal(self, call: Enqueue) -> Refused | None:
         """Validate the steps of a workflow. Return None if they are valid, or if the call enqueues no new workflow."""
-        if not (call.steps or call.task == FLOWS) or not self._unknown(call.jobs):
+        if not (call.steps or call.task == WORKFLOW_TASK) or not self._unknown(call.jobs):
             return None
         return why_no_flow(call, self._specs, self._limits.payload_max_bytes)
 
@@ -152,14 +162,14 @@ class Admission:
             return self._put_flow(log, call, now_ms)
         rule = call.unique or self._specs[call.task].unique
         # A job with a custom id is deduplicated by that id alone.
-        if rule is not None and not (call.keyed or call.only):
+        if rule is not None and not (call.keyed or call.replaces):
             return self._put_unique(log, call, rule, dict(new), now_ms)
         count, size = len(new), params_bytes(new)
-        refused = self.no_room(count, size + (count * size_of(call.carried) if call.carried else 0), log)
+        refused = self.no_room(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
         if refused is not None:
             return refused, 0
         header = self._header(call)
-        due_at_ms = after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
+        due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         # A returning primary may bring an at-most-once job back much later, so remember its id.
         keyed = call.keyed or header.once
         parts = [new] if count == 1 else in_parts(new, size)
@@ -167,7 +177,7 @@ class Admission:
             log.append(Put(header, part, now_ms, due_at_ms, keyed, part is not parts[-1]))
         if self._outbox.listening:
             for job, _ in new:
-                self._outbox.tell(JobQueued(job, call.task, header.announce, call.delay_ms, header.key))
+                self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms, header.key))
         return Accepted([*map(_ID, call.jobs)]), count
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
@@ -181,7 +191,7 @@ class Admission:
         if self._outbox.listening:
             for entry in entries:
                 header = entry.header
-                self._outbox.tell(JobQueued(entry.jobs[0][0], header.task, header.announce, 0, header.key))
+                self._outbox.emit(JobQueued(entry.jobs[0][0], header.task, header.announce, 0, header.key))
         return Accepted([call.jobs[0][0]]), len(entries)
 
     def _put_unique(
@@ -194,19 +204,19 @@ class Admission:
         )
         if isinstance(merged, Refused):
             return merged, 0
-        size = sum([len(params) + size_of(call.carried) for _, _, params in merged.puts])
+        size = sum([len(params) + carried_size(call.carried) for _, _, params in merged.puts])
         refused = self.no_room(len(merged.puts), size, log)
         if refused is not None and (merged.puts or merged.replaced):
             return refused, 0
-        due_at_ms = after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
+        due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once):
             log.append(entry)
         if self._outbox.listening:
             for _, job, _ in merged.puts:
-                self._outbox.tell(JobQueued(job, call.task, header.announce, call.delay_ms))
+                self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
             for job, (asked, _) in zip(merged.jobs, call.jobs, strict=True):
                 if job != asked:
-                    self._outbox.tell(JobMerged(job, call.task, header.announce, replaced=rule.then != "keep"))
+                    self._outbox.emit(JobMerged(job, call.task, header.announce, replaced=rule.then != "keep"))
         return merged.answer(call.jobs), len(merged.puts)
 
     def no_room(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
@@ -216,7 +226,7 @@ class Admission:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if self.closed:
             return self._stopping()
-        is_steady = not self._outbox.agenda.cluster  # In a steady cluster, no disk and no backup is full.
+        is_steady = not self._outbox.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._disk_is_full():
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _is_over(self._shards.jobs_count, count, limits.jobs_max):
@@ -231,7 +241,7 @@ class Admission:
 
     def _unknown(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
         """Return a new list of the jobs whose ids this node has not seen. If an id repeats, keep its first job."""
-        if len(jobs) == 1 and not (self._given or self._outbox.agenda.cluster):  # Fast path: no shard is moving.
+        if len(jobs) == 1 and not (self._given or self._outbox.pending_work.cluster):  # Fast path: no shard is moving.
             for log in self._shards.logs:
                 if jobs[0][0] in log.shard or jobs[0][0] in log.shard.memory:
                     return []

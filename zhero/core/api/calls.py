@@ -18,24 +18,24 @@ from ..membership.membership import Membership
 from ..membership.roster import Roster
 from ..replication.home import Replication
 from ..replication.log import Shards
-from ..schema.effects import Asker, Outbox, Peer
+from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import (
-    Answered,
-    Ask,
     AwaitResult,
     Call,
-    Cancel,
-    Discard,
+    CancelJob,
+    DiscardDeadLetter,
     Enqueue,
     PauseJobs,
+    PeerRequest,
+    PeerResponse,
     Refusal,
     Refused,
-    Retry,
-    Save,
+    RetryDeadLetter,
+    SaveCheckpoint,
     StartTask,
     StopTask,
 )
-from ..schema.values import JobId, Life, earliest
+from ..schema.values import Incarnation, JobId, earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
@@ -83,7 +83,7 @@ class Calls:
         self._limits = limits
         self._outbox = outbox
         self._is_moving = is_moving
-        self._waiting: list[tuple[Asker, Call]] = []
+        self._waiting: list[tuple[Caller, Call]] = []
         self._waiting_count = self._waiting_bytes = 0  # The number of deferred jobs, and the size of their arguments.
         self._gather = Gather(roster, profile, outbox)
         self._lists = PartByPart()
@@ -113,33 +113,33 @@ class Calls:
             on_paused,
         )
         # The first step for a call from this process or a client. It may forward the call to other members.
-        self._take: dict[type[Any], Callable[[Asker, Any, int], None]] = {
+        self._take: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue,
-            Cancel: jobs.route,
-            Retry: jobs.route,
-            Discard: jobs.route,
+            CancelJob: jobs.route,
+            RetryDeadLetter: jobs.route,
+            DiscardDeadLetter: jobs.route,
             AwaitResult: jobs.route_await_result,
-            Save: jobs.route,
+            SaveCheckpoint: jobs.route,
             StopTask: schedules.route,
             StartTask: schedules.route,
             PauseJobs: cluster.pause,
             **dict.fromkeys(ASKED_OF_ALL, cluster.query),
         }
         # The second step, on the member that is the owner or the job's primary.
-        self._do: dict[type[Any], Callable[[Asker, Any, int], None]] = {
+        self._do: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue_at_owner,
-            Cancel: jobs.cancel,
-            Retry: jobs.retry,
-            Discard: jobs.discard,
+            CancelJob: jobs.cancel,
+            RetryDeadLetter: jobs.retry,
+            DiscardDeadLetter: jobs.discard,
             AwaitResult: jobs.await_result,
-            Save: jobs.save,
+            SaveCheckpoint: jobs.save,
             StopTask: schedules.stop_task,
             StartTask: schedules.start_task,
         }
 
-    def take(self, asker: Asker, call: Call, now_ms: int) -> None:
+    def take(self, asker: Caller, call: Call, now_ms: int) -> None:
         """Handle a call from this process or a client, or defer it. The engine handles `Leave` itself."""
-        agenda = self._outbox.agenda
+        agenda = self._outbox.pending_work
         if type(call) not in _PLAIN:
             agenda.cluster = True
         if agenda.cluster and self._has_to_wait(call):
@@ -157,7 +157,7 @@ class Calls:
         unsure = not self._membership.is_member or majority.is_awaited or (self._shards.own.frozen and not refuses)
         return unsure and not isinstance(call, ASKED_OF_ALL)
 
-    def _put_off(self, asker: Asker, call: Call) -> None:
+    def _put_off(self, asker: Caller, call: Call) -> None:
         """Store a call until the node is ready, which can take long. Refuse it if too many calls are deferred."""
         limits, count, size = self._limits, self._waiting_count, self._waiting_bytes
         if isinstance(call, Enqueue):
@@ -173,33 +173,33 @@ class Calls:
             self._waiting.append((asker, call))
             self._waiting_count, self._waiting_bytes = count, size
 
-    def on_ask(self, sender: Life, message: Ask, now_ms: int) -> None:
+    def on_ask(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Answer a call from another member. Such a call is never forwarded again."""
         if type(message.call) not in _PLAIN:
-            self._outbox.agenda.cluster = True
+            self._outbox.pending_work.cluster = True
         if isinstance(message.call, ASKED_OF_ALL):
             self._cluster.answer_member(sender, message, now_ms)
         else:
-            self._take_from_member(Peer(sender, message.ref), message.call, now_ms)
+            self._take_from_member(PeerCaller(sender, message.ref), message.call, now_ms)
 
-    def on_answered(self, sender: Life, message: Answered, now_ms: int) -> None:
+    def on_answered(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
         """Pass a member's answer to the forwarded call or the cluster-wide query that waits for it."""
         if not self.routing.on_answered(sender, message, now_ms):
             self._gather.on_answered(sender, message, now_ms)
-            self._outbox.agenda.cluster = True
+            self._outbox.pending_work.cluster = True
 
-    def _take_from_member(self, asker: Peer, call: Call, now_ms: int) -> None:
+    def _take_from_member(self, asker: PeerCaller, call: Call, now_ms: int) -> None:
         to_owner = isinstance(call, _OF_OWNER)
         if type(call) not in self._do:
-            self._outbox.answer(
+            self._outbox.reply(
                 asker, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
             )
         elif not self._here(asker, call, to_owner, now_ms):
             job = JobId(getattr(call, "job", 0))
             moving = to_owner or self._is_here(job)
-            self._outbox.answer(asker, Refused(Refusal.NOT_HOME if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            self._outbox.reply(asker, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
-    def _here(self, asker: Asker, call: Call, to_owner: bool, now_ms: int) -> bool:
+    def _here(self, asker: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is the owner (`to_owner`) or the job's primary. Return whether it did."""
         if to_owner:
             if not self._ownership.is_mine:
@@ -210,7 +210,7 @@ class Calls:
             knows = log is not None or any(it.shard.memory.outcome(job) is not None for it in self._shards)
             if (log is not None and log.frozen) or not (knows or self._schedule.next_round(job) is not None):
                 return False
-            if isinstance(call, Save) and log is not None and self._replication.has_unknown_backup(log):
+            if isinstance(call, SaveCheckpoint) and log is not None and self._replication.has_unknown_backup(log):
                 return False  # The checkpoint could not be replicated now. The call is repeated shortly.
         self._do[type(call)](asker, call, now_ms)
         return True
@@ -219,7 +219,7 @@ class Calls:
         """Return whether the job is in a local shard, or is part of a handoff."""
         return self._shards.holding(job) is not None or self._is_moving(job)
 
-    def give_up(self, asker: Asker) -> None:
+    def give_up(self, asker: Caller) -> None:
         """Drop the state of a caller that no longer waits. A deferred enqueue is still carried out."""
         self._waiting = [it for it in self._waiting if it[0] != asker or isinstance(it[1], Enqueue)]
         self._waiters.give_up(asker)
@@ -234,12 +234,12 @@ class Calls:
         for asker, call in waited:
             self.take(asker, call, now_ms)
 
-    def put_again(self, asker: Asker, job: JobId, cancel: bool, now_ms: int) -> None:
+    def put_again(self, asker: Caller, job: JobId, cancel: bool, now_ms: int) -> None:
         """Forward the call of a caller that was waiting here for a job that now has another primary."""
-        if isinstance(asker, Peer):
-            self._outbox.answer(asker, Refused(Refusal.NOT_HOME, f"{job:032x}"))
+        if isinstance(asker, PeerCaller):
+            self._outbox.reply(asker, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
-            self.jobs.route(asker, Cancel(job) if cancel else AwaitResult(job), now_ms)
+            self.jobs.route(asker, CancelJob(job) if cancel else AwaitResult(job), now_ms)
 
     def settle(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
@@ -259,7 +259,7 @@ class Calls:
         """Whether a call that changes state is still unanswered."""
         return self._replies.has_pending or bool(self._waiting) or self.routing.is_changing
 
-    def on_gone(self, life: Life, now_ms: int) -> None:
+    def on_gone(self, life: Incarnation, now_ms: int) -> None:
         """Drop the calls of a departed member, and stop waiting for its answers."""
         self._replies.forget_member(life)
         self._waiters.forget_member(life)

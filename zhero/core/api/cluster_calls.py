@@ -12,27 +12,27 @@ from ..limits import NAME_MAX_LENGTH, PAUSES_MAX_COUNT, SPAN_MAX_MS, Limits
 from ..membership.membership import Membership
 from ..membership.roster import Roster
 from ..replication.home import Replication
-from ..schema.effects import Asker, Outbox
+from ..schema.effects import Caller, Outbox
 from ..schema.requests import (
+    ActionResult,
     Answer,
-    Answered,
-    Ask,
-    AskStats,
-    AskStatus,
     Call,
-    Counted,
     CountJobs,
-    Did,
     FindJob,
-    Listed,
+    GetStats,
+    GetStatus,
+    JobCounts,
+    JobList,
     ListJobs,
     PauseJobs,
+    PeerRequest,
+    PeerResponse,
     Refusal,
     Refused,
-    about_bytes,
+    estimate_answer_bytes,
 )
 from ..schema.validation import is_valid_pause
-from ..schema.values import Life
+from ..schema.values import Incarnation
 from .gather import Gather
 from .inspection import Inspection
 from .listing import PartByPart, Parts, in_parts
@@ -71,14 +71,14 @@ class ClusterCalls:
         self._limits = limits
         self._outbox = outbox
         self._on_paused = on_paused
-        self._pausing: dict[Asker, None] = {}  # Callers that wait until all members know of their pause.
+        self._pausing: dict[Caller, None] = {}  # Callers that wait until all members know of their pause.
         self._own_answers: dict[type[Any], Callable[[Any, int], Answer]] = {
             FindJob: lambda call, now_ms: (
                 inspection.find_own(call.key) if call.key else inspection.find(call, schedule.next_round(call.job))
             ),
             CountJobs: lambda call, now_ms: inspection.count(self._planned()),
-            AskStats: lambda call, now_ms: inspection.stats(call, now_ms),
-            AskStatus: lambda call, now_ms: inspection.status(
+            GetStats: lambda call, now_ms: inspection.stats(call, now_ms),
+            GetStatus: lambda call, now_ms: inspection.status(
                 membership.statuses(ownership.owner, replication.degraded(), now_ms),
                 schedule.infos(now_ms),
                 self._planned(),
@@ -86,7 +86,7 @@ class ClusterCalls:
             ),
         }
 
-    def query(self, asker: Asker, call: Call, now_ms: int) -> None:
+    def query(self, asker: Caller, call: Call, now_ms: int) -> None:
         """Answer a query with the merged answers of all members."""
         if isinstance(call, ListJobs):
             if not (self._gather.is_listing(asker) or self._lists.is_told(asker)):
@@ -98,25 +98,25 @@ class ClusterCalls:
         else:
             self._replies.send(asker, own)
 
-    def _list(self, asker: Asker, call: ListJobs, now_ms: int) -> None:
+    def _list(self, asker: Caller, call: ListJobs, now_ms: int) -> None:
         ref: int | None = None
 
-        def say(part: Listed, more: bool, now_ms: int) -> None:
+        def say(part: JobList, more: bool, now_ms: int) -> None:
             nonlocal ref
             if ref is None and not (more or self._roster.others):
                 self._answer_all(asker, part, now_ms)
             elif ref is None:
                 ref = self._gather.ask(asker, call, part, now_ms, more=more)
             else:
-                self._gather.on_answered(self._roster.mine.life, Answered(ref, part, more), now_ms)
+                self._gather.on_answered(self._roster.mine.life, PeerResponse(ref, part, more), now_ms)
 
         self._lists.tell(self._listed(call), say, now_ms)
 
-    def pause(self, asker: Asker, call: PauseJobs, now_ms: int) -> None:
+    def pause(self, asker: Caller, call: PauseJobs, now_ms: int) -> None:
         """Pause or resume jobs in the whole cluster, and answer once the other members know."""
         pauses = self._roster.pauses
         is_known = call.task in self._roster.specs or any(it.task == call.task for it in pauses.active)
-        word = pauses.word(call.task, call.where, call.for_ms, now_ms, lifted=call.lifted)
+        word = pauses.word(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
         if not is_known:
             self._replies.send(asker, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
         elif not is_valid_pause(word) or not 0 <= call.for_ms <= SPAN_MAX_MS:
@@ -132,8 +132,8 @@ class ClusterCalls:
                 asker,
                 Refused(Refusal.QUEUE_FULL, f"the cluster has {PAUSES_MAX_COUNT} pauses, resume some tasks first"),
             )
-        elif call.lifted and all((it.task, it.where) != (word.task, word.where) for it in pauses.active):
-            self._replies.send(asker, Did(False))
+        elif call.is_lifted and all((it.task, it.where) != (word.task, word.where) for it in pauses.active):
+            self._replies.send(asker, ActionResult(False))
         else:
             pauses.learn([word], now_ms)
             self._on_paused(now_ms)
@@ -144,17 +144,17 @@ class ClusterCalls:
                 self._pausing[asker] = None
                 self.query(asker, CountJobs(), now_ms)
             else:
-                self._replies.send(asker, Did(True))
+                self._replies.send(asker, ActionResult(True))
 
-    def answer_member(self, sender: Life, message: Ask, now_ms: int) -> None:
+    def answer_member(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Send this node's own answer to another member's cluster-wide query."""
         if isinstance(message.call, ListJobs):
             self._lists.tell(self._listed(message.call), partial(self._tell_member, sender, message.ref), now_ms)
         else:
             answer = self._own_answer(message.call, now_ms)
-            self._outbox.post(sender, Answered(message.ref, answer), about_bytes(answer))
+            self._outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
-    def forget_caller(self, asker: Asker) -> None:
+    def forget_caller(self, asker: Caller) -> None:
         """Stop tracking the pause of a caller that no longer waits."""
         self._pausing.pop(asker, None)
 
@@ -164,18 +164,18 @@ class ClusterCalls:
         for asker, answer in self._gather.take_complete():
             self._answer_all(asker, answer, now_ms)
 
-    def _answer_all(self, asker: Asker, answer: Answer, now_ms: int) -> None:
+    def _answer_all(self, asker: Caller, answer: Answer, now_ms: int) -> None:
         """Send the merged answer to the caller. A client receives a long listing in several pages."""
-        if asker in self._pausing and isinstance(answer, Counted):
+        if asker in self._pausing and isinstance(answer, JobCounts):
             del self._pausing[asker]
-            answer = Did(True, answer.silent)
-        if isinstance(asker, int) or not isinstance(answer, Listed):
+            answer = ActionResult(True, answer.unreachable)
+        if isinstance(asker, int) or not isinstance(answer, JobList):
             self._replies.send(asker, answer)
             return
         parts = in_parts(answer.jobs, self._limits.answer_max_bytes)
         self._lists.tell(
-            ((Listed(part, answer.total, answer.silent), more) for part, more in parts),
-            lambda part, more, now_ms: self._outbox.answer(asker, part, more=more),
+            ((JobList(part, answer.total, answer.unreachable), more) for part, more in parts),
+            lambda part, more, now_ms: self._outbox.reply(asker, part, more=more),
             now_ms,
             to=asker,
         )
@@ -187,9 +187,9 @@ class ClusterCalls:
     def _listed(self, call: ListJobs) -> Parts:
         return self._inspection.listed(call, self._schedule.next_rounds(), self._limits.answer_max_bytes)
 
-    def _tell_member(self, life: Life, ref: int, part: Listed, more: bool, now_ms: int) -> None:
+    def _tell_member(self, life: Incarnation, ref: int, part: JobList, more: bool, now_ms: int) -> None:
         if life in self._roster:
-            self._outbox.post(life, Answered(ref, part, more), about_bytes(part))
+            self._outbox.send_reliable(life, PeerResponse(ref, part, more), estimate_answer_bytes(part))
 
     def _planned(self) -> int:
         return len(self._schedule.next_rounds())

@@ -13,10 +13,10 @@ from ..failover.owner import Ownership
 from ..limits import Limits
 from ..membership.roster import Roster
 from ..replication.log import ShardLog, Shards
-from ..schema.effects import Asker
-from ..schema.entries import CancelAsked
+from ..schema.effects import Caller
+from ..schema.entries import CancelRequested
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
-from ..schema.values import FLOWS, NO_PARAMS, State
+from ..schema.values import NO_PARAMS, WORKFLOW_TASK, JobState
 from .admission import Admission
 from .flows import size_of_params
 from .job_calls import JobCalls
@@ -56,7 +56,7 @@ class EnqueueCalls:
         self._replies = replies
         self._limits = limits
 
-    def enqueue(self, asker: Asker, call: Enqueue, now_ms: int) -> None:
+    def enqueue(self, asker: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and append its jobs to the local shard or forward it to the owner."""
         refused = self._admission.refusal(call)
         if refused is None and type(asker) is tuple:
@@ -64,17 +64,17 @@ class EnqueueCalls:
         spec = self._roster.specs.get(call.task)
         if refused is not None:
             self._replies.send(asker, refused)
-        elif call.only and self._is_owner_earlier():
+        elif call.replaces and self._is_owner_earlier():
             self._replies.send(asker, Refused(Refusal.PARAMS_INVALID, _EARLIER))
         elif call.steps and any(row.protocol == 0 for row in self._roster):
             self._replies.send(asker, Refused(Refusal.PARAMS_INVALID, _NO_FLOWS))
         elif (
             call.delay_ms
             or call.keyed
-            or call.only
+            or call.replaces
             or call.unique is not None
             or call.steps
-            or call.task == FLOWS
+            or call.task == WORKFLOW_TASK
             or (spec is not None and (spec.is_periodic or spec.limits or spec.unique is not None))
         ):
             size = _relayed_bytes(call)
@@ -99,7 +99,7 @@ class EnqueueCalls:
             return False
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
-    def enqueue_at_owner(self, asker: Asker, call: Enqueue, now_ms: int) -> None:
+    def enqueue_at_owner(self, asker: Caller, call: Enqueue, now_ms: int) -> None:
         """Append the jobs of an enqueue call to the delayed shard. This node must be the owner."""
         log = self._shards.delayed
         assert log is not None
@@ -113,7 +113,7 @@ class EnqueueCalls:
                 self._replies.accept(log, asker, answer, self._limits.backups, now_ms)
             else:
                 self._replies.send(asker, answer)
-        elif call.only:
+        elif call.replaces:
             self._put_only(log, asker, call, now_ms)
         else:
             self._put(log, asker, call, now_ms)
@@ -124,23 +124,23 @@ class EnqueueCalls:
         row = None if owner is None else self._roster.get(owner)
         return row is not None and row.protocol == 0
 
-    def _put_only(self, log: ShardLog, asker: Asker, call: Enqueue, now_ms: int) -> None:
+    def _put_only(self, log: ShardLog, asker: Caller, call: Enqueue, now_ms: int) -> None:
         """Enqueue the job of a runtime schedule, and cancel the previous job of the same name.
 
         A job that enqueues its successor is refused if it was replaced or cancelled in the meantime.
         """
         before, (job, _) = log.shard.named(call.key), call.jobs[0]
         if (call.follows and before not in (call.follows, job)) or (
-            before is not None and before == call.follows and log.shard.records[before].cancel_asked
+            before is not None and before == call.follows and log.shard.records[before].cancel_requested
         ):
             self._replies.send(asker, Refused(Refusal.ALREADY_QUEUED, call.key))
         elif self._put(log, asker, call, now_ms) and before is not None:
-            if call.follows and log.shard.state(before) in (State.LENT, State.RUNNING):
-                log.append(CancelAsked(before))  # The job is about to finish, and must not start again.
+            if call.follows and log.shard.state(before) in (JobState.ASSIGNED, JobState.RUNNING):
+                log.append(CancelRequested(before))  # The job is about to finish, and must not start again.
             else:
                 self._job_calls.cancel_now(log, before, now_ms)
 
-    def _put(self, log: ShardLog, asker: Asker, call: Enqueue, now_ms: int) -> bool:
+    def _put(self, log: ShardLog, asker: Caller, call: Enqueue, now_ms: int) -> bool:
         """Append the jobs to the log and answer the caller. Return whether any job is new."""
         answer, count = self._admission.put(log, call, now_ms)
         self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count

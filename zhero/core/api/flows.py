@@ -10,16 +10,16 @@ from ..schema.definitions import parse_definition
 from ..schema.entries import Put
 from ..schema.requests import Enqueue, Refusal, Refused
 from ..schema.validation import is_valid_step
-from ..schema.values import FLOWS, SOMEDAY_MS, Given, Header, Step, TaskSpec, after, step_id
+from ..schema.values import FAR_FUTURE_MS, WORKFLOW_TASK, Header, StepInput, StepSpec, TaskSpec, deadline_after, step_id
 
 
 def why_no_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
     """Validate the steps of a workflow. Return the refusal for the first problem, or None if there is none."""
-    if not call.steps or call.task != FLOWS or len(call.jobs) != 1:
-        text = f"the task {FLOWS} is reserved for workflows: create a workflow with zhero.Flow"
+    if not call.steps or call.task != WORKFLOW_TASK or len(call.jobs) != 1:
+        text = f"the task {WORKFLOW_TASK} is reserved for workflows: create a workflow with zhero.Flow"
         return Refused(Refusal.PARAMS_INVALID, text)
-    if not 0 <= call.gives <= len(call.steps):
-        text = f"cannot return the result of step {call.gives}: the workflow has {len(call.steps)} steps"
+    if not 0 <= call.result_step <= len(call.steps):
+        text = f"cannot return the result of step {call.result_step}: the workflow has {len(call.steps)} steps"
         return Refused(Refusal.PARAMS_INVALID, text)
     if len(call.steps) > STEPS_MAX_COUNT:
         return Refused(Refusal.TOO_LARGE, f"a workflow of {len(call.steps)} steps, limit {STEPS_MAX_COUNT}")
@@ -27,10 +27,10 @@ def why_no_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes:
         spec, step = specs.get(new.task), new.step
         if spec is None:
             return Refused(Refusal.UNKNOWN_TASK, new.task)
-        if spec.is_periodic or spec.scope == "all" or new.task == FLOWS:
+        if spec.is_periodic or spec.scope == "all" or new.task == WORKFLOW_TASK:
             what = "is periodic" if spec.is_periodic else "has no single result"
             return Refused(Refusal.PARAMS_INVALID, f"{new.task} cannot be a workflow step: it {what}")
-        if step.number != number or step.element or not is_valid_step(step) or abs(new.priority or 0) > PRIORITY_MAX:
+        if step.number != number or step.is_element or not is_valid_step(step) or abs(new.priority or 0) > PRIORITY_MAX:
             return Refused(Refusal.PARAMS_INVALID, f"step {number} ({new.task}) has invalid dependencies or options")
         if len(new.params) > payload_max_bytes:
             text = f"arguments of {len(new.params)} bytes for {new.task}, limit {payload_max_bytes}"
@@ -50,16 +50,16 @@ def puts_of_flow(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: 
     """
     ((flow, params),) = call.jobs
     last = len(call.steps)
-    whole = Step(flow, 0, tuple(range(1, last + 1)), (Given("result", (call.gives or last,)),))
+    whole = StepSpec(flow, 0, tuple(range(1, last + 1)), (StepInput("result", (call.result_step or last,)),))
     yield Put(
-        replace(header_of(call), step=whole), [(flow, params)], now_ms, now_ms + SOMEDAY_MS, call.keyed, more=True
+        replace(header_of(call), step=whole), [(flow, params)], now_ms, now_ms + FAR_FUTURE_MS, call.keyed, more=True
     )
     for new in call.steps:
         step = replace(new.step, flow=flow)
         job = step_id(flow, step.number)
         definition = parse_definition(new.definition)
         # Arguments that come from other steps are not in `params` yet, but the job will have them.
-        results = tuple([it.name for it in step.given if it.name in definition.optional])
+        results = tuple([it.name for it in step.inputs if it.name in definition.optional])
         definition = definition._replace(required=definition.required + results)
         header = header_of(
             Enqueue(
@@ -69,6 +69,8 @@ def puts_of_flow(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: 
                 definition=definition.text if new.definition else "",
             )
         )
-        due_at_ms = now_ms + SOMEDAY_MS if step.needs else after(now_ms, step.delay_ms) if step.delay_ms else 0
+        due_at_ms = (
+            now_ms + FAR_FUTURE_MS if step.needs else deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
+        )
         header = replace(header, step=step, limits=() if step.each else header.limits)
         yield Put(header, [(job, new.params)], now_ms, due_at_ms, header.once, more=step.number < last)

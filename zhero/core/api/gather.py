@@ -14,38 +14,38 @@ from itertools import zip_longest
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..membership.roster import Roster
-from ..schema.effects import Asker, Outbox
+from ..schema.effects import Caller, Outbox
 from ..schema.requests import (
     Answer,
-    Answered,
-    Ask,
-    AskStats,
-    AskStatus,
     Call,
     ClusterStatus,
-    Counted,
     CountJobs,
     FindJob,
-    Listed,
+    GetStats,
+    GetStatus,
+    JobCounts,
+    JobList,
     ListJobs,
-    PlanInfo,
+    PeerRequest,
+    PeerResponse,
     Refused,
+    ScheduleInfo,
     Stats,
 )
-from ..schema.values import JobId, JobInfo, Life, State, earliest
+from ..schema.values import Incarnation, JobId, JobInfo, JobState, earliest
 from .listing import is_wanted
 
-ASKED_OF_ALL = (ListJobs, FindJob, CountJobs, AskStats, AskStatus)
+ASKED_OF_ALL = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)
 """The types of calls that every member answers."""
 QUESTIONS_MAX_COUNT = 10_000
 
 
 @dataclass(slots=True)
 class _Question:
-    asker: Asker
+    asker: Caller
     call: Call
     until_ms: int
-    open: dict[Life, str]  # The names of the members that have not answered yet.
+    open: dict[Incarnation, str]  # The names of the members that have not answered yet.
     answers: list[Answer]  # All answers except job listings, which are merged into `jobs`.
     silent: list[str] = field(default_factory=list[str])
     jobs: dict[JobId, JobInfo] = field(default_factory=dict[JobId, JobInfo])
@@ -53,7 +53,7 @@ class _Question:
 
     def add(self, answer: Answer, more: bool) -> None:
         """Add a member's answer, or one page of it if `more` is set. Listings are merged as they arrive."""
-        if not isinstance(answer, Listed) or not isinstance(self.call, ListJobs):
+        if not isinstance(answer, JobList) or not isinstance(self.call, ListJobs):
             self.answers.append(answer)
             return
         before = len(self.jobs)
@@ -63,14 +63,14 @@ class _Question:
         if not more:
             self.total += answer.total
 
-    def listed(self, call: ListJobs) -> Listed:
+    def listed(self, call: ListJobs) -> JobList:
         """Return the merged listing of all members."""
         jobs = list(self.jobs.values())
         if call.limit:
             after = call.after  # Members of zhero 0.1.0 apply neither this cursor nor the filters.
-            jobs = [it for it in jobs if (after is None or it.place > after) and is_wanted(it, call)]
-            jobs.sort(key=lambda it: it.place)
-        return Listed(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.silent))
+            jobs = [it for it in jobs if (after is None or it.sort_key > after) and is_wanted(it, call)]
+            jobs.sort(key=lambda it: it.sort_key)
+        return JobList(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.silent))
 
 
 class Gather:
@@ -82,9 +82,9 @@ class Gather:
         self._outbox = outbox
         self._ref = 0
         self._questions: dict[int, _Question] = {}
-        self._complete: list[tuple[Asker, Answer]] = []
+        self._complete: list[tuple[Caller, Answer]] = []
 
-    def ask(self, asker: Asker, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
+    def ask(self, asker: Caller, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
         """Send a query to every other member.
 
         Args:
@@ -111,15 +111,15 @@ class Gather:
         self._ref += 1
         self._questions[self._ref] = question
         for life in others:
-            self._outbox.post(life, Ask(self._ref, call))
+            self._outbox.send_reliable(life, PeerRequest(self._ref, call))
         return self._ref
 
-    def is_listing(self, asker: Asker) -> bool:
+    def is_listing(self, asker: Caller) -> bool:
         """Return whether this node is still scanning its own jobs for a query of this caller."""
         mine = self._roster.mine.life
         return any(it.asker == asker and mine in it.open for it in self._questions.values())
 
-    def on_answered(self, sender: Life, message: Answered, now_ms: int) -> None:
+    def on_answered(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
         question = self._questions.get(message.ref)
         if question is None or sender not in question.open:
             return
@@ -149,7 +149,7 @@ class Gather:
     def _end(self, question: _Question) -> None:
         self._complete.append((question.asker, _merged(question)))
 
-    def take_complete(self) -> list[tuple[Asker, Answer]]:
+    def take_complete(self) -> list[tuple[Caller, Answer]]:
         """Remove and return the merged answers of completed queries, each with its caller."""
         complete, self._complete = self._complete, []
         return complete
@@ -163,29 +163,29 @@ def _merged(question: _Question) -> Answer:
     if isinstance(question.call, ListJobs):
         return question.listed(question.call)
     if isinstance(question.call, FindJob):
-        listed = [answer for answer in answers if isinstance(answer, Listed)]
+        listed = [answer for answer in answers if isinstance(answer, JobList)]
         if listed and question.call.key:
             return _merge_found(listed, silent)
         if listed:
             found = next((it for it in listed if it.jobs), listed[0])
-            return replace(found, silent=silent, stack=next((it.stack for it in listed if it.stack), ""))
+            return replace(found, unreachable=silent, stack=next((it.stack for it in listed if it.stack), ""))
         refused = next(answer for answer in answers if isinstance(answer, Refused))
         unasked = f" ({', '.join(silent)} did not answer)" if silent else ""
-        return Refused(refused.why, refused.detail + unasked)
+        return Refused(refused.reason, refused.detail + unasked)
     if isinstance(question.call, CountJobs):
-        return Counted(_sum([it.queues for it in answers if isinstance(it, Counted)]), silent)
-    if isinstance(question.call, AskStats):
+        return JobCounts(_sum([it.queues for it in answers if isinstance(it, JobCounts)]), silent)
+    if isinstance(question.call, GetStats):
         return _merge_stats([it for it in answers if isinstance(it, Stats)], silent)
     return _merge_status([it for it in answers if isinstance(it, ClusterStatus)], silent)
 
 
-def _merge_found(lists: list[Listed], silent: list[str]) -> Listed:
+def _merge_found(lists: list[JobList], silent: list[str]) -> JobList:
     """Merge the jobs that members found. A live job takes precedence over the stored result of the same id."""
     found: dict[JobId, JobInfo] = {}
     for info in [info for listed in lists for info in listed.jobs]:
-        if info.job not in found or info.state is not State.ABSENT:
+        if info.job not in found or info.state is not JobState.ABSENT:
             found[info.job] = info
-    return Listed(list(found.values()), len(found), silent)
+    return JobList(list(found.values()), len(found), silent)
 
 
 def _sum(tables: list[dict[str, int]]) -> dict[str, int]:
@@ -209,13 +209,13 @@ def _merge_stats(stats: list[Stats], silent: list[str]) -> Stats:
 def _merge_status(statuses: list[ClusterStatus], silent: list[str]) -> ClusterStatus:
     """Merge status answers. The first is this node's own and lists the members; each member's own figures win."""
     own = statuses[0]
-    of_itself = {it.member.life: it for status in statuses for it in status.members if it.mine}
-    plans: dict[str, PlanInfo] = {}
+    of_itself = {it.member.incarnation: it for status in statuses for it in status.members if it.is_self}
+    plans: dict[str, ScheduleInfo] = {}
     for status in reversed(statuses):
-        plans.update((plan.task, plan) for plan in status.plans)
+        plans.update((plan.task, plan) for plan in status.schedules)
     members = [
         replace(it, slots=told.slots, busy=told.busy, tasks=told.tasks, degraded=told.degraded, fenced=told.fenced)
-        if (told := of_itself.get(it.member.life)) is not None
+        if (told := of_itself.get(it.member.incarnation)) is not None
         else it
         for it in own.members
     ]
@@ -225,10 +225,10 @@ def _merge_status(statuses: list[ClusterStatus], silent: list[str]) -> ClusterSt
         members=members,
         queues=_sum([it.queues for it in statuses]),
         dead=sum(it.dead for it in statuses),
-        plans=sorted(plans.values(), key=lambda plan: plan.task),
+        schedules=sorted(plans.values(), key=lambda plan: plan.task),
         missing=sorted(missing),
         uptime_ms=own.uptime_ms,
-        silent=silent,
+        unreachable=silent,
         mixed=own.mixed,
         pauses=own.pauses,
         waits_ms=max(it.waits_ms for it in statuses),

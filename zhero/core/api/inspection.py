@@ -14,29 +14,29 @@ from ..jobs.shard import Shard
 from ..membership.roster import Roster
 from ..replication.log import Follower, Shards
 from ..schema.requests import (
-    AskStats,
     ClusterStatus,
-    Counted,
     FindJob,
-    Listed,
+    GetStats,
+    JobCounts,
+    JobList,
     ListJobs,
     MemberStats,
     MemberStatus,
-    PlanInfo,
     Refusal,
     Refused,
+    ScheduleInfo,
     Stats,
 )
 from ..schema.values import (
     NO_JOB,
     NO_PARAMS,
-    QUEUE_OF,
+    QUEUE_BY_STATE,
+    Incarnation,
     JobId,
     JobInfo,
-    Life,
+    JobState,
     Outcome,
     Queue,
-    State,
     keyed_id,
 )
 from .listing import Parts, listed
@@ -81,14 +81,14 @@ class Inspection:
 
     # --- lists ----------------------------------------------------------------------------------------------------
 
-    def find(self, call: FindJob, planned: JobInfo | None) -> Listed | Refused:
+    def find(self, call: FindJob, planned: JobInfo | None) -> JobList | Refused:
         """Look up one job. `upcoming` is the next occurrence of a schedule, if that is the requested job."""
         info = planned or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
             return Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}")
         jobs = [] if info is None else [info]  # The job may run on this node but have another primary.
-        return Listed(jobs, len(jobs), stack=stack)
+        return JobList(jobs, len(jobs), stack=stack)
 
     def _find(self, job: JobId) -> JobInfo | None:
         for log in self._shards:
@@ -97,7 +97,7 @@ class Inspection:
                 return info
         return next((info for shard in self._homeless() if (info := shard.info(job)) is not None), None)
 
-    def find_own(self, key: str) -> Listed | Refused:
+    def find_own(self, key: str) -> JobList | Refused:
         """Find the jobs with this custom id, at most one per task. Finished jobs have the state `JobState.ABSENT`."""
         found: dict[JobId, JobInfo] = {}
         shards = [log.shard for log in self._shards]
@@ -116,7 +116,7 @@ class Inspection:
             plan = shard.named(key)
             if plan is not None and (info := shard.info(plan)) is not None:
                 found[plan] = info
-        return Listed(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
+        return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
     def listed(self, call: ListJobs, planned: list[JobInfo], part_bytes: int) -> Parts:
         """Return the pages of a listing of live jobs or dead letters; see `listing.py`."""
@@ -129,17 +129,17 @@ class Inspection:
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
-    def count(self, planned_count: int) -> Counted:
+    def count(self, planned_count: int) -> JobCounts:
         """Count the jobs in each queue. `upcoming_count` next occurrences of schedules are counted as delayed."""
         queues = {queue.value: 0 for queue in Queue}
         for shard in self._all():
-            for state, queue in QUEUE_OF.items():
+            for state, queue in QUEUE_BY_STATE.items():
                 queues[queue.value] += shard.count(state)
             queues[Queue.DELAYED.value] -= len(shard.steps.kept)  # Completed workflow steps count as finished.
         queues[Queue.DELAYED.value] += planned_count
-        return Counted(queues)
+        return JobCounts(queues)
 
-    def stats(self, call: AskStats, now_ms: int) -> Stats:
+    def stats(self, call: GetStats, now_ms: int) -> Stats:
         counters, spans = self._counters, self.spans
         totals = {name: sum(counts[name] for counts in counters.values()) for name in COUNTERS}
         if call.task is not None:
@@ -147,7 +147,7 @@ class Inspection:
             spans = {task: counts for task, counts in spans.items() if task == call.task}
         tasks = {task: dict(counts) for task, counts in counters.items()}
         members: list[MemberStats] = []
-        if call.each:
+        if call.per_member:
             taken = {task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in spans.items()}
             backlog = self._backlog(now_ms) if call.task is None else None
             waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
@@ -165,13 +165,13 @@ class Inspection:
         return backlog
 
     def status(
-        self, members: list[MemberStatus], plans: list[PlanInfo], planned_count: int, now_ms: int
+        self, members: list[MemberStatus], plans: list[ScheduleInfo], planned_count: int, now_ms: int
     ) -> ClusterStatus:
         return ClusterStatus(
             members=members,
             queues=self.count(planned_count).queues,
-            dead=sum(shard.count(State.DEAD) for shard in self._all()),
-            plans=plans,
+            dead=sum(shard.count(JobState.DEAD) for shard in self._all()),
+            schedules=plans,
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
             mixed=sorted(self._roster.mixed),
@@ -184,10 +184,11 @@ class Inspection:
         """Count the unfinished jobs that would be lost if this node left. A broadcast counts as one job."""
         alone = [log.shard for log in self._shards if not any(map(self._keeps, log.followers.items()))]
         return sum(
-            len(shard) - sum(len(parts.open) for parts in shard.parts.values()) - shard.over_count() for shard in alone
+            len(shard) - sum(len(parts.pending) for parts in shard.parts.values()) - shard.over_count()
+            for shard in alone
         )
 
-    def _keeps(self, follower: tuple[Life, Follower]) -> bool:
+    def _keeps(self, follower: tuple[Incarnation, Follower]) -> bool:
         """Return whether the backup has an in-sync replica, and either stays or leaves after this node."""
         row, mine = self._roster.get(follower[0]), self._roster.mine
         is_later = row is not None and (not row.leaves or (row.joined, row.life) < (mine.joined, mine.life))
@@ -210,7 +211,7 @@ def _ended(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
         job=job,
         task=task,
         scope="any",
-        state=State.ABSENT,
+        state=JobState.ABSENT,
         priority=0,
         params=NO_PARAMS,
         attempt=0,
@@ -218,7 +219,7 @@ def _ended(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
         enqueued_at_ms=0,
         run_at_ms=0,
         started_at_ms=0,
-        home=shard.home,
+        primary=shard.home,
         node=None,
         parent=NO_JOB,
         number=0,

@@ -12,11 +12,20 @@ from ..limits import SAVED_MAX_BYTES, Limits
 from ..membership.roster import Roster
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
-from ..schema.effects import Asker, Outbox
-from ..schema.entries import CancelAsked, Cleared, Done, LetterDropped, Revived, Saved
-from ..schema.messages import Recall
-from ..schema.requests import AwaitResult, Cancel, Did, Discard, Refusal, Refused, Retry, Save
-from ..schema.values import JobId, Life, Outcome, State, Status
+from ..schema.effects import Caller, Outbox
+from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
+from ..schema.messages import RecallJobs
+from ..schema.requests import (
+    ActionResult,
+    AwaitResult,
+    CancelJob,
+    DiscardDeadLetter,
+    Refusal,
+    Refused,
+    RetryDeadLetter,
+    SaveCheckpoint,
+)
+from ..schema.values import Incarnation, JobId, JobState, Outcome, Status
 from .replies import Replies
 from .routing import Routing
 
@@ -54,11 +63,16 @@ class JobCalls:
         self._outbox = outbox
         self._stop = stop
 
-    def route(self, asker: Asker, call: Cancel | Retry | Discard | AwaitResult | Save, now_ms: int) -> None:
+    def route(
+        self,
+        asker: Caller,
+        call: CancelJob | RetryDeadLetter | DiscardDeadLetter | AwaitResult | SaveCheckpoint,
+        now_ms: int,
+    ) -> None:
         """Have the call answered by the job's primary, which may be this node."""
         self._routing.ask(asker, call, now_ms, to_owner=False)
 
-    def route_await_result(self, asker: Asker, call: AwaitResult, now_ms: int) -> None:
+    def route_await_result(self, asker: Caller, call: AwaitResult, now_ms: int) -> None:
         """Wait for a job's result. In the common case the job was just enqueued here, and needs no routing."""
         job, own = call.job, self._shards.own
         shard = own.shard
@@ -68,7 +82,7 @@ class JobCalls:
         else:
             self.route(asker, call, now_ms)
 
-    def cancel(self, asker: Asker, call: Cancel, now_ms: int) -> None:
+    def cancel(self, asker: Caller, call: CancelJob, now_ms: int) -> None:
         """Cancel a job of this node, or skip the next occurrence of a schedule."""
         job = call.job
         log = self._shards.holding(job)
@@ -76,13 +90,13 @@ class JobCalls:
             skipped = self._schedule.skip(job, now_ms)
             delayed = self._shards.delayed
             if skipped and delayed is not None:
-                self._replies.send_when_replicated(delayed, asker, Did(True))
+                self._replies.send_when_replicated(delayed, asker, ActionResult(True))
             else:
-                self._replies.send(asker, Did(False))
+                self._replies.send(asker, ActionResult(False))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.kept:
-            self._replies.send(asker, Did(False))
+            self._replies.send(asker, ActionResult(False))
         elif self.cancel_now(log, job, now_ms):
-            self._replies.send_when_replicated(log, asker, Did(True))
+            self._replies.send_when_replicated(log, asker, ActionResult(True))
         else:
             self._waiters.wait(asker, job, cancel=True)
 
@@ -90,22 +104,22 @@ class JobCalls:
         """Cancel a live job. Return False if it is assigned or a broadcast: then the run reports decide."""
         shard = log.shard
         state = shard.state(job)
-        if state in (State.READY, State.DELAYED, State.DOUBTFUL):
+        if state in (JobState.READY, JobState.DELAYED, JobState.DOUBTFUL):
             log.append(Done([job], [_CANCELLED], now_ms))
             return True
-        log.append(CancelAsked(job))
-        if state is State.SPREAD:
-            for part in list(shard.parts[job].open):
+        log.append(CancelRequested(job))
+        if state is JobState.BROADCAST:
+            for part in list(shard.parts[job].pending):
                 self.cancel_now(log, part, now_ms)
             return False
-        executor = shard.records[job].executor
+        executor = shard.records[job].worker
         if executor == self._roster.mine.life:
             self._stop(job)
         elif executor is not None:
-            self._outbox.post(executor, Recall(log.id, [job]))
+            self._outbox.send_reliable(executor, RecallJobs(log.id, [job]))
         return False
 
-    def await_result(self, asker: Asker, call: AwaitResult, now_ms: int) -> None:
+    def await_result(self, asker: Caller, call: AwaitResult, now_ms: int) -> None:
         """Answer with the job's result, now or when the job finishes."""
         for log in self._shards.logs:
             if log.shard.steps.jobs and log.shard.step_outcome(call.job) is not None:
@@ -122,7 +136,7 @@ class JobCalls:
                 return
         self._waiters.on_await(asker, call.job, planned=planned)
 
-    def save(self, asker: Asker, call: Save, now_ms: int) -> None:
+    def save(self, asker: Caller, call: SaveCheckpoint, now_ms: int) -> None:
         """Store a checkpoint, if the caller is the job's current worker."""
         log = self._shards.holding(call.job)
         record = None if log is None else log.shard.record(call.job)
@@ -131,42 +145,44 @@ class JobCalls:
             self._replies.send(
                 asker, Refused(Refusal.TOO_LARGE, f"a checkpoint of {len(call.state)} bytes, limit {SAVED_MAX_BYTES}")
             )
-        elif log is None or record is None or record.executor != executor:
-            self._replies.send(asker, Did(False))
+        elif log is None or record is None or record.worker != executor:
+            self._replies.send(asker, ActionResult(False))
         else:
             # A backup of zhero 0.1.0 cannot apply the entry, so the checkpoint is dropped.
             if self._replication.knows_all(log):
-                log.append(Saved(call.job, call.state))
-            self._replies.send_when_replicated(log, asker, Did(True))
+                log.append(CheckpointSaved(call.job, call.state))
+            self._replies.send_when_replicated(log, asker, ActionResult(True))
 
-    def retry(self, asker: Asker, call: Retry, now_ms: int) -> None:
+    def retry(self, asker: Caller, call: RetryDeadLetter, now_ms: int) -> None:
         """Run a dead letter again, or release a doubtful job."""
         log = self._shards.holding(call.job)
-        if log is not None and log.shard.allows(call.job, Cleared):
-            log.append(Cleared([call.job]))
-            self._replies.send_when_replicated(log, asker, Did(True))
+        if log is not None and log.shard.allows(call.job, DoubtCleared):
+            log.append(DoubtCleared([call.job]))
+            self._replies.send_when_replicated(log, asker, ActionResult(True))
         else:
             self._on_dead(asker, call.job, Revived)
 
-    def discard(self, asker: Asker, call: Discard, now_ms: int) -> None:
+    def discard(self, asker: Caller, call: DiscardDeadLetter, now_ms: int) -> None:
         """Delete a dead letter."""
-        self._on_dead(asker, call.job, LetterDropped)
+        self._on_dead(asker, call.job, DeadLetterRemoved)
 
-    def _on_dead(self, asker: Asker, job: JobId, entry: type[Revived] | type[LetterDropped]) -> None:
+    def _on_dead(self, asker: Caller, job: JobId, entry: type[Revived] | type[DeadLetterRemoved]) -> None:
         log = self._shards.holding(job)
         if log is None:
             self._replies.send(asker, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
         elif not log.shard.allows(job, entry):
-            self._replies.send(asker, Did(False))
+            self._replies.send(asker, ActionResult(False))
         else:
             step = log.shard.dead[job].header.step
-            log.append(LetterDropped(job) if entry is LetterDropped else Revived(job, self._new_target(log, job)))
+            log.append(
+                DeadLetterRemoved(job) if entry is DeadLetterRemoved else Revived(job, self._new_target(log, job))
+            )
             if step is not None and entry is Revived and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.
                 wake(log, step.flow)
-            self._replies.send_when_replicated(log, asker, Did(True))
+            self._replies.send_when_replicated(log, asker, ActionResult(True))
 
-    def _new_target(self, log: ShardLog, job: JobId) -> Life | None:
+    def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
         """Choose a new member for a child job whose member is gone. Return None for any other job."""
         dead = log.shard.dead[job]
         if dead.target is None or dead.target in self._roster:

@@ -11,18 +11,18 @@ from heapq import nsmallest
 
 from ..jobs.shard import Shard
 from ..jobs.store import has_text
-from ..schema.effects import Asker
-from ..schema.requests import Listed, ListJobs, about_bytes_of
-from ..schema.values import QUEUE_OF, JobId, JobInfo, State
+from ..schema.effects import Caller
+from ..schema.requests import JobList, ListJobs, estimate_job_bytes
+from ..schema.values import QUEUE_BY_STATE, JobId, JobInfo, JobState
 
 STEP_COUNT = 2_000
 """How many jobs are examined for one page."""
 QUICK_STEP_COUNT = 8_000
 """How many jobs are examined for one page once the limit is reached, when most jobs can be rejected cheaply."""
 
-Parts = Iterator[tuple[Listed, bool]]
+Parts = Iterator[tuple[JobList, bool]]
 """The pages of an answer, each with a flag that is true if more pages follow."""
-Say = Callable[[Listed, bool, int], None]
+Say = Callable[[JobList, bool, int], None]
 """A callback that sends a page. Its arguments are the page, whether more pages follow, and the time in ms."""
 
 
@@ -30,10 +30,10 @@ class PartByPart:
     """The answers that still have pages to send; at most one for each query."""
 
     def __init__(self) -> None:
-        self._open: list[tuple[Parts, Say, Asker | None]] = []
+        self._open: list[tuple[Parts, Say, Caller | None]] = []
         self._at_ms = 0
 
-    def tell(self, parts: Parts, say: Say, now_ms: int, to: Asker | None = None) -> None:
+    def tell(self, parts: Parts, say: Say, now_ms: int, to: Caller | None = None) -> None:
         """Send the first page now, and the remaining pages on later ticks. `receiver` is the caller, if known."""
         part, more = next(parts)
         if more:
@@ -49,7 +49,7 @@ class PartByPart:
         for parts, say, to in told:
             self.tell(parts, say, now_ms, to)
 
-    def is_told(self, asker: Asker) -> bool:
+    def is_told(self, asker: Caller) -> bool:
         """Return whether pages are being sent to this caller. A second answer would be interleaved with them."""
         return any(to == asker for _, _, to in self._open)
 
@@ -76,7 +76,7 @@ def in_parts(jobs: Sequence[JobInfo], part_bytes: int) -> Iterator[tuple[list[Jo
     part: list[JobInfo] = []
     size = 0
     for info in jobs:
-        info_size = about_bytes_of(info)
+        info_size = estimate_job_bytes(info)
         if part and size + info_size > part_bytes:
             yield part, True
             part, size = [], 0
@@ -94,7 +94,7 @@ def _all(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_b
         for begin in range(0, len(jobs), STEP_COUNT):
             some = jobs[begin : begin + STEP_COUNT]
             if looks and looks + len(some) > STEP_COUNT:
-                yield Listed(part, 0), True
+                yield JobList(part, 0), True
                 part, size, looks = [], 0, 0
             looks += len(some)
             if call.text:
@@ -106,18 +106,18 @@ def _all(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_b
                 if info is not None and _counts(info, call):
                     part.append(info)
                     total += 1
-                    size += about_bytes_of(info)
+                    size += estimate_job_bytes(info)
                 if size >= part_bytes:
-                    yield Listed(part, 0), True
+                    yield JobList(part, 0), True
                     part, size, looks = [], 0, 0
-    yield Listed(part, total), False
+    yield JobList(part, total), False
 
 
 def _first(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part_bytes: int) -> Parts:
     """Yield the first `call.limit` matching jobs in sort order. Empty pages are yielded during the scan."""
     after, limit = call.after, call.limit
     rounds = {info.job: info for info in planned if _counts(info, call)}
-    first = nsmallest(limit, [(*it.place, -1) for it in rounds.values() if after is None or it.place > after])
+    first = nsmallest(limit, [(*it.sort_key, -1) for it in rounds.values() if after is None or it.sort_key > after])
     total, looks = len(rounds), 0
     for number, shard in enumerate(shards):
         jobs, begin = _looked_at(call, shard), 0
@@ -126,7 +126,7 @@ def _first(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part
             some = jobs[begin : begin + step]
             begin += step
             if looks and looks + len(some) > STEP_COUNT:
-                yield Listed([], 0), True
+                yield JobList([], 0), True
                 looks = 0
             looks += len(some)
             if call.text:
@@ -146,13 +146,13 @@ def _first(call: ListJobs, shards: Sequence[Shard], planned: list[JobInfo], part
         if info is not None and _counts(info, call):  # The job may have finished or moved since the scan.
             found.append(info)
     for part, more in in_parts(found, part_bytes):
-        yield Listed(part, 0 if more else total), more
+        yield JobList(part, 0 if more else total), more
 
 
 def _counts(info: JobInfo, call: ListJobs) -> bool:
     # The job may have become a dead letter, or been retried, since its id was collected.
-    dead = info.state is State.DEAD
-    is_asked_for = dead is call.dead and info.state is not State.SPREAD and call.task in (None, info.task)
+    dead = info.state is JobState.DEAD
+    is_asked_for = dead is call.dead and info.state is not JobState.BROADCAST and call.task in (None, info.task)
     return is_asked_for and is_wanted(info, call)
 
 
@@ -162,8 +162,8 @@ def is_wanted(info: JobInfo, call: ListJobs) -> bool:
     return is_there and (not call.text or has_text(info, call.text))
 
 
-def _states_of(queue: str) -> list[State]:
-    return [state for state, its in QUEUE_OF.items() if its.value == queue]
+def _states_of(queue: str) -> list[JobState]:
+    return [state for state, its in QUEUE_BY_STATE.items() if its.value == queue]
 
 
 def _looked_at(call: ListJobs, shard: Shard) -> list[JobId]:

@@ -8,9 +8,9 @@ from functools import partial
 from ..limits import Limits
 from ..membership.roster import Roster
 from ..replication.log import ShardLog
-from ..schema.effects import Asker, Outbox, Peer
+from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import Accepted, Answer, Refusal, Refused
-from ..schema.values import Life
+from ..schema.values import Incarnation
 
 
 class Replies:
@@ -25,27 +25,27 @@ class Replies:
         roster: Roster,
         limits: Limits,
         outbox: Outbox,
-        correct_refusal: Callable[[Asker, Answer], Answer],
+        correct_refusal: Callable[[Caller, Answer], Answer],
     ) -> None:
         self._roster = roster
         self._limits = limits
         self._outbox = outbox
         self._correct_refusal = correct_refusal
         # Enqueues that wait for replication, with their deadlines.
-        self._accepting: dict[Asker, tuple[int, Accepted]] = {}
+        self._accepting: dict[Caller, tuple[int, Accepted]] = {}
 
-    def send(self, asker: Asker, answer: Answer) -> None:
+    def send(self, asker: Caller, answer: Answer) -> None:
         """Send an answer to a caller, unless the caller is a member that has left."""
         if type(answer) is Refused:
             answer = self._correct_refusal(asker, answer)
-        if type(asker) is not Peer or asker.life in self._roster:
-            self._outbox.answer(asker, answer)
+        if type(asker) is not PeerCaller or asker.incarnation in self._roster:
+            self._outbox.reply(asker, answer)
 
-    def send_when_replicated(self, log: ShardLog, asker: Asker, answer: Answer) -> None:
+    def send_when_replicated(self, log: ShardLog, asker: Caller, answer: Answer) -> None:
         """Send the answer once all current entries of the log are replicated."""
         log.when_committed(self._limits.backups, partial(self.send, asker, answer))
 
-    def accept(self, log: ShardLog, asker: Asker, answer: Accepted, copies: int, now_ms: int) -> None:
+    def accept(self, log: ShardLog, asker: Caller, answer: Accepted, copies: int, now_ms: int) -> None:
         """Send `Accepted` once `backups` backups have the jobs, or `NOT_ACCEPTED` after `accept_timeout`.
 
         The jobs stay in the shard after a timeout.
@@ -56,7 +56,7 @@ class Replies:
         self._accepting[asker] = (now_ms + self._limits.accept_timeout_ms, answer)
         log.wait(copies, partial(self._accepted, asker, answer))
 
-    def _accepted(self, asker: Asker, answer: Accepted) -> None:
+    def _accepted(self, asker: Caller, answer: Accepted) -> None:
         waits = self._accepting.get(asker)
         if waits is not None and waits[1] is answer:
             del self._accepting[asker]
@@ -78,11 +78,11 @@ class Replies:
         """Whether any enqueue waits for replication."""
         return bool(self._accepting)
 
-    def forget_caller(self, asker: Asker) -> None:
+    def forget_caller(self, asker: Caller) -> None:
         """Drop the pending answer of a caller that no longer waits."""
         self._accepting.pop(asker, None)
 
-    def forget_member(self, life: Life) -> None:
+    def forget_member(self, life: Incarnation) -> None:
         """Drop the pending answers of a member that has left."""
-        for asker in [it for it in self._accepting if isinstance(it, Peer) and it.life == life]:
+        for asker in [it for it in self._accepting if isinstance(it, PeerCaller) and it.incarnation == life]:
             del self._accepting[asker]

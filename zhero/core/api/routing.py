@@ -18,22 +18,22 @@ from dataclasses import field, replace
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.roster import Roster
-from ..schema.effects import Asker, Outbox, Peer
+from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import (
+    AbandonRequest,
+    ActionResult,
     Answer,
-    Answered,
-    Ask,
     AwaitResult,
     Call,
-    Cancel,
-    Did,
+    CancelJob,
     Enqueue,
-    GiveUp,
+    PeerRequest,
+    PeerResponse,
     Refusal,
     Refused,
-    Save,
+    SaveCheckpoint,
 )
-from ..schema.values import JobId, Life, Standing, job_from_text, size_of
+from ..schema.values import Incarnation, JobId, MemberState, carried_size, parse_job_id
 
 PATIENCE_MS = 6_000
 """How long after a member's departure an "unknown job" answer is not trusted."""
@@ -42,7 +42,7 @@ NEWS_MS = 1_000
 """How long after a member has joined more members, with more jobs, are expected to join."""
 FIRST_REF = 1 << 48
 """The first ref that this module uses. Lower refs belong to `gather.py`."""
-_TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_HOME, Refusal.LEAVING)
+_TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
 """Refusals that concern the member, not the request. An owner that is stopping will soon have a successor."""
 
 
@@ -58,11 +58,11 @@ class _Errand:
         may_run: An earlier owner received the call and did not answer.
     """
 
-    asker: Asker
+    asker: Caller
     call: Call
     to_owner: bool
     since_ms: int
-    open: list[Life] = field(default_factory=list[Life])
+    open: list[Incarnation] = field(default_factory=list[Incarnation])
     put_at_ms: int = 0
     again_at_ms: int | None = None
     doubt_since_ms: int | None = None
@@ -75,7 +75,7 @@ class _Errand:
         """
         if not self.may_run or not isinstance(self.call, Enqueue) or not isinstance(answer, Refused):
             return answer
-        if answer.why is Refusal.ALREADY_QUEUED and job_from_text(answer.detail) is None:
+        if answer.reason is Refusal.ALREADY_QUEUED and parse_job_id(answer.detail) is None:
             return answer  # A periodic task has only one schedule, no matter which owner created it.
         return Refused(Refusal.NOT_ACCEPTED, f"{self.call.jobs[0][0]:032x}")
 
@@ -95,10 +95,10 @@ class Routing:
         roster: Roster,
         limits: Limits,
         outbox: Outbox,
-        owner: Callable[[], Life | None],
-        here: Callable[[Asker, Call, bool, int], bool],
+        owner: Callable[[], Incarnation | None],
+        here: Callable[[Caller, Call, bool, int], bool],
         is_here: Callable[[JobId], bool],
-        answer: Callable[[Asker, Answer], None],
+        answer: Callable[[Caller, Answer], None],
     ) -> None:
         self._roster = roster
         self._limits = limits
@@ -113,7 +113,7 @@ class Routing:
         self._came_at_ms: int | None = None
         self._trying_here: _Errand | None = None
 
-    def ask(self, asker: Asker, call: Call, now_ms: int, *, to_owner: bool) -> None:
+    def ask(self, asker: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
         """Handle the call locally, or forward it to the owner (`to_owner`) or to the job's primary."""
         if not isinstance(asker, int):  # A client may repeat a request.
             self.give_up(asker)
@@ -138,19 +138,19 @@ class Routing:
             is_other = owner is not None and owner in self._roster and owner != self._roster.mine.life
             errand.open = [owner] if owner is not None and is_other else []
         else:
-            knows = [row for row in self._roster.others if row.protocol != 0 or not isinstance(call, Save)]
+            knows = [row for row in self._roster.others if row.protocol != 0 or not isinstance(call, SaveCheckpoint)]
             errand.open = [row.life for row in knows]
         for life in errand.open:
-            self._outbox.post(life, Ask(self._ref, call), _about_bytes(call))
+            self._outbox.send_reliable(life, PeerRequest(self._ref, call), _about_bytes(call))
         if not errand.open:
             self._not_known(self._ref, errand, now_ms)
 
-    def honest(self, asker: Asker, answer: Answer) -> Answer:
+    def honest(self, asker: Caller, answer: Answer) -> Answer:
         """Correct a local answer to a call that was forwarded before; see `_PendingRequest.correct_refusal`."""
         errand = self._trying_here
         return answer if errand is None or errand.asker != asker else errand.honest(answer)
 
-    def on_answered(self, sender: Life, message: Answered, now_ms: int) -> bool:
+    def on_answered(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> bool:
         """Handle a member's answer. Return False if the ref does not belong to this module."""
         if message.ref < FIRST_REF:
             return False
@@ -158,15 +158,15 @@ class Routing:
         if errand is None or sender not in errand.open:
             return True
         answer = message.answer
-        if not isinstance(answer, Refused) or answer.why not in _TRY_ELSEWHERE:
+        if not isinstance(answer, Refused) or answer.reason not in _TRY_ELSEWHERE:
             del self._errands[message.ref]
             self._answer(errand.asker, errand.honest(answer))
             for life in errand.open:
                 if life != sender:
-                    self._outbox.post(life, GiveUp(message.ref))
+                    self._outbox.send_reliable(life, AbandonRequest(message.ref))
             return True
         errand.open.remove(sender)
-        if answer.why is Refusal.NOT_HOME:  # The member has the job, but its primary is not decided yet.
+        if answer.reason is Refusal.NOT_PRIMARY:  # The member has the job, but its primary is not decided yet.
             self._doubt(errand, now_ms, now_ms)
         elif errand.doubt_since_ms is not None:
             self._doubt(errand, errand.doubt_since_ms, now_ms)
@@ -181,7 +181,7 @@ class Routing:
         Other calls are not, because the second answer would reflect the effect of the first call.
         """
         errand.doubt_since_ms = since_ms
-        if isinstance(errand.call, AwaitResult | Save) and now_ms - since_ms < PATIENCE_MS:
+        if isinstance(errand.call, AwaitResult | SaveCheckpoint) and now_ms - since_ms < PATIENCE_MS:
             errand.again_at_ms = now_ms + AGAIN_MS
 
     def _not_known(self, ref: int, errand: _Errand, now_ms: int) -> None:
@@ -202,15 +202,15 @@ class Routing:
             if doubted or (news and isinstance(errand.call, AwaitResult)) or self._is_here(job):
                 errand.again_at_ms = now_ms + AGAIN_MS
                 return
-            if isinstance(errand.call, Cancel):
+            if isinstance(errand.call, CancelJob):
                 self._errands.pop(ref, None)
-                self._answer(errand.asker, Did(False))
+                self._answer(errand.asker, ActionResult(False))
                 return
             refused = Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
         self._errands.pop(ref, None)
         self._answer(errand.asker, refused)
 
-    def give_up(self, asker: Asker) -> None:
+    def give_up(self, asker: Caller) -> None:
         """Drop the pending requests of a caller that no longer waits."""
         for ref in [ref for ref, it in self._errands.items() if it.asker == asker]:
             self._forget(ref)
@@ -220,7 +220,7 @@ class Routing:
         errand = self._errands.pop(ref)
         if isinstance(errand.call, AwaitResult):
             for life in errand.open:
-                self._outbox.post(life, GiveUp(ref))
+                self._outbox.send_reliable(life, AbandonRequest(ref))
         return errand
 
     # --- membership changes -------------------------------------------------------------------------------------------
@@ -229,11 +229,11 @@ class Routing:
         """Record that a member has joined. More members that this node does not know yet may follow."""
         self._came_at_ms = now_ms
 
-    def on_gone(self, life: Life, now_ms: int) -> None:
+    def on_gone(self, life: Incarnation, now_ms: int) -> None:
         """Stop waiting for a departed member's answers, and drop the requests that it made."""
         self._gone_at_ms = now_ms
         for ref, errand in list(self._errands.items()):
-            if isinstance(errand.asker, Peer) and errand.asker.life == life:
+            if isinstance(errand.asker, PeerCaller) and errand.asker.incarnation == life:
                 del self._errands[ref]
             elif life in errand.open:
                 errand.open.remove(life)
@@ -294,7 +294,7 @@ class Routing:
         Any other member would have refused at once. The primary answers when the job finishes.
         """
         rows = (self._roster.get(life) for life in errand.open)
-        return any(row is not None and not row.lagging and row.standing is Standing.ALIVE for row in rows)
+        return any(row is not None and not row.lagging and row.standing is MemberState.ALIVE for row in rows)
 
     def deadline_ms(self) -> int | None:
         least: int | None = None
@@ -309,5 +309,5 @@ class Routing:
 
 def _about_bytes(call: Call) -> int:
     if isinstance(call, Enqueue):
-        return 150 + size_of(call.carried) + sum(len(params) + 25 for _, params in call.jobs)
+        return 150 + carried_size(call.carried) + sum(len(params) + 25 for _, params in call.jobs)
     return 64

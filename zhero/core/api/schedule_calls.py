@@ -5,8 +5,8 @@ from __future__ import annotations
 from ..dispatch.scheduler import Schedule
 from ..membership.roster import Roster
 from ..replication.log import Shards
-from ..schema.effects import Asker
-from ..schema.requests import Call, Did, Refusal, Refused, StartTask, StopTask
+from ..schema.effects import Caller
+from ..schema.requests import ActionResult, Call, Refusal, Refused, StartTask, StopTask
 from .replies import Replies
 from .routing import Routing
 
@@ -28,19 +28,19 @@ class ScheduleCalls:
         self._routing = routing
         self._replies = replies
 
-    def route(self, asker: Asker, call: Call, now_ms: int) -> None:
+    def route(self, asker: Caller, call: Call, now_ms: int) -> None:
         """Have the call answered by the owner, which may be this node."""
         self._routing.ask(asker, call, now_ms, to_owner=True)
 
-    def stop_task(self, asker: Asker, call: StopTask, now_ms: int) -> None:
+    def stop_task(self, asker: Caller, call: StopTask, now_ms: int) -> None:
         """Stop a task's schedule."""
         refused = self._not_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None
-        answer = refused or Did(self._schedule.stop(call.task, "stopped on request"))
+        answer = refused or ActionResult(self._schedule.stop(call.task, "stopped on request"))
         self._replies.send_when_replicated(delayed, asker, answer)
 
-    def start_task(self, asker: Asker, call: StartTask, now_ms: int) -> None:
+    def start_task(self, asker: Caller, call: StartTask, now_ms: int) -> None:
         """Restart a task's schedule."""
         refused = self._not_periodic(call.task)
         delayed = self._shards.delayed
@@ -49,7 +49,7 @@ class ScheduleCalls:
             self._replies.send(asker, refused)
         else:
             started = self._schedule.start(self._roster.specs[call.task], 0, now_ms)
-            self._replies.send_when_replicated(delayed, asker, Did(started is not None))
+            self._replies.send_when_replicated(delayed, asker, ActionResult(started is not None))
 
     def _not_periodic(self, task: str) -> Refused | None:
         spec = self._roster.specs.get(task)

@@ -20,7 +20,7 @@ from ..membership.roster import Roster
 from ..replication.log import Shards
 from ..schema.effects import Outbox
 from ..schema.facts import TaskMissing, TaskMixed, TaskPaused
-from ..schema.values import Pause, TaskSpec, after, earliest
+from ..schema.values import Pause, TaskSpec, deadline_after, earliest
 from .admission import Admission
 from .inspection import Inspection
 
@@ -86,12 +86,12 @@ class TaskTables:
             if self._paused.get(key) != pause:
                 self._paused[key] = pause
                 self._tell_paused(pause, now_ms)
-        self._remind_at_ms = after(now_ms, REMIND_MS) if active else None
+        self._remind_at_ms = deadline_after(now_ms, REMIND_MS) if active else None
 
     def _tell_paused(self, pause: Pause, now_ms: int, *, lifted: bool = False) -> None:
         now = self._roster.pauses.now(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
-        self._outbox.tell(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, lifted))
+        self._outbox.emit(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, lifted))
 
     def tick(self, now_ms: int) -> None:
         """Expire pauses. On the owner, also emit periodic reminders of the pauses that remain."""
@@ -99,7 +99,7 @@ class TaskTables:
         if self._roster.pauses.has_changed:
             self._follow_pauses(now_ms)
         if self._remind_at_ms is not None and now_ms >= self._remind_at_ms:
-            self._remind_at_ms = after(now_ms, REMIND_MS)
+            self._remind_at_ms = deadline_after(now_ms, REMIND_MS)
             for pause in self._paused.values() if self._ownership.is_mine else ():
                 self._tell_paused(pause, now_ms)
 
@@ -122,7 +122,7 @@ class TaskTables:
         for task, others in self._roster.mixed.items():
             if task not in self._mixed:
                 found = {row.specs[task].function for row in self._roster if task in row.specs} - {""}
-                self._outbox.tell(TaskMixed(task, others, tuple(sorted(found)) if len(found) > 1 else ()))
+                self._outbox.emit(TaskMixed(task, others, tuple(sorted(found)) if len(found) > 1 else ()))
         self._mixed = set(self._roster.mixed)
 
     def warn_of_missing(self) -> None:
@@ -131,5 +131,5 @@ class TaskTables:
         missing = self._inspection.missing()
         for task, count in missing.items():
             if task not in self._missing:
-                self._outbox.tell(TaskMissing(task, count))
+                self._outbox.emit(TaskMissing(task, count))
         self._missing = set(missing)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from ..jobs.shard import Shard
 from ..schema.entries import Entry, Put, Replaced
 from ..schema.requests import Accepted, Refusal, Refused
-from ..schema.values import Header, JobId, State, UniqueKey, UniqueRule, after, job_text
+from ..schema.values import Header, JobId, JobState, UniqueKey, UniqueRule, deadline_after, format_job_id
 
 KeyOf = Callable[[str, bytes, UniqueRule], bytes]
 """A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""
@@ -93,7 +93,7 @@ def merge(
             alike["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again")
             puts[job], of_batch[key] = (Header(**alike), params), job
         elif rule.then == "raise":
-            return Refused(Refusal.ALREADY_QUEUED, job_text(there))
+            return Refused(Refusal.ALREADY_QUEUED, format_job_id(there))
         elif there in puts:
             if rule.then != "keep":
                 puts[there] = (puts[there][0], params)
@@ -117,10 +117,10 @@ def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms
     It is the new job's due time, capped by `max_wait_ms`, but never before the end of a retry delay.
     """
     record = shard.record_of(job)
-    due_at_ms = after(now_ms, delay_ms) if delay_ms else 0
+    due_at_ms = deadline_after(now_ms, delay_ms) if delay_ms else 0
     if rule.max_wait_ms:
-        latest_ms = after(record.enqueued_at_ms, rule.max_wait_ms)
+        latest_ms = deadline_after(record.enqueued_at_ms, rule.max_wait_ms)
         due_at_ms = min(due_at_ms, latest_ms) if latest_ms > now_ms else 0
-    if record.attempt and record.state is State.DELAYED:
+    if record.attempt and record.state is JobState.DELAYED:
         due_at_ms = max(due_at_ms, record.due_at_ms)
     return due_at_ms

@@ -24,12 +24,12 @@ from ..membership.majority import Majority
 from ..membership.roster import Roster, Row
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.entries import Done, Lent, Returned
+from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.facts import FunctionMissing
 from ..schema.gossip import WAITS_FOR_JOURNAL
-from ..schema.messages import CheckLoans, Grant, GrantedLot, NoWork, WindowUpdate, WorkAvailable
-from ..schema.records import HEAD, Claim
-from ..schema.values import JobId, Life, Outcome, Run, ShardId, Status, Work, earliest
+from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
+from ..schema.records import PREFIX_BYTES, InFlightBatch
+from ..schema.values import Incarnation, JobId, Outcome, Run, ShardId, Status, WorkKey, earliest
 from .loans import Loans
 from .lots import in_grants, lots_of
 from .turns import QUICK_MS, STRIDE, Accounts
@@ -72,19 +72,21 @@ class Dispatcher:
         self._shards = shards
         self._loans = loans
         self._outbox = outbox
-        self._agenda = outbox.agenda
+        self._agenda = outbox.pending_work
         self._accounts = Accounts()
         self.wait_times = WaitTimes()
-        self._grants: dict[tuple[Life, str], tuple[ShardLog, list[GrantedLot]]] = {}
+        self._grants: dict[tuple[Incarnation, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
-        self._after: dict[tuple[Life, str], int] = {}
+        self._after: dict[tuple[Incarnation, str], int] = {}
         self._holds_back_until_ms: int | None = None
         self.closed = False  # if true, no more jobs are assigned
         self.doubtful = False  # peers may have declared this node dead, so no run may start
-        self._put_off: list[tuple[ShardLog, JobId, Life, int]] = []  # starts that wait until membership is confirmed
+        self._put_off: list[
+            tuple[ShardLog, JobId, Incarnation, int]
+        ] = []  # starts that wait until membership is confirmed
         self._unsaid: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
-        self._to_begin: dict[Life, int] = {}  # worker -> assignments that wait to be committed; no zero counts
-        self._renamed: set[Work] = set()  # at most one for each work key
+        self._to_begin: dict[Incarnation, int] = {}  # worker -> assignments that wait to be committed; no zero counts
+        self._renamed: set[WorkKey] = set()  # at most one for each work key
         self.now_ms = 0  # the current engine time, for commit callbacks
         self._check_at_ms = 0
         self._check_ms = CHECK_MS
@@ -93,23 +95,23 @@ class Dispatcher:
 
     # --- updates about workers ----------------------------------------------------------------------------------------
 
-    def on_window_update(self, sender: Life, message: WindowUpdate) -> None:
+    def on_window_update(self, sender: Incarnation, message: WindowUpdate) -> None:
         account = self._accounts[sender]
         account.window, account.asked = message.window, False
         account.offered = message.window is not None
-        self._agenda.lending = True
+        self._agenda.dispatch = True
 
-    def on_window(self, sender: Life, window: int | None, now_ms: int) -> None:
+    def on_window(self, sender: Incarnation, window: int | None, now_ms: int) -> None:
         """Store the window that a worker sent with a report or with returned jobs."""
         account = self._accounts[sender]
         account.window = window
         account.quick_until_ms = now_ms + QUICK_MS
 
-    def forget(self, life: Life) -> None:
+    def forget(self, life: Incarnation) -> None:
         """Drop the state of a worker that is no longer a member."""
         self._accounts.pop(life, None)
 
-    def be_reborn(self, before: Life) -> None:
+    def be_reborn(self, before: Incarnation) -> None:
         """Drop the state of all workers, because they see this node as a new member."""
         self._accounts.clear()
 
@@ -128,7 +130,7 @@ class Dispatcher:
         if lone is None or (delayed is not None and delayed.shard.has_ready):
             return False
         copies, group = lone
-        work = group.header.work
+        work = group.header.work_key
         if work not in roster.matched:
             return False
         is_committed = log.committed(copies) >= group.number
@@ -140,7 +142,7 @@ class Dispatcher:
         self._lend_lone(log, row, group.jobs[0], now_ms, 0 if is_committed else group.number)
         return True
 
-    def _backup_to_lend_to(self, log: ShardLog, copies: int) -> Life | None:
+    def _backup_to_lend_to(self, log: ShardLog, copies: int) -> Incarnation | None:
         """Return the backup that may be assigned a job before it acknowledges the job's entry, or None."""
         backup = log.only_backup(copies)
         if backup is None or log.written is None:
@@ -148,7 +150,7 @@ class Dispatcher:
         row = self._roster.rows.get(backup)
         return backup if row is not None and (row.protocol or 0) >= WAITS_FOR_JOURNAL else None
 
-    def _whose_turn(self, work: Work, now_ms: int) -> Row | None:
+    def _whose_turn(self, work: WorkKey, now_ms: int) -> Row | None:
         """Return the worker whose turn it is to run a job with this work key, or None if none can take it now."""
         if not self._roster.others:
             mine = self._roster.mine
@@ -161,17 +163,17 @@ class Dispatcher:
 
     def _lend_lone(self, log: ShardLog, row: Row, job: JobId, now_ms: int, after: int) -> None:
         shard, account = log.shard, self._accounts[row.life]
-        log.append(Lent([job], row.life))
+        log.append(Assigned([job], row.life))
         self.wait_times.observe(shard, (job,), now_ms)
-        claim, params = shard.claims[job], shard.claimed[job][HEAD:]
+        claim, params = shard.claims[job], shard.claimed[job][PREFIX_BYTES:]
         account.turn += STRIDE // (row.slots or 1)
         account.quick_until_ms = now_ms + QUICK_MS
         if row is self._roster.mine:
             self._loans.take(log.id, [Run(job, claim.header, params, 1, 1, shard.epoch, claim.enqueued_at_ms)])
             return
         self._hand_on(log, now_ms)
-        lot = GrantedLot([(job, params)], claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms)
-        self._outbox.post(row.life, Grant(log.id, [lot], False, after), 325 + len(params))
+        lot = AssignmentBatch([(job, params)], claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms)
+        self._outbox.send_reliable(row.life, AssignJobs(log.id, [lot], False, after), 325 + len(params))
         account.offered = False
 
     def settle(self, now_ms: int) -> None:
@@ -194,7 +196,7 @@ class Dispatcher:
             self._post_grants(waiting)
         if self._roster.renamed:
             self._warn_of_renamed()
-        self._agenda.lending = self._holds_back_until_ms is not None
+        self._agenda.dispatch = self._holds_back_until_ms is not None
 
     def _let_in(self, now_ms: int) -> bool:
         """Move the jobs that have permits available to the ready queues, and return whether there were any."""
@@ -210,11 +212,11 @@ class Dispatcher:
         for task, function in renamed:
             if task in self._roster.specs and (task, function) not in self._renamed:
                 self._renamed.add((task, function))
-                self._outbox.tell(FunctionMissing(task, function, self._roster.specs[task].function))
+                self._outbox.emit(FunctionMissing(task, function, self._roster.specs[task].function))
 
-    def _waiting(self) -> set[Work]:
+    def _waiting(self) -> set[WorkKey]:
         """Return the work keys of the queued jobs, which need only a worker with free capacity."""
-        waiting: set[Work] = set()
+        waiting: set[WorkKey] = set()
         for log in self._shards.logs:
             if log.shard.has_line and not log.frozen:
                 waiting.update(log.shard.waiting_tasks())
@@ -236,14 +238,14 @@ class Dispatcher:
         window = None if account is None else account.window
         return (row.slots if window is None else window) - self._lent_to(row.life)
 
-    def _lent_to(self, life: Life) -> int:
+    def _lent_to(self, life: Incarnation) -> int:
         count = 0
         for log in self._shards.logs:
             if life in log.shard.lent:
                 count += log.shard.lent[life]
         return count
 
-    def _lend_all(self, waiting: set[Work], now_ms: int) -> None:
+    def _lend_all(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if not log.frozen]
         if not self._roster.others:  # a single node needs no load balancing
             mine = self._roster.mine
@@ -278,7 +280,7 @@ class Dispatcher:
                 if backup is not None and self._lend_with_copy(log, copies, backup, now_ms):
                     self._hand_on(log, now_ms)
 
-    def _lend_with_copy(self, log: ShardLog, copies: int, backup: Life, now_ms: int) -> bool:
+    def _lend_with_copy(self, log: ShardLog, copies: int, backup: Incarnation, now_ms: int) -> bool:
         wanted = log.shard.withheld.tasks(copies)
         self._roster.match(wanted)
         rows, rooms = self._roster.rows, self._rooms(wanted)
@@ -296,27 +298,27 @@ class Dispatcher:
                 break  # no more jobs are available
         return lent
 
-    def _rooms(self, wanted: set[Work]) -> dict[Life, int]:
+    def _rooms(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
         """Return the free capacity of each worker that has some and accepts any of the work keys in `wanted`."""
-        rooms: dict[Life, int] = {}
+        rooms: dict[Incarnation, int] = {}
         for life, row in self._roster.rows.items():
             if not wanted.isdisjoint(row.runs) and (room := self._room(row)) > 0:
                 rooms[life] = room
         self._accounts.forgive()
         return rooms
 
-    def _at_once(self, life: Life, rooms: dict[Life, int]) -> int:
+    def _at_once(self, life: Incarnation, rooms: dict[Incarnation, int]) -> int:
         """Return how many jobs to assign to a worker in one turn."""
         return min(rooms[life], GRANT_MAX_COUNT if len(rooms) == 1 else max(1, rooms[life] // TURN_SHARE))
 
-    def _count(self, row: Row, count: int, rooms: dict[Life, int]) -> None:
+    def _count(self, row: Row, count: int, rooms: dict[Incarnation, int]) -> None:
         """Account for `count` jobs assigned to `member`: advance its turn and reduce its free capacity."""
         self._accounts[row.life].turn += count * STRIDE // max(1, row.slots)
         rooms[row.life] -= count
         if rooms[row.life] <= 0:
             del rooms[row.life]
 
-    def _must_wait(self, life: Life, rooms: dict[Life, int], now_ms: int) -> bool:
+    def _must_wait(self, life: Incarnation, rooms: dict[Incarnation, int], now_ms: int) -> bool:
         """Return whether a worker is so far ahead of a responsive worker that it must let that worker catch up."""
         waits = False
         for other in self._accounts.left_behind(life, rooms, now_ms):
@@ -349,14 +351,14 @@ class Dispatcher:
             self._lend_these(log, row.life, jobs, now_ms)
         return len(jobs)
 
-    def _lend_these(self, log: ShardLog, life: Life, jobs: list[JobId], now_ms: int) -> None:
+    def _lend_these(self, log: ShardLog, life: Incarnation, jobs: list[JobId], now_ms: int) -> None:
         shard = log.shard
         paces = shard.paces_of(jobs)
-        log.append(Lent(jobs, life, paces))
+        log.append(Assigned(jobs, life, paces))
         self.wait_times.observe(shard, jobs, now_ms)
         claims = shard.claims
         at_once: list[JobId] = []
-        before: Claim | None = None
+        before: InFlightBatch | None = None
         for job in jobs:
             claim = claims.get(job)
             if claim is None:
@@ -381,14 +383,14 @@ class Dispatcher:
         self._begin(log, life, at_once)
         self._accounts[life].quick_until_ms = now_ms + QUICK_MS
 
-    def _begin_when_held(self, log: ShardLog, job: JobId, to: Life, number: int) -> None:
-        self._agenda.lending = True
+    def _begin_when_held(self, log: ShardLog, job: JobId, to: Incarnation, number: int) -> None:
+        self._agenda.dispatch = True
         left = self._to_begin.pop(to) - 1
         if left:
             self._to_begin[to] = left
         self._begin_if_lent(log, job, to, number)
 
-    def _begin_if_lent(self, log: ShardLog, job: JobId, to: Life, number: int) -> None:
+    def _begin_if_lent(self, log: ShardLog, job: JobId, to: Incarnation, number: int) -> None:
         if self._unsaid.get(job) != number:
             return  # the job was returned, and may have been assigned again
         if self.doubtful:
@@ -396,15 +398,15 @@ class Dispatcher:
             return
         del self._unsaid[job]
         record = log.shard.records.get(job)
-        if record is None or record.executor is None or record.executor[:2] != to[:2]:
+        if record is None or record.worker is None or record.worker[:2] != to[:2]:
             return
-        to = record.executor  # the worker may have rejoined with a new incarnation
+        to = record.worker  # the worker may have rejoined with a new incarnation
         if log.frozen:
             return  # the next primary will check this assignment
-        if record.cancel_asked:
+        if record.cancel_requested:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
         elif to == self._roster.mine.life and self._loans.closed:
-            log.append(Returned([job]))
+            log.append(Unassigned([job]))
         else:
             self._begin(log, to, [job])
 
@@ -415,15 +417,15 @@ class Dispatcher:
         """
         for job in reversed(self._unsaid):  # in reverse, because each job goes to the front of the queue
             record = log.shard.records.get(job)
-            if record is None or record.executor is None:
+            if record is None or record.worker is None:
                 continue
-            if record.cancel_asked:
+            if record.cancel_requested:
                 log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
-                log.append(Returned([job]))
+                log.append(Unassigned([job]))
         self._unsaid = {job: number for job, number in self._unsaid.items() if job not in log.shard}
 
-    def _begin(self, log: ShardLog, to: Life, jobs: list[JobId]) -> None:
+    def _begin(self, log: ShardLog, to: Incarnation, jobs: list[JobId]) -> None:
         if not jobs:
             return
         lots = lots_of(log.shard, jobs)
@@ -434,7 +436,7 @@ class Dispatcher:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def _post_grants(self, waiting: set[Work]) -> None:
+    def _post_grants(self, waiting: set[WorkKey]) -> None:
         grants, self._grants = self._grants, {}
         served = {life for life, _ in grants}
         for (life, _), (log, lots) in grants.items():
@@ -442,7 +444,7 @@ class Dispatcher:
             more = row is not None and not waiting.isdisjoint(row.runs)
             after = self._after.pop((life, log.name), 0)
             for part, size in in_grants(lots):
-                self._outbox.post(life, Grant(log.id, part, more, after), size)
+                self._outbox.send_reliable(life, AssignJobs(log.id, part, more, after), size)
         for row in self._roster.others:
             account = self._accounts.get(row.life)
             if account is None:
@@ -452,7 +454,7 @@ class Dispatcher:
                     continue  # keep the offered slot: the assignment that is being committed will use it
                 account.offered = False
                 if row.life not in served:
-                    self._outbox.post(row.life, NoWork())
+                    self._outbox.send_reliable(row.life, NoWork())
             elif (
                 waiting
                 and not account.asked
@@ -462,7 +464,7 @@ class Dispatcher:
                 and not waiting.isdisjoint(row.runs)
             ):
                 account.asked = True
-                self._outbox.post(row.life, WorkAvailable())
+                self._outbox.send_reliable(row.life, WorkAvailable())
 
     # --- lost assignments ---------------------------------------------------------------------------------------------
 
@@ -485,20 +487,22 @@ class Dispatcher:
         for log in self._shards.logs:
             if log.frozen or not log.shard.lent:
                 continue
-            old: dict[Life, list[JobId]] = {}
+            old: dict[Incarnation, list[JobId]] = {}
             for record in log.shard.records.values():
                 # Links are ordered, so a worker that lacks a job never received it. Skip unsent assignments: they would
                 # look lost too, but could still be sent afterwards.
-                if record.executor is not None and record.job not in self._unsaid:
+                if record.worker is not None and record.job not in self._unsaid:
                     self._checked[log.id, record.job] = record.attempt
                     if before.get((log.id, record.job)) == record.attempt:
-                        old.setdefault(record.executor, []).append(record.job)
+                        old.setdefault(record.worker, []).append(record.job)
             for life, jobs in old.items():
                 if life == self._roster.mine.life:
                     lost.append((log, [job for job in jobs if not self._loans.holds(job, log.id)]))
                 elif life in self._roster:
                     for first in range(0, len(jobs), GRANT_MAX_COUNT):
-                        self._outbox.post(life, CheckLoans(log.id, jobs[first : first + GRANT_MAX_COUNT]), 20_000)
+                        self._outbox.send_reliable(
+                            life, CheckAssignments(log.id, jobs[first : first + GRANT_MAX_COUNT]), 20_000
+                        )
         return lost
 
     def refused(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
@@ -507,7 +511,7 @@ class Dispatcher:
             return
         mine = self._roster.mine.life
         for log in self._shards.logs:
-            lent = [record.job for record in log.shard.records.values() if record.executor == mine]
+            lent = [record.job for record in log.shard.records.values() if record.worker == mine]
             lost = [job for job in lent if job not in self._unsaid and not self._loans.holds(job, log.id)]
             refused = [] if log.frozen else self._loans.take_refused(lost)
             if refused:

@@ -13,9 +13,9 @@ from __future__ import annotations
 from ..jobs.shard import Shard
 from ..membership.roster import Roster, Row
 from ..replication.log import ShardLog, Shards
-from ..schema.entries import Done, Spread
-from ..schema.records import Ending, whole_of
-from ..schema.values import JobId, Life, Outcome, State, Status, part_id
+from ..schema.entries import BroadcastStarted, Done
+from ..schema.records import FinishedJob, broadcast_outcome
+from ..schema.values import Incarnation, JobId, JobState, Outcome, Status, child_job_id
 
 
 class FanOut:
@@ -46,11 +46,11 @@ class FanOut:
         shard = log.shard
         info = shard.info(job)
         assert info is not None
-        work = shard.header_of(job).work
-        runs: list[Life] = []
-        skipped: list[Life] = []
+        work = shard.header_of(job).work_key
+        runs: list[Incarnation] = []
+        skipped: list[Incarnation] = []
         for row in self._roster:
-            life = row.member.life
+            life = row.member.incarnation
             # A member whose task table is not known yet gets a child job too. It is skipped later if it lacks the task.
             able = (not row.tasks or work in row.runs) and not row.lacks_workers
             # Skip a member that is still running an earlier occurrence, so that it builds no backlog and delays no
@@ -58,12 +58,12 @@ class FanOut:
             able = able and not (info.number and _busy(shard, row, info.task))
             # The child id may still be live: a user can retry a dead child of an earlier broadcast with the same keyed
             # id.
-            able = able and shard.state(part_id(job, life.node)) in (State.ABSENT, State.DEAD)
+            able = able and shard.state(child_job_id(job, life.node)) in (JobState.ABSENT, JobState.DEAD)
             (runs if able else skipped).append(life)
-        log.append(Spread(job, runs, skipped, now_ms))
+        log.append(BroadcastStarted(job, runs, skipped, now_ms))
         self._end_if_whole(log, job, now_ms)
 
-    def _end_stranded(self, log: ShardLog, life: Life, now_ms: int) -> None:
+    def _end_stranded(self, log: ShardLog, life: Incarnation, now_ms: int) -> None:
         """Finish the ready child jobs of a member that lacks their task or is leaving.
 
         No other member may run them, so they would wait for ever. A child that has run before is lost, and the others
@@ -81,26 +81,28 @@ class FanOut:
             return
         ended: dict[JobId, Outcome] = {}
         for record in shard.pinned_to(life):
-            gone = record.header.work in unable
+            gone = record.header.work_key in unable
             if record.parent and (gone or (leaves and not record.attempt)):
                 ended[record.job] = Outcome(Status.LOST if record.attempt else Status.SKIPPED)
         if ended:
             log.append(Done(list(ended), list(ended.values()), now_ms))
 
-    def on_ended(self, log: ShardLog, ending: Ending) -> None:
+    def on_ended(self, log: ShardLog, ending: FinishedJob) -> None:
         """Finish a broadcast if the job that has just finished was its last pending child."""
         if ending.record.parent:
             self._end_if_whole(log, ending.record.parent, ending.at_ms)
 
     def _end_if_whole(self, log: ShardLog, job: JobId, now_ms: int) -> None:
         parts = log.shard.parts.get(job)
-        if parts is not None and not parts.open:
-            log.append(Done([job], [whole_of(list(parts.ended.values()))], now_ms))
+        if parts is not None and not parts.pending:
+            log.append(Done([job], [broadcast_outcome(list(parts.finished.values()))], now_ms))
 
 
 def _busy(shard: Shard, row: Row, task: str) -> bool:
     """Return whether `member` still has a child job from an earlier occurrence of `task`."""
     return any(
-        row.member.life in parts.open.values() and shard.records[job].header.task == task and job in shard.rounds
+        row.member.incarnation in parts.pending.values()
+        and shard.records[job].header.task == task
+        and job in shard.rounds
         for job, parts in shard.parts.items()
     )

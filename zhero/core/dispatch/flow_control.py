@@ -14,7 +14,7 @@ from __future__ import annotations
 from ..membership.roster import Roster
 from ..schema.effects import Outbox
 from ..schema.messages import NoWork, WindowUpdate, WorkAvailable
-from ..schema.values import Life
+from ..schema.values import Incarnation
 
 
 class FlowControl:
@@ -31,18 +31,18 @@ class FlowControl:
         self._roster = roster
         self._outbox = outbox
         self._is_local_turn = True
-        self.counts: dict[Life, int] = {}
-        self.waiting: dict[Life, None] = {}
-        self.offered: dict[Life, int] = {}
-        self.throttled: dict[Life, None] = {}
+        self.counts: dict[Incarnation, int] = {}
+        self.waiting: dict[Incarnation, None] = {}
+        self.offered: dict[Incarnation, int] = {}
+        self.throttled: dict[Incarnation, None] = {}
 
-    def add_count(self, primary: Life, change: int) -> None:
+    def add_count(self, primary: Incarnation, change: int) -> None:
         """Add `change`, which may be negative, to the number of assignments held from `primary`."""
         count = self.counts.pop(primary, 0) + change
         if count:
             self.counts[primary] = count
 
-    def next_window(self, primary: Life, *, is_closed: bool) -> int | None:
+    def next_window(self, primary: Incarnation, *, is_closed: bool) -> int | None:
         """Return the window to send to `primary` after some of its assignments have ended.
 
         None means as many jobs as this node has slots. `is_closed` is true if this node accepts no new jobs.
@@ -53,7 +53,7 @@ class FlowControl:
         local = self._roster.mine
         return local.capacity if local.capacity > local.slots and not is_closed else None
 
-    def throttle(self, primary: Life) -> int:
+    def throttle(self, primary: Incarnation) -> int:
         """Limit the window of `primary` to the assignments held from it now, and return that window."""
         self.throttled[primary] = None
         return self.counts.get(primary, 0)
@@ -79,25 +79,25 @@ class FlowControl:
             count = min(share, remaining)
             self.offered[primary] = count
             self.throttled[primary] = None
-            self._outbox.post(primary, WindowUpdate(self.counts.get(primary, 0) + count))
+            self._outbox.send_reliable(primary, WindowUpdate(self.counts.get(primary, 0) + count))
             remaining -= count
         if not self.waiting and not self.offered and self.throttled and free_count > 0:
             for primary in self.throttled:
-                self._outbox.post(primary, WindowUpdate(None))
+                self._outbox.send_reliable(primary, WindowUpdate(None))
             self.throttled.clear()
 
-    def on_no_work(self, sender: Life, message: NoWork) -> None:
+    def on_no_work(self, sender: Incarnation, message: NoWork) -> None:
         """Withdraw the slots offered to a primary that has no jobs for them."""
         self.offered.pop(sender, None)
         self.waiting.pop(sender, None)
 
-    def on_work_available(self, sender: Life, message: WorkAvailable) -> None:
+    def on_work_available(self, sender: Incarnation, message: WorkAvailable) -> None:
         """Add a primary that has ready jobs to the queue, unless an offer is already on its way to it."""
         if sender not in self.offered:
             self.waiting[sender] = None
-            self._outbox.agenda.loans = True
+            self._outbox.pending_work.assignments = True
 
-    def forget(self, primary: Life) -> None:
+    def forget(self, primary: Incarnation) -> None:
         """Stop offering slots to a primary that is no longer a member."""
         for table in (self.waiting, self.offered, self.throttled):
             table.pop(primary, None)

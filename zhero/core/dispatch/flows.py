@@ -25,19 +25,19 @@ from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.roster import Roster
 from ..replication.log import ShardLog, Shards
-from ..schema.entries import Adopted, DeadLettered, Done, LetterDropped, Put, Replaced, RetryAt, Revived
-from ..schema.records import Record
+from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, RetryAt, Revived
+from ..schema.records import JobRecord
 from ..schema.values import (
-    NOTHING,
-    SOMEDAY_MS,
+    ENCODED_NONE,
+    FAR_FUTURE_MS,
     SUCCEEDED,
     Failure,
     JobId,
+    JobState,
     Outcome,
-    State,
     Status,
-    Step,
-    after,
+    StepSpec,
+    deadline_after,
     step_id,
 )
 from .graph import CAN_NOT_BEGIN, Graph, can_run, record_of, result_of, step_of, why_failed
@@ -63,7 +63,7 @@ class Values:
     split: Callable[[bytes], list[bytes] | None]
 
 
-NO_VALUES = Values(lambda params, given: params, lambda values: NOTHING, lambda value: None)
+NO_VALUES = Values(lambda params, given: params, lambda values: ENCODED_NONE, lambda value: None)
 """The codec of an engine that cannot decode values. Its steps receive no inputs."""
 
 
@@ -71,7 +71,7 @@ def wake(log: ShardLog, flow: JobId) -> None:
     """Make a failed workflow wait for its steps again, because one of them is being retried."""
     if flow in log.shard.dead:
         log.append(Revived(flow))
-        log.append(Replaced(flow, log.shard.record_of(flow).params, SOMEDAY_MS))
+        log.append(Replaced(flow, log.shard.record_of(flow).params, FAR_FUTURE_MS))
 
 
 class Flows:
@@ -151,8 +151,8 @@ class Flows:
                 return
             if not it.open[0]:
                 wake(log, flow)
-                (given,) = step_of(log.shard, flow).given or (None,)
-                result = NOTHING if given is None else self._result(log.shard, it, given.steps[0])
+                (given,) = step_of(log.shard, flow).inputs or (None,)
+                result = ENCODED_NONE if given is None else self._result(log.shard, it, given.steps[0])
                 log.append(Done([flow], [Outcome(Status.SUCCEEDED, result)], now_ms))
                 return
             it.ready.extend(it.to_clean_up())
@@ -169,17 +169,17 @@ class Flows:
         jobs = list(shard.steps.jobs[flow])
         if flow in shard.dead and any(can_run(record_of(shard, job)) for job in jobs):
             wake(log, flow)
-        elif shard.state(flow) is State.READY:
-            log.append(Replaced(flow, shard.record_of(flow).params, SOMEDAY_MS))
+        elif shard.state(flow) is JobState.READY:
+            log.append(Replaced(flow, shard.record_of(flow).params, FAR_FUTURE_MS))
             for job in jobs:
                 if job in shard.dead:
                     log.append(Revived(job))
 
     # --- steps ----------------------------------------------------------------------------------------------------
 
-    def _on_success(self, log: ShardLog, it: Graph, record: Record, now_ms: int) -> None:
+    def _on_success(self, log: ShardLog, it: Graph, record: JobRecord, now_ms: int) -> None:
         step = step_of(log.shard, record.job)
-        if not step.element:
+        if not step.is_element:
             it.on_success(step.number)
             return
         _, still = it.elements[step.number]
@@ -202,12 +202,12 @@ class Flows:
     def _result(self, shard: Shard, it: Graph, number: int) -> bytes:
         """Return the encoded result of a step, or an encoded None if the step has not succeeded."""
         record = shard.record(it.jobs[number]) if number in it.jobs else None
-        return NOTHING if record is None or not record.is_kept else result_of(record)
+        return ENCODED_NONE if record is None or not record.is_completed_step else result_of(record)
 
-    def _given(self, shard: Shard, it: Graph, step: Step, but: str = "") -> list[tuple[str, bytes]]:
+    def _given(self, shard: Shard, it: Graph, step: StepSpec, but: str = "") -> list[tuple[str, bytes]]:
         """Return the names and values of the arguments of `step` that come from other steps, except `exclude`."""
         values: list[tuple[str, bytes]] = []
-        for given in step.given:
+        for given in step.inputs:
             if given.name != but:
                 results = [self._result(shard, it, other) for other in given.steps]
                 values.append((given.name, self._values.join(results) if given.is_list else results[0]))
@@ -231,9 +231,9 @@ class Flows:
             self._refuse(log, it, number, f"{why} (max_payload): store large data elsewhere and return its key", now_ms)
             return
         it.active.add(record.job)
-        log.append(Replaced(record.job, params, after(now_ms, step.delay_ms) if step.delay_ms else 0))
+        log.append(Replaced(record.job, params, deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0))
 
-    def _begin_each(self, log: ShardLog, it: Graph, step: Step, value: bytes, now_ms: int) -> None:
+    def _begin_each(self, log: ShardLog, it: Graph, step: StepSpec, value: bytes, now_ms: int) -> None:
         """Start a step that runs once for each element of the encoded list `value`."""
         elements = self._values.split(value)
         if elements is None or len(elements) > STEPS_MAX_COUNT:
@@ -265,9 +265,9 @@ class Flows:
         values = self._given(log.shard, it, step, but=step.each)
         params = self._values.fill(record.params, [*values, (step.each, b"")])  # the encoded element is appended below
         jobs = [(job, params + element) for job, element in some]
-        one = Step(step.flow, number, element=True, retries=step.retries)
+        one = StepSpec(step.flow, number, is_element=True, retries=step.retries)
         header = replace(record.header, step=one, limits=() if spec is None else spec.limits)
-        due_at_ms = after(now_ms, step.delay_ms) if step.delay_ms else 0
+        due_at_ms = deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
         parts = in_parts(jobs, sum([len(params) for _, params in jobs]))
         for part in parts:
             log.append(Put(header, part, now_ms, due_at_ms, header.once, part is not parts[-1]))
@@ -279,7 +279,7 @@ class Flows:
         attempt = log.shard.record_of(job).attempt + 1
         log.append(Adopted([job], [attempt], self._roster.mine.life))
         if outcome.status is Status.SUCCEEDED:
-            log.append(RetryAt(job, outcome, now_ms + SOMEDAY_MS, counted=False))
+            log.append(RetryAt(job, outcome, now_ms + FAR_FUTURE_MS, uses_retry=False))
         else:
             log.append(DeadLettered(job, outcome, now_ms))
         it.end(job)
@@ -308,17 +308,17 @@ class Flows:
         shard, over = log.shard, dict[JobId, Outcome]()
         for job in list(shard.steps.jobs.get(flow, ())):
             record = record_of(shard, job)
-            if record.state in (State.LENT, State.RUNNING) and record.cancel_asked:
+            if record.state in (JobState.ASSIGNED, JobState.RUNNING) and record.cancel_requested:
                 continue
             if self._room <= 0:
                 shard.steps.late[flow] = None
                 break
             self._room -= 1
-            if record.state is State.DEAD:
-                log.append(LetterDropped(job))
-            elif record.state in (State.LENT, State.RUNNING):
+            if record.state is JobState.DEAD:
+                log.append(DeadLetterRemoved(job))
+            elif record.state in (JobState.ASSIGNED, JobState.RUNNING):
                 self._cancel(log, job, now_ms)
             else:
-                over[job] = SUCCEEDED if record.is_kept else _CANCELLED
+                over[job] = SUCCEEDED if record.is_completed_step else _CANCELLED
         if over:
             log.append(Done(list(over), list(over.values()), now_ms))

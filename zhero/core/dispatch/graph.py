@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 from ...errors import Bug
 from ..jobs.shard import Shard
-from ..schema.records import Record
-from ..schema.values import NOTHING, Failure, JobId, State, Step, job_text
+from ..schema.records import JobRecord
+from ..schema.values import ENCODED_NONE, Failure, JobId, JobState, StepSpec, format_job_id
 
 STEP_FAILED = "StepFailed"
 """The failure kind of a workflow in which a step has failed."""
@@ -57,42 +57,46 @@ class Graph:
         """Build the graph from the jobs of `flow` that are in the shard."""
         shard = self.shard
         records = [record_of(shard, job) for job in shard.steps.jobs[flow]]
-        steps = {step.number: it for it in records if (step := it.header.step) is not None and not step.element}
+        steps = {step.number: it for it in records if (step := it.header.step) is not None and not step.is_element}
         for number, record in steps.items():
             step = record.header.step
             assert step is not None
             self.jobs[number] = record.job
-            if number and not (record.waits or _never_began(record)):
-                (self.ended if record.is_kept or record.state is State.DEAD else self.active).add(record.job)
+            if number and not (record.is_waiting_step or _never_began(record)):
+                (self.ended if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
+                    record.job
+                )
                 continue
-            self.open[number] = {it for it in step.needs if it not in steps or not steps[it].is_kept}
+            self.open[number] = {it for it in step.needs if it not in steps or not steps[it].is_completed_step}
             for needed in step.needs:
                 self.needed.setdefault(needed, []).append(number)
             if step.always:
                 self.clean_ups.add(number)
         for record in records:
-            if record.header.step is not None and record.header.step.element:
-                (self.ended if record.is_kept or record.state is State.DEAD else self.active).add(record.job)
+            if record.header.step is not None and record.header.step.is_element:
+                (self.ended if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
+                    record.job
+                )
         self.ready.extend([number for number, needs in self.open.items() if number and not needs])
 
-    def hear(self, flow: JobId, news: Iterable[JobId]) -> list[Record] | None:
+    def hear(self, flow: JobId, news: Iterable[JobId]) -> list[JobRecord] | None:
         """Update the graph for the jobs that have changed, and return the records of those that succeeded.
 
         Return None if a change cannot be applied in place, so that the graph must be rebuilt.
         """
-        shard, succeeded = self.shard, list[Record]()
+        shard, succeeded = self.shard, list[JobRecord]()
         for job in news:
             if job not in shard or job == flow:
                 return None
             record = record_of(shard, job)
-            if record.waits:
+            if record.is_waiting_step:
                 return None
-            is_over = record.is_kept or record.state is State.DEAD
+            is_over = record.is_completed_step or record.state is JobState.DEAD
             if job in (self.ended if is_over else self.active):
                 continue
             if not is_over or job not in self.active:
                 return None
-            if record.is_kept:
+            if record.is_completed_step:
                 succeeded.append(record)
             self.end(job)
         return succeeded
@@ -123,14 +127,14 @@ class Graph:
         return [it for it in self.clean_ups if it in self.open and waits.isdisjoint(self.open[it])]
 
 
-def record_of(shard: Shard, job: JobId) -> Record:
+def record_of(shard: Shard, job: JobId) -> JobRecord:
     """Return the record of a live workflow job or of its dead letter. Workflow jobs are never packed."""
     return shard.record(job) or shard.dead[job]
 
 
-def _never_began(record: Record) -> bool:
+def _never_began(record: JobRecord) -> bool:
     """Return whether a step is being retried after it failed because of invalid inputs."""
-    return record.state is State.READY and record.outcome is not None and could_not_start(record.outcome.failure)
+    return record.state is JobState.READY and record.outcome is not None and could_not_start(record.outcome.failure)
 
 
 def could_not_start(failure: Failure | None) -> bool:
@@ -138,19 +142,19 @@ def could_not_start(failure: Failure | None) -> bool:
     return failure is not None and failure.kind == CAN_NOT_BEGIN and not failure.traceback
 
 
-def step_of(shard: Shard, job: JobId) -> Step:
+def step_of(shard: Shard, job: JobId) -> StepSpec:
     step = record_of(shard, job).header.step
     if step is None:
         raise Bug(f"job {job:032x} is not part of a workflow")
     return step
 
 
-def result_of(record: Record) -> bytes:
-    return NOTHING if record.outcome is None else record.outcome.result
+def result_of(record: JobRecord) -> bytes:
+    return ENCODED_NONE if record.outcome is None else record.outcome.result
 
 
-def can_run(record: Record) -> bool:
-    return not (record.waits or record.is_kept or record.state is State.DEAD)
+def can_run(record: JobRecord) -> bool:
+    return not (record.is_waiting_step or record.is_completed_step or record.state is JobState.DEAD)
 
 
 def why_failed(shard: Shard, flow: JobId, it: Graph) -> Failure:
@@ -165,5 +169,5 @@ def why_failed(shard: Shard, flow: JobId, it: Graph) -> Failure:
     first = min(dead, key=lambda record: (record.ended_at_ms, step_of(shard, record.job).number))
     failure = None if first.outcome is None else first.outcome.failure
     what = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"
-    text = f"{first.header.task} ({job_text(first.job)}) failed: {what}"
+    text = f"{first.header.task} ({format_job_id(first.job)}) failed: {what}"
     return Failure(STEP_FAILED, text, "" if failure is None else failure.traceback)

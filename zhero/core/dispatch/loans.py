@@ -19,21 +19,21 @@ from ..membership.roster import Roster
 from ..replication.log import Shards
 from ..schema.effects import Outbox
 from ..schema.messages import (
-    Began,
+    ActiveAssignment,
+    ActiveAssignments,
+    AssignJobs,
+    AssignmentsMissing,
     CannotStop,
-    CheckLoans,
-    GiveBack,
-    Grant,
-    LoanHeld,
-    LoansHeld,
-    NotHeld,
-    NotYours,
-    Recall,
-    Reported,
-    Settled,
+    CheckAssignments,
+    RecallJobs,
+    ReportsAcked,
+    ReturnJobs,
+    RunsFinished,
+    RunsObsolete,
+    RunsStarted,
     ShardMoved,
 )
-from ..schema.values import Finished, JobId, Life, Progress, Run, ShardId
+from ..schema.values import Incarnation, JobId, Progress, Run, RunReport, ShardId
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
 from .starts import Starts
@@ -63,7 +63,7 @@ class Loan:
     shard_id: ShardId | None
     run: Run
     started: bool = False
-    report: Finished | None = None
+    report: RunReport | None = None
     begun_as: int = 0
     apart: bool = False
     unstoppable: bool = False
@@ -89,17 +89,19 @@ class Loans:
         self._majority = majority
         self._deciding = shards.deciding
         self._outbox = outbox
-        self._agenda = outbox.agenda
+        self._agenda = outbox.pending_work
         self._held: dict[JobId, Loan] = {}
         self._unsettled: dict[JobId, Loan] = {}
         self._waits: dict[JobId, Loan] = {}  # assignments that wait for an earlier run of the same job to end
         self._refused: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
         self.rounds: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
         self._late: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
-        self._reports: dict[ShardId, list[Finished]] = {}
+        self._reports: dict[ShardId, list[RunReport]] = {}
         self._begun: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
-        self._over: dict[ShardId, Life] = {}  # shard -> the node that is taking it over; its assignments are rejected
+        self._over: dict[
+            ShardId, Incarnation
+        ] = {}  # shard -> the node that is taking it over; its assignments are rejected
         self.closed = False  # if true, this node is leaving and accepts no new jobs
 
     # --- capacity and outgoing messages -------------------------------------------------------------------------------
@@ -134,7 +136,7 @@ class Loans:
         flow_control = self.flow_control
         if flow_control.waiting or flow_control.throttled:
             flow_control.offer_slots(self.own_room, own_waits)
-        self._agenda.loans = bool(flow_control.waiting or flow_control.throttled or self._waits)
+        self._agenda.assignments = bool(flow_control.waiting or flow_control.throttled or self._waits)
 
     def _say(self) -> None:
         if self._begun or self._progress:
@@ -142,15 +144,17 @@ class Loans:
         reports, self._reports = self._reports, {}
         for shard_id, ended in reports.items():
             size = 100 + 30 * len(ended) + sum([len(it.outcome.result) for it in ended])
-            window = self.flow_control.next_window(shard_id.home, is_closed=self.closed)
-            self._outbox.post(shard_id.home, Reported(shard_id, ended, window), size)
+            window = self.flow_control.next_window(shard_id.primary, is_closed=self.closed)
+            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, ended, window), size)
 
     def _say_begun(self) -> None:
         for shard_id, jobs in self._begun.items():
-            self._outbox.post(shard_id.home, Began(shard_id, jobs))
+            self._outbox.send_reliable(shard_id.primary, RunsStarted(shard_id, jobs))
         for shard_id, further in self._progress.items():
             size = 100 + sum([60 + 4 * len(it.text) for it in further.values()])
-            self._outbox.post(shard_id.home, Began(shard_id, list(further), list(further.values())), size)
+            self._outbox.send_reliable(
+                shard_id.primary, RunsStarted(shard_id, list(further), list(further.values())), size
+            )
         self._begun, self._progress = {}, {}
 
     # --- accepting jobs -----------------------------------------------------------------------------------------------
@@ -158,7 +162,7 @@ class Loans:
     def take(self, shard_id: ShardId, runs: list[Run]) -> None:
         """Accept and start runs from one of this node's own shards."""
         held = self._held
-        self.flow_control.add_count(shard_id.home, len(runs))
+        self.flow_control.add_count(shard_id.primary, len(runs))
         begun: list[Run] = []
         if self._refused:
             self.take_refused([run.job for run in runs])
@@ -178,15 +182,15 @@ class Loans:
             self.rounds[task] = max(run.number, self.rounds.get(task, 0))
         if run.job in self._held:
             self._waits[run.job] = loan
-            self._agenda.loans = True
+            self._agenda.assignments = True
         else:
             self._held[run.job] = loan
             begun.append(run)
 
-    def on_grant(self, sender: Life, message: Grant) -> None:
+    def on_grant(self, sender: Incarnation, message: AssignJobs) -> None:
         """Accept jobs from another primary, and return those that this node cannot run or has no capacity for."""
         shard_id = message.shard_id
-        if shard_id.home != sender:
+        if shard_id.primary != sender:
             return
         flow_control = self.flow_control
         flow_control.offered.pop(sender, None)
@@ -216,12 +220,12 @@ class Loans:
             else:
                 back.append(job)
         flow_control.add_count(sender, free - room)
-        self.starts.begin(begun, shard_id, message.after)
+        self.starts.begin(begun, shard_id, message.after_index)
         if back:
             self._note_refused(runs, back)
-            self._agenda.loans = True
+            self._agenda.assignments = True
         if back and shard_id not in self.moves.moved:
-            self._outbox.post(sender, GiveBack(shard_id, back, flow_control.throttle(sender)))
+            self._outbox.send_reliable(sender, ReturnJobs(shard_id, back, flow_control.throttle(sender)))
         stands_in_line = back or (message.more and (flow_control.waiting or sender in flow_control.throttled))
         if stands_in_line and not self.closed:
             flow_control.waiting[sender] = None
@@ -254,15 +258,15 @@ class Loans:
         before = None if loan is None else loan.shard_id
         if loan is None or before is None:
             return False
-        if before != shard_id and before.home.node != self._roster.mine.life.node and before.home in self._roster:
+        if before != shard_id and before.primary.node != self._roster.mine.life.node and before.primary in self._roster:
             return False
         self._uncount(loan)
-        self.flow_control.add_count(shard_id.home, 1)
+        self.flow_control.add_count(shard_id.primary, 1)
         loan.begun_as = loan.begun_as or loan.run.attempt
         loan.shard_id, loan.run = shard_id, run
         if loan.started:
             self._begun.setdefault(shard_id, []).append(run.job)
-            self._agenda.loans = True
+            self._agenda.assignments = True
         return True
 
     # --- running and finishing ----------------------------------------------------------------------------------------
@@ -275,11 +279,11 @@ class Loans:
             if loan is None or loan.shard_id is None:
                 continue
             loan.started = True
-            if loan.shard_id.home.node == self._roster.mine.life.node:
+            if loan.shard_id.primary.node == self._roster.mine.life.node:
                 own.append(job)
             else:
                 self._begun.setdefault(loan.shard_id, []).append(job)
-                self._agenda.loans = True
+                self._agenda.assignments = True
         return own
 
     def on_progress(self, told: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
@@ -289,26 +293,26 @@ class Loans:
             loan = self._held.get(job)
             if loan is None or loan.shard_id is None:
                 continue
-            if loan.shard_id.home.node == self._roster.mine.life.node:
+            if loan.shard_id.primary.node == self._roster.mine.life.node:
                 own[job] = progress
             else:
                 self._progress.setdefault(loan.shard_id, {})[job] = progress
-                self._agenda.loans = True
+                self._agenda.assignments = True
         return own
 
-    def on_finished(self, reports: Sequence[Finished]) -> tuple[dict[ShardId, list[Finished]], list[Finished]]:
+    def on_finished(self, reports: Sequence[RunReport]) -> tuple[dict[ShardId, list[RunReport]], list[RunReport]]:
         """Handle the executor's reports of finished runs, and queue those for other primaries to be sent.
 
         Returns:
             The reports for this node's own shards, by shard, and the reports that no primary is waiting for.
         """
-        own: dict[ShardId, list[Finished]] = {}
-        unknown: list[Finished] = []
+        own: dict[ShardId, list[RunReport]] = {}
+        unknown: list[RunReport] = []
         held = self._held
         before: ShardId | None = None
         decides = True
-        told: list[Finished] = []  # the reports for `current_shard`
-        ended: list[tuple[ShardId, list[Finished], bool]] = []
+        told: list[RunReport] = []  # the reports for `current_shard`
+        ended: list[tuple[ShardId, list[RunReport], bool]] = []
         for report in reports:
             loan = held.get(report.job)
             if loan is None or (loan.begun_as or loan.run.attempt) != report.attempt:
@@ -331,14 +335,16 @@ class Loans:
                 loan.report = report
                 self._unsettled[report.job] = loan
         for shard_id, its, decides in ended:
-            self.flow_control.add_count(shard_id.home, -len(its))
+            self.flow_control.add_count(shard_id.primary, -len(its))
             if decides:
                 own.setdefault(shard_id, []).extend(its)
-            elif shard_id.home.node != self._roster.mine.life.node:  # otherwise the shard's primary is not known yet
+            elif shard_id.primary.node != self._roster.mine.life.node:  # otherwise the shard's primary is not known yet
                 self._reports.setdefault(shard_id, []).extend(its)
-                self._agenda.loans = True
+                self._agenda.assignments = True
         if len(self._unsettled) > UNSETTLED_MAX_COUNT:
-            gone = [job for job, it in self._unsettled.items() if it.shard_id and it.shard_id.home not in self._roster]
+            gone = [
+                job for job, it in self._unsettled.items() if it.shard_id and it.shard_id.primary not in self._roster
+            ]
             for job in gone:
                 del self._unsettled[job]
         return own, unknown
@@ -351,9 +357,9 @@ class Loans:
 
     def _uncount(self, loan: Loan) -> None:
         if loan.shard_id is not None:
-            self.flow_control.add_count(loan.shard_id.home, -1)
+            self.flow_control.add_count(loan.shard_id.primary, -1)
 
-    def on_settled(self, sender: Life, message: Settled) -> None:
+    def on_settled(self, sender: Incarnation, message: ReportsAcked) -> None:
         """Drop the reports that the primary has committed."""
         unsettled = self._unsettled
         shard_id: ShardId | None = message.shard_id
@@ -363,7 +369,7 @@ class Loans:
                 shard_id = loan.shard_id  # most assignments share this object, so the identity test succeeds
                 del unsettled[job]
 
-    def on_recall(self, sender: Life, message: Recall) -> None:
+    def on_recall(self, sender: Incarnation, message: RecallJobs) -> None:
         """Stop the listed runs, or return them if they are still queued. Finished runs are reported as usual."""
         for job in message.jobs:
             waits = self._waits.get(job)
@@ -372,13 +378,13 @@ class Loans:
                 self._uncount(waits)
                 self._note_refused([waits.run], [job])
                 window = self.flow_control.next_window(sender, is_closed=self.closed)
-                self._outbox.post(sender, GiveBack(message.shard_id, [job], window))
+                self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, [job], window))
                 continue
             loan = self._held.get(job)
             if loan is not None and loan.shard_id == message.shard_id:
                 self.starts.stop(job)
 
-    def on_not_yours(self, sender: Life, message: NotYours) -> None:
+    def on_not_yours(self, sender: Incarnation, message: RunsObsolete) -> None:
         """Abandon runs that their primary no longer needs, because it declared this node dead or reassigned them."""
         for job in message.jobs:
             loan = self._held.get(job)
@@ -398,12 +404,12 @@ class Loans:
             loan.unstoppable = True
         if loan is None or loan.shard_id is None:
             return False
-        if loan.shard_id.home.node == self._roster.mine.life.node:
+        if loan.shard_id.primary.node == self._roster.mine.life.node:
             return True
-        self._outbox.post(loan.shard_id.home, CannotStop(loan.shard_id, job))
+        self._outbox.send_reliable(loan.shard_id.primary, CannotStop(loan.shard_id, job))
         return False
 
-    def on_check(self, sender: Life, message: CheckLoans) -> None:
+    def on_check(self, sender: Incarnation, message: CheckAssignments) -> None:
         """Reply to a primary that asks about old assignments: resend reports, and list the jobs that are not here."""
         gone: list[JobId] = []
         for job in message.jobs:
@@ -415,10 +421,10 @@ class Loans:
         back = self.take_refused(gone)
         if back:
             window = self.flow_control.next_window(sender, is_closed=self.closed)
-            self._outbox.post(sender, GiveBack(message.shard_id, back, window))
+            self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, back, window))
             gone = [job for job in gone if job not in back]
         if gone:
-            self._outbox.post(sender, NotHeld(message.shard_id, gone))
+            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, gone))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
         """Return whether this node has an assignment or an unacknowledged report for `job` from this shard."""
@@ -433,16 +439,16 @@ class Loans:
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
-    def held_of(self, shard_id: ShardId) -> list[LoanHeld]:
+    def held_of(self, shard_id: ShardId) -> list[ActiveAssignment]:
         """Return the assignments from a shard, including finished ones whose report is not acknowledged."""
-        told: list[LoanHeld] = []
+        told: list[ActiveAssignment] = []
         for table in (self._held, self._waits, self._unsettled):
             for loan in table.values():
                 if loan.shard_id == shard_id:
-                    told.append(LoanHeld(loan.run, loan.started, loan.report))
+                    told.append(ActiveAssignment(loan.run, loan.started, loan.report))
         return told
 
-    def answer_loans(self, to: Life, ref: int, shard_id: ShardId, heir: ShardId | None, *, kept: bool) -> None:
+    def answer_loans(self, to: Incarnation, ref: int, shard_id: ShardId, heir: ShardId | None, *, kept: bool) -> None:
         """Send the assignments from a shard to the node that is taking it over, and fence the shard.
 
         Later assignments from a fenced shard are rejected. `successor` and `has_replica` are sent as the fields `into`
@@ -454,15 +460,19 @@ class Loans:
             del self._over[next(iter(self._over))]
         for first in range(0, max(1, len(told)), HELD_PER_MESSAGE):
             part = told[first : first + HELD_PER_MESSAGE]
-            size = 100 + sum(200 + len(it.run.params) + len(it.run.saved) + it.run.header.carried_bytes for it in part)
-            self._outbox.post(to, LoansHeld(ref, part, heir, first + HELD_PER_MESSAGE < len(told), kept), size)
+            size = 100 + sum(
+                200 + len(it.run.params) + len(it.run.checkpoint) + it.run.header.carried_bytes for it in part
+            )
+            self._outbox.send_reliable(
+                to, ActiveAssignments(ref, part, heir, first + HELD_PER_MESSAGE < len(told), kept), size
+            )
 
-    def go_on(self, shard_id: ShardId, asker: Life) -> None:
+    def go_on(self, shard_id: ShardId, asker: Incarnation) -> None:
         """Accept assignments from a shard again, because `requester` has cancelled its takeover."""
         asked_by = self._over.get(shard_id)
         if asked_by is not None and asked_by.node == asker.node:
             del self._over[shard_id]
-        if asker == shard_id.home:  # the primary ignored reports while it was unsure of its role
+        if asker == shard_id.primary:  # the primary ignored reports while it was unsure of its role
             ended = [it.report for it in self._unsettled.values() if it.shard_id == shard_id and it.report is not None]
             if ended:
                 self._reports[shard_id] = ended
@@ -476,12 +486,12 @@ class Loans:
                 if loan.shard_id == before:
                     self._uncount(loan)
                     loan.shard_id = into
-                    self.flow_control.add_count(into.home, 1)
+                    self.flow_control.add_count(into.primary, 1)
                     loan.apart = False
         self._begun.pop(before, None)
         self._progress.pop(before, None)
         self._reports.pop(before, None)
-        is_mine = into.home == self._roster.mine.life
+        is_mine = into.primary == self._roster.mine.life
         if is_mine:
             self._late.add(into)
         for loan in self._unsettled.values():
@@ -490,20 +500,20 @@ class Loans:
                 if loan.report is not None and not is_mine:
                     self._reports.setdefault(into, []).append(loan.report)
 
-    def take_late(self) -> dict[ShardId, list[Finished]]:
+    def take_late(self) -> dict[ShardId, list[RunReport]]:
         """Remove and return the unacknowledged reports for the shards that have just become local.
 
         If such a shard is already being handed off again, its reports stay here and follow it to the next primary.
         """
         shard_ids, self._late = {it for it in self._late if self._deciding(it) is not None}, set()
-        late: dict[ShardId, list[Finished]] = {}
+        late: dict[ShardId, list[RunReport]] = {}
         for job, loan in list(self._unsettled.items()) if shard_ids else ():
             if loan.shard_id is not None and loan.shard_id in shard_ids and loan.report is not None:
                 del self._unsettled[job]
                 late.setdefault(loan.shard_id, []).append(loan.report)
         return late
 
-    def forget_home(self, home: Life, now: Life | None) -> None:
+    def forget_home(self, home: Incarnation, now: Incarnation | None) -> None:
         """Remove the window and the fences of a member that is gone. Its assignments wait for the next primary.
 
         Args:
@@ -511,13 +521,13 @@ class Loans:
         """
         if now is None:
             for loan in self._held.values():
-                loan.apart = loan.apart or (loan.shard_id is not None and loan.shard_id.home == home)
+                loan.apart = loan.apart or (loan.shard_id is not None and loan.shard_id.primary == home)
         self.flow_control.forget(home)
         for shard_id, asker in list(self._over.items()):
-            if asker == home and shard_id.home in self._roster:
+            if asker == home and shard_id.primary in self._roster:
                 del self._over[shard_id]
 
-    def be_reborn(self, before: Life) -> None:
+    def be_reborn(self, before: Incarnation) -> None:
         """Resynchronize with the primaries after this node has rejoined with a new incarnation.
 
         Some primaries have declared this node dead and reassigned its jobs, and others have not. Started runs continue
@@ -532,7 +542,7 @@ class Loans:
         for table in (self._held, self._waits):
             for job, loan in list(table.items()):
                 shard_id = loan.shard_id
-                if shard_id is None or shard_id.home.node == before.node:
+                if shard_id is None or shard_id.primary.node == before.node:
                     continue
                 if loan.started and not loan.apart:
                     self._begun.setdefault(shard_id, []).append(job)
@@ -544,9 +554,9 @@ class Loans:
                 else:
                     self._break_off(loan)
         for shard_id, jobs in back.items():
-            self._outbox.post(shard_id.home, NotHeld(shard_id, jobs), 60 + 20 * len(jobs))
+            self._outbox.send_reliable(shard_id.primary, AssignmentsMissing(shard_id, jobs), 60 + 20 * len(jobs))
         for loan in self._unsettled.values():
-            if loan.shard_id is not None and loan.report is not None and loan.shard_id.home.node != before.node:
+            if loan.shard_id is not None and loan.report is not None and loan.shard_id.primary.node != before.node:
                 self._reports.setdefault(loan.shard_id, []).append(loan.report)
         self._refused.clear()
         self.flow_control.reset_after_rejoin()
@@ -575,7 +585,7 @@ class Loans:
     def is_busy(self) -> bool:
         """Whether this node has an assignment, or a report that a current member has yet to acknowledge."""
         return bool(self._held or self._waits) or any(
-            loan.shard_id is not None and loan.shard_id.home in self._roster for loan in self._unsettled.values()
+            loan.shard_id is not None and loan.shard_id.primary in self._roster for loan in self._unsettled.values()
         )
 
     def check(self) -> None:
@@ -586,12 +596,12 @@ class Loans:
         """
         flow = self.flow_control
         left = (self._begun, self._progress, self._reports, self._waits, self._late, flow.waiting, flow.throttled)
-        if any(left) and not (self._agenda.loans or self._agenda.cluster):
+        if any(left) and not (self._agenda.assignments or self._agenda.cluster):
             raise Bug(f"assignments have pending work that is not flagged: {left}")
-        counts: dict[Life, int] = {}
+        counts: dict[Incarnation, int] = {}
         for table in (self._held, self._waits):
             for loan in table.values():
                 if loan.shard_id is not None:
-                    counts[loan.shard_id.home] = counts.get(loan.shard_id.home, 0) + 1
+                    counts[loan.shard_id.primary] = counts.get(loan.shard_id.primary, 0) + 1
         if counts != flow_control.counts:
             raise Bug(f"assignment counts are {flow_control.counts}, expected {counts}")

@@ -5,17 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..jobs.shard import Shard
-from ..schema.messages import GrantedLot
-from ..schema.records import HEAD
+from ..schema.messages import AssignmentBatch
+from ..schema.records import PREFIX_BYTES
 from ..schema.values import JobId, params_bytes
 
 GRANT_BYTES = 128 * 1024
 """Approximate maximum size of a message that assigns more than one job."""
 
 
-def lots_of(shard: Shard, jobs: list[JobId]) -> list[GrantedLot]:
+def lots_of(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
     """Return the runs of the assigned `jobs` in order. Consecutive runs with the same metadata form one batch."""
-    lots: list[GrantedLot] = []
+    lots: list[AssignmentBatch] = []
     claims, claimed, rounds = shard.claims, shard.claimed, shard.rounds
     alike: object = None
     batch: list[tuple[JobId, bytes]] = []
@@ -24,29 +24,32 @@ def lots_of(shard: Shard, jobs: list[JobId]) -> list[GrantedLot]:
         if claim is not None:
             if claim is not alike:
                 alike, batch = claim, []
-                lots.append(GrantedLot(batch, claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms))
-            batch.append((job, claimed[job][HEAD:]))
+                lots.append(AssignmentBatch(batch, claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms))
+            batch.append((job, claimed[job][PREFIX_BYTES:]))
             continue
         record = shard.record_of(job)
         number = shard.round_of(record) if rounds else 0
-        its = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.saved
+        its = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
         if its != alike:
             alike, batch = its, []
             tries = record.tries + 1
             lots.append(
-                GrantedLot(
+                AssignmentBatch(
                     *(batch, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
-                    record.saved,
+                    record.checkpoint,
                 )
             )
         batch.append((job, record.params))
     return lots
 
 
-def in_grants(lots: list[GrantedLot]) -> list[tuple[list[GrantedLot], int]]:
+def in_grants(lots: list[AssignmentBatch]) -> list[tuple[list[AssignmentBatch], int]]:
     """Split `batches` into messages of limited size, and return each message's batches and approximate size."""
     size = 100 + sum(
-        [200 + lot.header.carried_bytes + len(lot.saved) + 25 * len(lot.jobs) + params_bytes(lot.jobs) for lot in lots]
+        [
+            200 + lot.header.carried_bytes + len(lot.checkpoint) + 25 * len(lot.jobs) + params_bytes(lot.jobs)
+            for lot in lots
+        ]
     )
     if size <= GRANT_BYTES or (len(lots) == 1 and len(lots[0].jobs) == 1):
         return [(lots, size)]

@@ -15,11 +15,11 @@ from ..jobs.shard import Shard
 from ..membership.roster import Roster
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.facts import DeadLetterDropped, JobEnded
-from ..schema.messages import Began, CannotStop, GiveBack, NotHeld, NotYours, Reported
-from ..schema.records import EndedAlike
+from ..schema.facts import DeadLetterDropped, JobFinished
+from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
+from ..schema.records import FinishedBatch
 from ..schema.validation import is_valid_progress
-from ..schema.values import Finished, Header, JobId, Life, Outcome, Progress, ShardId, Status
+from ..schema.values import Header, Incarnation, JobId, Outcome, Progress, RunReport, ShardId, Status
 from .dispatcher import Dispatcher
 from .fanout import FanOut
 from .graph import could_not_start
@@ -59,7 +59,7 @@ class Results:
         self._schedule = schedule
         self._outbox = outbox
         self._backups = backups
-        self._early: list[tuple[Life, Reported]] = []
+        self._early: list[tuple[Incarnation, RunsFinished]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 
     # --- reports from the local executor ------------------------------------------------------------------------------
@@ -75,7 +75,7 @@ class Results:
             for job, progress in told.items():
                 log.shard.note_progress(job, self._roster.mine.life, progress)
 
-    def on_own(self, reports: Mapping[ShardId, list[Finished]], now_ms: int) -> None:
+    def on_own(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
         """Apply the reports of runs that finished on this node, grouped by shard."""
         for name, ended in reports.items():
             log = self._shards.deciding(name)
@@ -84,7 +84,7 @@ class Results:
 
     # --- reports from other workers -----------------------------------------------------------------------------------
 
-    def on_began(self, sender: Life, message: Began, now_ms: int) -> None:
+    def on_began(self, sender: Incarnation, message: RunsStarted, now_ms: int) -> None:
         log = self._shards.deciding(message.shard_id)
         if log is None:
             return
@@ -94,17 +94,17 @@ class Results:
                 log.shard.note_progress(job, sender, progress)
         others = [job for job in message.jobs if self._is_anothers(log.shard, job, sender)]
         if others:
-            self._outbox.post(sender, NotYours(message.shard_id, others), 60 + 20 * len(others))
+            self._outbox.send_reliable(sender, RunsObsolete(message.shard_id, others), 60 + 20 * len(others))
 
-    def _is_anothers(self, shard: Shard, job: JobId, executor: Life) -> bool:
+    def _is_anothers(self, shard: Shard, job: JobId, executor: Incarnation) -> bool:
         """Return whether `worker` is running a job that is no longer assigned to it.
 
         An unknown job is not obsolete, because its shard may be on its way to this node.
         """
         record = shard.record(job)
-        return (record is None or record.executor != executor) and _is_known(shard, job)
+        return (record is None or record.worker != executor) and _is_known(shard, job)
 
-    def on_reported(self, sender: Life, message: Reported, now_ms: int) -> None:
+    def on_reported(self, sender: Incarnation, message: RunsFinished, now_ms: int) -> None:
         self._dispatcher.on_window(sender, message.window, now_ms)
         log = self._shards.get(message.shard_id)
         if log is None:
@@ -121,7 +121,7 @@ class Results:
             if early:
                 self._early.append((sender, replace(message, reports=early)))
                 self._early_until_ms = grown_at_ms + EARLY_MS
-                self._outbox.agenda.cluster = True
+                self._outbox.pending_work.cluster = True
                 reports = [it for it in reports if _is_known(log.shard, it.job)]
         if reports:
             self._verdicts.on_reports(log, sender, reports, now_ms)
@@ -149,7 +149,7 @@ class Results:
         """Return when to stop waiting for the jobs of early reports, or None if there are none."""
         return self._early_until_ms
 
-    def on_give_back(self, sender: Life, message: GiveBack, now_ms: int) -> None:
+    def on_give_back(self, sender: Incarnation, message: ReturnJobs, now_ms: int) -> None:
         self._dispatcher.on_window(sender, message.window, now_ms)
         log = self._shards.get(message.shard_id)
         if log is None:
@@ -160,13 +160,13 @@ class Results:
         else:
             self._verdicts.on_back(log, sender, message.jobs, now_ms)
 
-    def on_cannot_stop(self, sender: Life, message: CannotStop, now_ms: int) -> None:
+    def on_cannot_stop(self, sender: Incarnation, message: CannotStop, now_ms: int) -> None:
         log = self._shards.deciding(message.shard_id)
         record = None if log is None else log.shard.records.get(message.job)
-        if record is not None and record.executor == sender:
+        if record is not None and record.worker == sender:
             self._waiters.on_cannot_cancel(message.job)
 
-    def on_not_held(self, sender: Life, message: NotHeld, now_ms: int) -> None:
+    def on_not_held(self, sender: Incarnation, message: AssignmentsMissing, now_ms: int) -> None:
         log = self._shards.deciding(message.shard_id)
         if log is not None:
             self._verdicts.on_not_held(log, sender, message.jobs, now_ms)
@@ -189,7 +189,7 @@ class Results:
         endings, log.shard.endings = log.shard.endings, []
         went_on = False
         for ending in endings:
-            if isinstance(ending, EndedAlike):
+            if isinstance(ending, FinishedBatch):
                 self._settle_alike(log, ending)
                 continue
             went_on = True
@@ -201,19 +201,19 @@ class Results:
                 self._tell(
                     record.job, record.header, record.attempt, record.started_at_ms, ending.outcome, ending.at_ms
                 )
-            if ending.displaced is not None:
-                displaced = ending.displaced
-                self._outbox.tell(DeadLetterDropped(displaced.job, displaced.header.task))
-            if ending.parts is None and not is_gathered:  # a broadcast is counted by its child jobs
+            if ending.evicted is not None:
+                displaced = ending.evicted
+                self._outbox.emit(DeadLetterDropped(displaced.job, displaced.header.task))
+            if ending.child_outcomes is None and not is_gathered:  # a broadcast is counted by its child jobs
                 self._waiters.count_ended(record.header.task, ending.outcome.status, 1)
             if self._waiters.waits_for(record.job):
-                self._answer(log, record.job, record.executor, ending.outcome, ending.parts)
+                self._answer(log, record.job, record.worker, ending.outcome, ending.child_outcomes)
             self._fanout.on_ended(log, ending)
             if log is self._shards.delayed:
                 self._schedule.on_ended(ending, now_ms)
         return went_on
 
-    def _settle_alike(self, log: ShardLog, ended: EndedAlike) -> None:
+    def _settle_alike(self, log: ShardLog, ended: FinishedBatch) -> None:
         jobs, header, outcomes = ended.jobs, ended.header, ended.outcomes
         if header is None:
             return
@@ -224,13 +224,13 @@ class Results:
             for job, outcome, (attempt, started_at_ms) in zip(jobs, outcomes, runs, strict=True):
                 self._tell(job, header, attempt, started_at_ms, outcome, ended.at_ms)
         for job, outcome in self._waiters.waited_for(jobs, outcomes):
-            self._answer(log, job, ended.executor, outcome, None)
+            self._answer(log, job, ended.worker, outcome, None)
 
     def _tell(self, job: JobId, header: Header, attempt: int, started_at_ms: int, outcome: Outcome, at_ms: int) -> None:
         if self._outbox.listening or outcome.status is not Status.SUCCEEDED:
             ran_ms = at_ms - started_at_ms if started_at_ms else 0
-            self._outbox.tell(
-                JobEnded(
+            self._outbox.emit(
+                JobFinished(
                     job, header.task, header.announce, attempt, outcome.status, ran_ms, outcome.failure, header.key
                 )
             )
@@ -239,9 +239,9 @@ class Results:
         self,
         log: ShardLog,
         job: JobId,
-        executor: Life | None,
+        executor: Incarnation | None,
         outcome: Outcome,
-        parts: dict[Life, Outcome] | None,
+        parts: dict[Incarnation, Outcome] | None,
     ) -> None:
         """Send the result of a job to the waiting callers as soon as it would survive a failover."""
         # If the only backup ran the job, it keeps its report until the ack and would use it in a takeover. That makes a
@@ -256,10 +256,10 @@ class Results:
             log.wait(self._backups, partial(self._waiters.on_ended, job, outcome, parts))
 
 
-def _hold_back(log: ShardLog, executor: Life, job: JobId, report: Finished | None) -> None:
+def _hold_back(log: ShardLog, executor: Incarnation, job: JobId, report: RunReport | None) -> None:
     """Keep a report for a frozen shard, in case this node resumes it. None means that the job was returned."""
     record = log.shard.record(job)
-    if record is not None and record.executor == executor:
+    if record is not None and record.worker == executor:
         log.held_back[job] = (executor, report)
 
 

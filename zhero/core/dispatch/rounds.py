@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import Moved
-from ..schema.values import JobId, State
+from ..schema.values import JobId, JobState
 
 
 def drop_overtaken(log: ShardLog, jobs: Sequence[JobId]) -> None:
@@ -30,7 +30,7 @@ def is_overtaken(shard: Shard, job: JobId) -> bool:
 def is_fresh(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is ready in this shard and has never been started."""
     record = shard.records.get(job)
-    return shard.state(job) is State.READY and (record is None or not record.attempt)
+    return shard.state(job) is JobState.READY and (record is None or not record.attempt)
 
 
 def drop(log: ShardLog, jobs: list[JobId]) -> None:

@@ -21,24 +21,24 @@ from collections.abc import Container, Mapping
 from ...errors import Bug
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.entries import Advanced, Due, Entry, Planned, PlanStopped
+from ..schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ..schema.facts import TaskScheduled, TaskUnscheduled
-from ..schema.records import Ending, Plan
-from ..schema.requests import PlanInfo
+from ..schema.records import FinishedJob, ScheduleState
+from ..schema.requests import ScheduleInfo
 from ..schema.values import (
-    BY_CALENDAR_MS,
+    CRON_FREQUENCY_MS,
     NO_JOB,
     NO_PARAMS,
     JobId,
     JobInfo,
-    State,
+    JobState,
     Status,
     TaskSpec,
-    after,
+    deadline_after,
     earliest,
-    planned_at_ms,
-    round_id,
-    span_until,
+    occurrence_id,
+    scheduled_at_ms,
+    time_until,
 )
 from .calendar import Following, never
 from .timetable import Timetable
@@ -80,7 +80,7 @@ class Schedule:
         )
 
     @property
-    def _plans(self) -> dict[str, Plan]:
+    def _plans(self) -> dict[str, ScheduleState]:
         """The schedules by task, or an empty dict if this node is not the active owner."""
         log = self._shards.delayed
         return {} if log is None or log.frozen else log.shard.plans
@@ -111,25 +111,25 @@ class Schedule:
                 continue  # `start` updates a stopped schedule
             if spec.cron:
                 self._timetable.follow(spec, now_ms, tells=old is None or old.cron != spec.cron)
-            elif plan is None or plan.by_calendar:
-                due_at_ms = now_ms if spec.run_on_start else after(now_ms, spec.frequency_ms)
+            elif plan is None or plan.is_cron:
+                due_at_ms = now_ms if spec.run_on_start else deadline_after(now_ms, spec.frequency_ms)
                 seen = self._seen.get(spec.name, 0)
-                self._plan(spec, max(now_ms // spec.frequency_ms, 0 if planned_at_ms(seen) else seen), due_at_ms)
+                self._plan(spec, max(now_ms // spec.frequency_ms, 0 if scheduled_at_ms(seen) else seen), due_at_ms)
                 self._tell(spec.name, now_ms)
             elif plan.frequency_ms != spec.frequency_ms or plan.fixed_rate != spec.fixed_rate:
                 # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
-                later_ms = spec.frequency_ms - plan.frequency_ms if plan.waits else 0
+                later_ms = spec.frequency_ms - plan.frequency_ms if plan.is_waiting else 0
                 self._plan(spec, plan.number, plan.due_at_ms + later_ms)
-                if plan.waits:
+                if plan.is_waiting:
                     self._tell(spec.name, now_ms)
-            elif plan.waits and (old is None or not old.is_periodic):
+            elif plan.is_waiting and (old is None or not old.is_periodic):
                 self._tell(spec.name, now_ms)
         for old in before.values():
             plan = plans.get(old.name)
             if plan is not None and old.is_periodic and not self._is_periodic(old.name) and not plan.stopped:
                 gone = old.name not in self._specs
                 why = "no member defines the task any more" if gone else "the task is no longer periodic"
-                self._outbox.tell(TaskUnscheduled(old.name, why))
+                self._outbox.emit(TaskUnscheduled(old.name, why))
 
     def _is_periodic(self, task: str) -> bool:
         spec = self._specs.get(task)
@@ -148,23 +148,23 @@ class Schedule:
             return None
         if spec.cron:
             return self._timetable.start(spec, delay_ms, now_ms)
-        if plan is not None and plan.by_calendar:
+        if plan is not None and plan.is_cron:
             plan = None
         number = now_ms // spec.frequency_ms
         if plan is not None:  # keep the number of an occurrence that is still running
             number = plan.number if plan.running != NO_JOB else max(number, plan.number)
-        self._plan(spec, number, after(now_ms, delay_ms or spec.frequency_ms))
+        self._plan(spec, number, deadline_after(now_ms, delay_ms or spec.frequency_ms))
         self._tell(spec.name, now_ms)
-        return round_id(spec.name, number + 1)
+        return occurrence_id(spec.name, number + 1)
 
     def stop(self, task: str, why: str) -> bool:
         """Stop the schedule of `task`, and return whether it was active. A running occurrence is not affected."""
         plan = self._plans.get(task)
         if plan is None or plan.stopped:
             return False
-        self.skipped.append(round_id(task, self._next_number(plan) or plan.number))
-        self._append(PlanStopped(task))
-        self._outbox.tell(TaskUnscheduled(task, why))
+        self.skipped.append(occurrence_id(task, self._next_number(plan) or plan.number))
+        self._append(ScheduleStopped(task))
+        self._outbox.emit(TaskUnscheduled(task, why))
         return True
 
     def skip(self, job: JobId, now_ms: int) -> bool:
@@ -182,13 +182,13 @@ class Schedule:
         return True
 
     def _plan(self, spec: TaskSpec, number: int, due_at_ms: int) -> None:
-        self._append(Planned(spec.name, spec.frequency_ms, spec.fixed_rate, number, due_at_ms))
+        self._append(ScheduleSet(spec.name, spec.frequency_ms, spec.fixed_rate, number, due_at_ms))
 
     def _tell(self, task: str, now_ms: int) -> None:
         plan = self._plans[task]
-        self._outbox.tell(TaskScheduled(task, span_until(now_ms, plan.due_at_ms)))
+        self._outbox.emit(TaskScheduled(task, time_until(now_ms, plan.due_at_ms)))
 
-    def on_ended(self, ending: Ending, now_ms: int) -> None:
+    def on_ended(self, ending: FinishedJob, now_ms: int) -> None:
         """Update a schedule after an occurrence has finished. Stop it if the task must not continue after errors."""
         task, status = ending.record.header.task, ending.outcome.status
         spec = self._specs.get(task)
@@ -204,7 +204,7 @@ class Schedule:
         self._timetable.ahead_ms = ahead_ms
         for plan in list(self._plans.values()):
             spec = self._specs.get(plan.task)
-            if spec is not None and spec.cron and plan.waits:
+            if spec is not None and spec.cron and plan.is_waiting:
                 self._timetable.follow(spec, now_ms)
 
     # --- time -----------------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ class Schedule:
                 if plan.due_at_ms <= now_ms:
                     self._advance(plan, now_ms)
 
-    def _advance(self, plan: Plan, now_ms: int) -> None:
+    def _advance(self, plan: ScheduleState, now_ms: int) -> None:
         spec = self._specs[plan.task]
         if spec.cron:
             self._timetable.advance(spec, now_ms)
@@ -232,8 +232,8 @@ class Schedule:
             if plan.fixed_rate:
                 due_at_ms = plan.due_at_ms + ((now_ms - plan.due_at_ms) // period + 1) * period
             else:
-                due_at_ms = after(now_ms, period)
-        self._append(Advanced(spec.header(), round_id(spec.name, number), number, now_ms, due_at_ms))
+                due_at_ms = deadline_after(now_ms, period)
+        self._append(ScheduleAdvanced(spec.header(), occurrence_id(spec.name, number), number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, rounds: bool) -> int | None:
         due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if not log.frozen])
@@ -241,8 +241,8 @@ class Schedule:
             return due_at_ms
         return earliest(due_at_ms, *[plan.due_at_ms for plan in self._waiting_plans()])
 
-    def _waiting_plans(self) -> list[Plan]:
-        plans = [plan for plan in self._plans.values() if plan.waits and plan.task not in self._paused]
+    def _waiting_plans(self) -> list[ScheduleState]:
+        plans = [plan for plan in self._plans.values() if plan.is_waiting and plan.task not in self._paused]
         return [plan for plan in plans if self._next_number(plan)]
 
     def on_resumed(self, now_ms: int) -> None:
@@ -254,36 +254,36 @@ class Schedule:
             if spec.cron:
                 self._timetable.leave_out_due(spec, now_ms)
             else:
-                self._plan(spec, plan.number, after(now_ms, spec.frequency_ms))
+                self._plan(spec, plan.number, deadline_after(now_ms, spec.frequency_ms))
             self._tell(task, now_ms)
 
-    def _next_number(self, plan: Plan) -> int:
+    def _next_number(self, plan: ScheduleState) -> int:
         """Return the number of the next occurrence, or 0 if the task is not periodic or has no known next time."""
         spec = self._specs.get(plan.task)
         if spec is None or not spec.is_periodic:
             return 0
         return self._timetable.next_instant(spec, plan) if spec.cron else plan.number + 1
 
-    def _plan_of(self, job: JobId) -> Plan | None:
+    def _plan_of(self, job: JobId) -> ScheduleState | None:
         """Return the schedule whose next occurrence would have the id `job`, or None."""
         for plan in self._waiting_plans():
-            if round_id(plan.task, self._next_number(plan)) == job:
+            if occurrence_id(plan.task, self._next_number(plan)) == job:
                 return plan
         return None
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
-    def infos(self, now_ms: int) -> list[PlanInfo]:
+    def infos(self, now_ms: int) -> list[ScheduleInfo]:
         plans, waiting = self._plans.values(), self._waiting_plans()
         return [
-            PlanInfo(
+            ScheduleInfo(
                 plan.task,
                 plan.frequency_ms,
                 plan.number,
-                span_until(now_ms, plan.due_at_ms) if plan in waiting else None,
+                time_until(now_ms, plan.due_at_ms) if plan in waiting else None,
                 plan.stopped,
                 plan.cron,
-                self._next_number(plan) if plan.waits and plan.by_calendar else 0,
+                self._next_number(plan) if plan.is_waiting and plan.is_cron else 0,
             )
             for plan in plans
         ]
@@ -296,14 +296,14 @@ class Schedule:
         plan = self._plan_of(job)
         return None if plan is None else self._next_round(plan)
 
-    def _next_round(self, plan: Plan) -> JobInfo:
+    def _next_round(self, plan: ScheduleState) -> JobInfo:
         spec = self._specs[plan.task]
         number = self._next_number(plan)
         return JobInfo(
-            job=round_id(plan.task, number),
+            job=occurrence_id(plan.task, number),
             task=plan.task,
             scope=spec.scope,
-            state=State.DELAYED,
+            state=JobState.DELAYED,
             priority=spec.priority,
             params=NO_PARAMS,
             attempt=0,
@@ -311,7 +311,7 @@ class Schedule:
             enqueued_at_ms=plan.due_at_ms - plan.frequency_ms,
             run_at_ms=plan.due_at_ms,
             started_at_ms=0,
-            home=self._log.shard.home,
+            primary=self._log.shard.home,
             node=None,
             parent=NO_JOB,
             number=number,
@@ -331,6 +331,6 @@ class Schedule:
             plan = plans.get(spec.name)
             if plan is None:
                 raise Bug(f"periodic task {spec.name} has no schedule")
-            meant = (BY_CALENDAR_MS, False) if spec.cron else (spec.frequency_ms, spec.fixed_rate)
+            meant = (CRON_FREQUENCY_MS, False) if spec.cron else (spec.frequency_ms, spec.fixed_rate)
             if not plan.stopped and (plan.frequency_ms, plan.fixed_rate) != meant:
                 raise Bug(f"{plan} does not match {spec}")

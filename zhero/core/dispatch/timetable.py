@@ -18,10 +18,10 @@ from collections.abc import Callable, Mapping
 
 from ..jobs.shard import Shard
 from ..schema.effects import Outbox
-from ..schema.entries import Advanced, Entry, Planned
-from ..schema.facts import RoundLeftOut, TaskScheduled, TaskUnscheduled
-from ..schema.records import Plan
-from ..schema.values import BY_CALENDAR_MS, NO_JOB, JobId, TaskSpec, planned_at_ms, round_id, span_until
+from ..schema.entries import Entry, ScheduleAdvanced, ScheduleSet
+from ..schema.facts import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from ..schema.records import ScheduleState
+from ..schema.values import CRON_FREQUENCY_MS, NO_JOB, JobId, TaskSpec, occurrence_id, scheduled_at_ms, time_until
 from .calendar import AHEAD_MAX_MS, Calendar, Following
 
 
@@ -38,7 +38,7 @@ class Timetable:
 
     def __init__(
         self,
-        plans: Callable[[], Mapping[str, Plan]],
+        plans: Callable[[], Mapping[str, ScheduleState]],
         append: Callable[[Entry], None],
         shard: Callable[[], Shard],
         outbox: Outbox,
@@ -63,7 +63,7 @@ class Timetable:
     def ahead_ms(self, ahead_ms: int) -> None:
         self._calendar.ahead_ms = ahead_ms
 
-    def next_instant(self, spec: TaskSpec, plan: Plan) -> int:
+    def next_instant(self, spec: TaskSpec, plan: ScheduleState) -> int:
         """Return the cron time of the next occurrence, or 0 if there is none or this node cannot compute it."""
         return self._calendar.after(spec, plan.number) or 0
 
@@ -76,10 +76,10 @@ class Timetable:
             always_emit: Whether to emit `TaskScheduled` even if the cron expression has not changed.
         """
         plan = self._plans().get(spec.name)
-        is_new = plan is None or not plan.by_calendar or plan.cron not in ("", spec.cron)
+        is_new = plan is None or not plan.is_cron or plan.cron not in ("", spec.cron)
         if plan is not None and plan.running != NO_JOB:
             if is_new:  # keep the number of the running occurrence; the next one is computed when it finishes
-                self._append(Planned(spec.name, BY_CALENDAR_MS, False, plan.number, plan.due_at_ms, spec.cron))
+                self._append(ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, plan.number, plan.due_at_ms, spec.cron))
             return
         self.plan_after(spec, self._done(spec, self._calendar.now(now_ms) if is_new else 0, now_ms), now_ms)
         if tells or is_new:
@@ -92,7 +92,7 @@ class Timetable:
         """
         now, plan = self._calendar.now(now_ms), self._plans().get(spec.name)
         known = self._seen.get(spec.name, 0) if plan is None else plan.number
-        if not planned_at_ms(known):  # there was no occurrence, or the task had a fixed period before
+        if not scheduled_at_ms(known):  # there was no occurrence, or the task had a fixed period before
             return least or now
         return now if known > now + AHEAD_MAX_MS else max(least, known)
 
@@ -102,16 +102,16 @@ class Timetable:
         due_at_ms = now_ms if instant is None else self._calendar.due_at_ms(spec, instant)
         if plan is None or plan.stopped or (plan.number, plan.due_at_ms, plan.cron) != (done, due_at_ms, spec.cron):
             is_new = plan is None or (plan.is_new and plan.number == done)
-            self._append(Planned(spec.name, BY_CALENDAR_MS, False, done, due_at_ms, spec.cron, is_new))
+            self._append(ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, done, due_at_ms, spec.cron, is_new))
 
     def _tell(self, spec: TaskSpec, now_ms: int) -> None:
         plan = self._plans()[spec.name]
         instant = self._calendar.after(spec, plan.number)
         if instant is None:
             why = self._calendar.lacks.get(spec.name, "the cron expression matches no future time")
-            self._outbox.tell(TaskUnscheduled(spec.name, why))
+            self._outbox.emit(TaskUnscheduled(spec.name, why))
         else:
-            self._outbox.tell(TaskScheduled(spec.name, span_until(now_ms, plan.due_at_ms), spec.cron, instant))
+            self._outbox.emit(TaskScheduled(spec.name, time_until(now_ms, plan.due_at_ms), spec.cron, instant))
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId:
         """Restart a stopped schedule at the first cron time after `delay_ms`, and return that occurrence's job id."""
@@ -119,7 +119,7 @@ class Timetable:
         done = self._done(spec, self._calendar.now(now_ms) + delay_ms, now_ms)
         self.plan_after(spec, done if plan is None or plan.running == NO_JOB else plan.number, now_ms)
         self._tell(spec, now_ms)
-        return round_id(spec.name, self._calendar.after(spec, done) or done)
+        return occurrence_id(spec.name, self._calendar.after(spec, done) or done)
 
     # --- occurrences --------------------------------------------------------------------------------------------------
 
@@ -130,7 +130,7 @@ class Timetable:
         if latest is None:  # the wall clock was set back
             self.plan_after(spec, plan.number, now_ms)
             return
-        job = round_id(spec.name, latest)
+        job = occurrence_id(spec.name, latest)
         late_ms = calendar.now(now_ms) - calendar.due(spec, latest)
         if spec.max_late_ms and late_ms > spec.max_late_ms:
             self._leave_out(spec, plan, latest, f"the run is {late_ms} ms late and max_late is {spec.max_late_ms} ms")
@@ -140,15 +140,15 @@ class Timetable:
         else:
             first = self.next_instant(spec, plan)
             if first != latest:
-                self._skipped.append(round_id(spec.name, first))
+                self._skipped.append(occurrence_id(spec.name, first))
             following = calendar.after(spec, latest) if spec.scope == "all" else None
             due_at_ms = 0 if following is None else calendar.due_at_ms(spec, following)
-            self._append(Advanced(spec.header(), job, latest, now_ms, due_at_ms))
+            self._append(ScheduleAdvanced(spec.header(), job, latest, now_ms, due_at_ms))
 
     def on_ended(self, spec: TaskSpec, number: int, now_ms: int) -> None:
         """Skip the cron times that passed while occurrence `number` was running, and schedule the next one."""
         plan = self._plans().get(spec.name)
-        if plan is None or not plan.waits or plan.number != number or spec.scope == "all":
+        if plan is None or not plan.is_waiting or plan.number != number or spec.scope == "all":
             return
         self.leave_out_due(spec, now_ms, "the previous run was still running")
 
@@ -160,7 +160,7 @@ class Timetable:
             self._leave_out(spec, self._plans()[spec.name], latest, why)
         self.plan_after(spec, latest or done, now_ms)
 
-    def _leave_out(self, spec: TaskSpec, plan: Plan, latest: int, why: str) -> None:
+    def _leave_out(self, spec: TaskSpec, plan: ScheduleState, latest: int, why: str) -> None:
         """Report that the occurrences up to and including the cron time `latest` will not run."""
-        self._skipped.extend({round_id(spec.name, it) for it in (self.next_instant(spec, plan), latest)})
-        self._outbox.tell(RoundLeftOut(spec.name, latest, why))
+        self._skipped.extend({occurrence_id(spec.name, it) for it in (self.next_instant(spec, plan), latest)})
+        self._outbox.emit(OccurrenceSkipped(spec.name, latest, why))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from ..lazy_dataclass import dataclass
-from ..schema.values import Life
+from ..schema.values import Incarnation
 
 STRIDE = 1_000_000
 """The virtual time that one assignment costs a worker with one slot."""
@@ -44,14 +44,14 @@ class Account:
     last_first: bool = False
 
 
-class Accounts(dict[Life, Account]):
+class Accounts(dict[Incarnation, Account]):
     """The state of each worker. Looking up an unknown worker adds it with the lowest current virtual time."""
 
-    def __missing__(self, life: Life) -> Account:
+    def __missing__(self, life: Incarnation) -> Account:
         account = self[life] = Account(min((it.turn for it in self.values()), default=0))
         return account
 
-    def next(self, lives: Iterable[Life]) -> Life:
+    def next(self, lives: Iterable[Incarnation]) -> Incarnation:
         """Return the candidate with the lowest virtual time. There must be at least one candidate."""
         first, *others = lives
         for life in others:
@@ -59,10 +59,10 @@ class Accounts(dict[Life, Account]):
                 first = life
         return first
 
-    def left_behind(self, life: Life, with_room: Container[Life], now_ms: int) -> list[Life]:
+    def left_behind(self, life: Incarnation, with_room: Container[Incarnation], now_ms: int) -> list[Incarnation]:
         """Return the responsive workers without free capacity that are too far behind `worker`."""
         least = self[life].turn - LEAD_COUNT * STRIDE
-        behind: list[Life] = []
+        behind: list[Incarnation] = []
         for other, account in self.items():
             if account.turn < least and account.quick_until_ms > now_ms and other not in with_room:
                 behind.append(other)

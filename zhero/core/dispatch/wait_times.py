@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from ..jobs.shard import Shard
-from ..schema.records import Claim, Record
-from ..schema.requests import SPANS_MS
+from ..schema.records import InFlightBatch, JobRecord
+from ..schema.requests import DURATION_BUCKETS_MS
 from ..schema.values import JobId
 
 
@@ -20,12 +20,12 @@ class WaitTimes:
     """One histogram per task, in the layout of `MemberStats.waits`."""
 
     def __init__(self) -> None:
-        self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(SPANS_MS) + 2))
+        self.by_task = defaultdict[str, list[int]](lambda: [0] * (len(DURATION_BUCKETS_MS) + 2))
 
     def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
         """Count jobs that have just been assigned."""
         claims = shard.claims
-        previous: Claim | Record | None = None
+        previous: InFlightBatch | JobRecord | None = None
         cells: list[int] = []
         wait_ms = bucket = 0
         for job in jobs:
@@ -35,6 +35,6 @@ class WaitTimes:
                 # No calls to `max`: this runs before the job starts, so it adds to the latency.
                 due_at_ms = state.due_at_ms if state.due_at_ms > state.enqueued_at_ms else state.enqueued_at_ms
                 wait_ms = now_ms - due_at_ms if now_ms > due_at_ms else 0
-                bucket = 1 + bisect_left(SPANS_MS, wait_ms)
+                bucket = 1 + bisect_left(DURATION_BUCKETS_MS, wait_ms)
             cells[0] += wait_ms
             cells[bucket] += 1

@@ -15,9 +15,9 @@ from ...errors import Bug
 from ..limits import Limits
 from ..membership.roster import Roster
 from ..replication.log import ShardLog, Shards
-from ..schema.effects import Asker, Outbox, Peer
-from ..schema.requests import Did, Ended, PartEnded, Refusal, Refused
-from ..schema.values import JobId, Life, Member, Outcome, State, Status
+from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
+from ..schema.values import Incarnation, JobId, JobState, MemberInfo, Outcome, Status
 
 COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 
@@ -30,12 +30,12 @@ class Waiters:
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
-        self._waiters: dict[JobId, list[tuple[Asker, bool]]] = {}  # job -> (caller, is a cancel request)
-        self._waits_for: dict[Asker, JobId] = {}
+        self._waiters: dict[JobId, list[tuple[Caller, bool]]] = {}  # job -> (caller, is a cancel request)
+        self._waits_for: dict[Caller, JobId] = {}
         # task -> counter name -> count
         self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))
 
-    def on_await(self, asker: Asker, job: JobId, *, planned: bool) -> None:
+    def on_await(self, asker: Caller, job: JobId, *, planned: bool) -> None:
         """Reply to `caller` with the result of `job`, now or when the job finishes.
 
         `is_next_occurrence` is true if the job does not exist yet because it is the next run of a schedule.
@@ -44,16 +44,16 @@ class Waiters:
             shard = log.shard
             outcome = shard.memory.outcome(job)
             if outcome is None:
-                outcome = shard.dead[job].outcome if shard.state(job) is State.DEAD else shard.step_outcome(job)
+                outcome = shard.dead[job].outcome if shard.state(job) is JobState.DEAD else shard.step_outcome(job)
             if outcome is not None:
-                self._outbox.answer(asker, self._ended(job, outcome, shard.memory.parts(job)))
+                self._outbox.reply(asker, self._ended(job, outcome, shard.memory.parts(job)))
                 return
         if not planned and self._shards.holding(job) is None:
-            self._outbox.answer(asker, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            self._outbox.reply(asker, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
             return
         self.wait(asker, job, cancel=False)
 
-    def wait(self, asker: Asker, job: JobId, *, cancel: bool) -> None:
+    def wait(self, asker: Caller, job: JobId, *, cancel: bool) -> None:
         """Register `caller` for a reply when `job` finishes. With `cancel`, the reply is whether it was cancelled.
 
         A repeated request from a client replaces the earlier one.
@@ -61,12 +61,12 @@ class Waiters:
         if asker in self._waits_for:
             self.give_up(asker)
         if len(self._waits_for) >= self._limits.waiters_max_count:
-            self._outbox.answer(asker, Refused(Refusal.QUEUE_FULL, "too many callers wait for results"))
+            self._outbox.reply(asker, Refused(Refusal.QUEUE_FULL, "too many callers wait for results"))
             return
         self._waiters.setdefault(job, []).append((asker, cancel))
         self._waits_for[asker] = job
 
-    def give_up(self, asker: Asker) -> None:
+    def give_up(self, asker: Caller) -> None:
         """Stop waiting on behalf of `caller`, without a reply."""
         job = self._waits_for.pop(asker, None)
         if job is not None:
@@ -84,18 +84,18 @@ class Waiters:
         """Return whether any caller is waiting for `job`."""
         return job in self._waiters
 
-    def take_waiters(self, log: ShardLog) -> list[tuple[Asker, JobId, bool]]:
+    def take_waiters(self, log: ShardLog) -> list[tuple[Caller, JobId, bool]]:
         """Remove the callers that wait for jobs of a moved shard, and return `(caller, job, cancel)` tuples."""
-        taken: list[tuple[Asker, JobId, bool]] = []
+        taken: list[tuple[Caller, JobId, bool]] = []
         for job in [job for job in self._waiters if job in log.shard or log.shard.memory.outcome(job)]:
             taken += [(asker, job, cancel) for asker, cancel in self._waiters[job]]
         for asker, _, _ in taken:
             self.give_up(asker)
         return taken
 
-    def forget_member(self, life: Life) -> None:
+    def forget_member(self, life: Incarnation) -> None:
         """Remove all waiting requests that came from `member`."""
-        for asker in [it for it in self._waits_for if isinstance(it, Peer) and it.life == life]:
+        for asker in [it for it in self._waits_for if isinstance(it, PeerCaller) and it.incarnation == life]:
             self.give_up(asker)
 
     def on_skipped(self, job: JobId) -> None:
@@ -106,16 +106,16 @@ class Waiters:
         """Reply to the callers that wait for a job that has left this shard with an unknown outcome."""
         for asker, cancel in self._waiters.pop(job, ()):
             del self._waits_for[asker]
-            self._outbox.answer(asker, Did(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            self._outbox.reply(asker, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
-    def on_ended(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None) -> None:
+    def on_ended(self, job: JobId, outcome: Outcome, parts: dict[Incarnation, Outcome] | None) -> None:
         """Reply to the callers that wait for `job`. Call this once the outcome is committed."""
         for asker, cancel in self._waiters.pop(job, ()):
             del self._waits_for[asker]
             if cancel:
-                self._outbox.answer(asker, Did(outcome.status is Status.CANCELLED))
+                self._outbox.reply(asker, ActionResult(outcome.status is Status.CANCELLED))
             else:
-                self._outbox.answer(asker, self._ended(job, outcome, parts))
+                self._outbox.reply(asker, self._ended(job, outcome, parts))
 
     def on_cannot_cancel(self, job: JobId) -> None:
         """Reply now to the callers that tried to cancel `job` or its parent, because the run cannot be stopped."""
@@ -129,17 +129,17 @@ class Waiters:
         for asker, cancel in self._waiters.get(job, [])[:]:
             if cancel:
                 self.give_up(asker)
-                self._outbox.answer(asker, Did(False))
+                self._outbox.reply(asker, ActionResult(False))
 
-    def _ended(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None) -> Ended:
+    def _ended(self, job: JobId, outcome: Outcome, parts: dict[Incarnation, Outcome] | None) -> JobResult:
         if parts is None:
-            return Ended(job, outcome)
-        return Ended(job, outcome, [PartEnded(self._member(life), part) for life, part in parts.items()])
+            return JobResult(job, outcome)
+        return JobResult(job, outcome, [ChildResult(self._member(life), part) for life, part in parts.items()])
 
-    def _member(self, life: Life) -> Member:
+    def _member(self, life: Incarnation) -> MemberInfo:
         """Return the details of a member, or a placeholder with only its id if the member has been forgotten."""
         found = self._roster.member(life)
-        return Member(life, life.node.hex()[:8], "", 0, "") if found is None else found
+        return MemberInfo(life, life.node.hex()[:8], "", 0, "") if found is None else found
 
     # --- counters -----------------------------------------------------------------------------------------------------
 

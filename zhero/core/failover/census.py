@@ -16,8 +16,8 @@ from ..dispatch.loans import Loans
 from ..lazy_dataclass import dataclass
 from ..membership.roster import Roster
 from ..schema.effects import Outbox
-from ..schema.messages import AskLoans, LoanHeld, LoansHeld
-from ..schema.values import Life, ShardId, Standing
+from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
+from ..schema.values import Incarnation, MemberState, ShardId
 
 LATE_MS = 1_000
 """Time to wait for the reply of a member that is lagging or suspect."""
@@ -41,9 +41,9 @@ class Census:
     shard_id: ShardId
     since_ms: int
     done: Callable[[Census, int], None]
-    late: Callable[[Census, Life, int], None]
-    open: dict[Life, None]
-    loans: dict[Life, list[LoanHeld]] = field(default_factory=dict[Life, list[LoanHeld]])
+    late: Callable[[Census, Incarnation, int], None]
+    open: dict[Incarnation, None]
+    loans: dict[Incarnation, list[ActiveAssignment]] = field(default_factory=dict[Incarnation, list[ActiveAssignment]])
     into: ShardId | None = None
     is_between: bool = False
     is_done: bool = False
@@ -64,7 +64,7 @@ class Censuses:
         self,
         shard_id: ShardId,
         done: Callable[[Census, int], None],
-        late: Callable[[Census, Life, int], None],
+        late: Callable[[Census, Incarnation, int], None],
         now_ms: int,
         number: int = 0,
     ) -> None:
@@ -83,7 +83,7 @@ class Censuses:
         census.into = self._moved(shard_id)
         self._censuses[self._ref] = census
         for life in others:
-            self._outbox.post(life, AskLoans(self._ref, shard_id, number))
+            self._outbox.send_reliable(life, QueryAssignments(self._ref, shard_id, number))
 
     def _moved(self, shard_id: ShardId) -> ShardId | None:
         into = self._loans.moves.latest(shard_id)
@@ -101,18 +101,18 @@ class Censuses:
     def is_open(self, shard_id: ShardId) -> bool:
         return any(it.shard_id == shard_id and not it.is_done for it in self._censuses.values())
 
-    def on_held(self, sender: Life, message: LoansHeld, now_ms: int) -> None:
+    def on_held(self, sender: Incarnation, message: ActiveAssignments, now_ms: int) -> None:
         census = self._censuses.get(message.ref)
         if census is None or sender not in census.open:
             return
-        census.loans.setdefault(sender, []).extend(message.loans)
+        census.loans.setdefault(sender, []).extend(message.assignments)
         into = message.into and self._loans.moves.latest(message.into)
-        if into is not None and into.home in self._roster:
+        if into is not None and into.primary in self._roster:
             census.into = into
-        elif message.kept and census.into is None:
+        elif message.has_replica and census.into is None:
             census.into = message.into  # a node with a replica of that shard will take it over
-        elif into is not None and into.home.node != census.shard_id.home.node:
-            census.is_between = self._roster.of_node(into.home.node) is not None
+        elif into is not None and into.primary.node != census.shard_id.primary.node:
+            census.is_between = self._roster.of_node(into.primary.node) is not None
         if message.more:
             return
         del census.open[sender]
@@ -135,11 +135,11 @@ class Censuses:
             if census.is_done and not census.open:
                 self._censuses.pop(ref, None)
 
-    def _is_waited_for(self, census: Census, life: Life, now_ms: int) -> bool:
+    def _is_waited_for(self, census: Census, life: Incarnation, now_ms: int) -> bool:
         row = self._roster.get(life)
         if row is None:
             return False
-        doubtful = row.lagging or row.standing is not Standing.ALIVE
+        doubtful = row.lagging or row.standing is not MemberState.ALIVE
         until_ms = census.since_ms + (LATE_MS if doubtful else GIVE_UP_MS)
         if now_ms >= until_ms:
             return False

@@ -16,7 +16,7 @@ from ..jobs.shard import Shard
 from ..membership.roster import Roster
 from ..replication.log import ShardLog, Shards
 from ..schema.entries import Done
-from ..schema.values import JobId, NodeId, Outcome, State, Status
+from ..schema.values import JobId, JobState, NodeId, Outcome, Status
 
 BRINGS_MS = 30_000
 """Time that a returned primary has to hand off its shard before its jobs in doubt finish as lost."""
@@ -37,9 +37,9 @@ def end_doubts(log: ShardLog, node: NodeId, now_ms: int) -> None:
 
 
 def _homes_of(shard: Shard) -> dict[JobId, NodeId]:
-    if not shard.count(State.DOUBTFUL):
+    if not shard.count(JobState.DOUBTFUL):
         return {}
-    records = [it for it in shard.records.values() if it.state is State.DOUBTFUL]
+    records = [it for it in shard.records.values() if it.state is JobState.DOUBTFUL]
     return {it.job: it.target.node for it in records if it.target is not None}
 
 
@@ -55,7 +55,7 @@ class Doubts:
 
     def settle(self, now_ms: int) -> None:
         """Check for returned primaries, at most once per `CHECK_INTERVAL_MS`."""
-        logs = [log for log in self._shards if log.shard.count(State.DOUBTFUL)]
+        logs = [log for log in self._shards if log.shard.count(JobState.DOUBTFUL)]
         if not logs:
             self._back_since_ms.clear()
             self.is_at_rest = True

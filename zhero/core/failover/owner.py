@@ -24,8 +24,8 @@ from ..replication.backup import Replicas
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
 from ..schema.facts import OwnerChanged
-from ..schema.messages import Owns
-from ..schema.values import Life, ShardId
+from ..schema.messages import OwnerAnnouncement
+from ..schema.values import Incarnation, ShardId
 from .takeover import Takeover
 from .transfer import Transfer
 
@@ -68,7 +68,7 @@ class Ownership:
         self._known: ShardId | None = None
         # The last announcement of each member. A losing owner may die before it learns of the winner, so when the known
         # owner departs, the best remaining announcement decides.
-        self._said: dict[Life, ShardId] = {}
+        self._said: dict[Incarnation, ShardId] = {}
         self._term_max = 0
         self._ownerless_since_ms = 0
         self._claims_at_ms: int | None = None
@@ -77,9 +77,9 @@ class Ownership:
         self.waits_for_owner = False  # there was an owner before the restart, and it may return
 
     @property
-    def owner(self) -> Life | None:
+    def owner(self) -> Incarnation | None:
         """The current owner, or None if no owner is known."""
-        return None if self._known is None else self._known.home
+        return None if self._known is None else self._known.primary
 
     @property
     def known(self) -> ShardId | None:
@@ -95,7 +95,7 @@ class Ownership:
         log, known = self._shards.delayed, self._known
         if known is None or self._to_open:
             return False
-        return known.home != self._roster.mine.life if log is None else known == log.id and not log.frozen
+        return known.primary != self._roster.mine.life if log is None else known == log.id and not log.frozen
 
     # --- changes of owner ---------------------------------------------------------------------------------------------
 
@@ -136,17 +136,17 @@ class Ownership:
         log = self._shards.delayed
         if log is not None and log.home == self._roster.mine.life:
             for row in self._roster.others:
-                self._outbox.post(row.life, Owns(log.id))
+                self._outbox.send_reliable(row.life, OwnerAnnouncement(log.id))
 
     def on_arrived(self, row: Row) -> None:
         """Announce to a new member that this node is the owner, if it is."""
         log = self._shards.delayed
         if log is not None and log.home == self._roster.mine.life:
-            self._outbox.post(row.life, Owns(log.id))
+            self._outbox.send_reliable(row.life, OwnerAnnouncement(log.id))
 
-    def on_owns(self, sender: Life, message: Owns, now_ms: int) -> None:
+    def on_owns(self, sender: Incarnation, message: OwnerAnnouncement, now_ms: int) -> None:
         shard_id = message.shard_id
-        if shard_id.home != sender or shard_id.name != "delayed":
+        if shard_id.primary != sender or shard_id.name != "delayed":
             return
         if shard_id in self._moved:
             return  # sent before a handoff; messages from different members arrive in any order
@@ -154,31 +154,33 @@ class Ownership:
         self._term_max = max(self._term_max, shard_id.term)
         mine = self._shards.delayed
         if mine is not None and mine.home == self._roster.mine.life and self._outranks(mine.id, shard_id):
-            self._outbox.post(sender, Owns(mine.id))
-        elif self._known is None or self._known.home not in self._roster or not self._outranks(self._known, shard_id):
+            self._outbox.send_reliable(sender, OwnerAnnouncement(mine.id))
+        elif (
+            self._known is None or self._known.primary not in self._roster or not self._outranks(self._known, shard_id)
+        ):
             self._learn(shard_id, now_ms)
 
     def on_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
         """Follow the delayed shard when it is merged into the shard of another owner."""
-        if shard_id == self._known and into.home in self._roster:
+        if shard_id == self._known and into.primary in self._roster:
             self._learn(into, now_ms)
 
     def _outranks(self, one: ShardId, other: ShardId) -> bool:
         return self._rank(one) < self._rank(other)
 
-    def _rank(self, shard_id: ShardId) -> tuple[int, int, Life]:
-        row = self._roster.get(shard_id.home)
+    def _rank(self, shard_id: ShardId) -> tuple[int, int, Incarnation]:
+        row = self._roster.get(shard_id.primary)
         joined = row.joined if row is not None else 1 << 62
-        return -shard_id.term, joined, shard_id.home
+        return -shard_id.term, joined, shard_id.primary
 
     def _learn(self, shard_id: ShardId, now_ms: int) -> None:
         self._term_max = max(self._term_max, shard_id.term)
         if shard_id == self._known:
             return
         self._known = shard_id
-        row = self._roster.get(shard_id.home)
+        row = self._roster.get(shard_id.primary)
         if row is not None:
-            self._outbox.tell(OwnerChanged(row.member, shard_id.term, row is self._roster.mine))
+            self._outbox.emit(OwnerChanged(row.member, shard_id.term, row is self._roster.mine))
         self._on_changed(now_ms)
 
     def renew(self, now_ms: int) -> None:
@@ -190,18 +192,18 @@ class Ownership:
             self._learn(log.id, now_ms)
             self.tell_all()
 
-    def on_gone(self, life: Life, now_ms: int) -> None:
+    def on_gone(self, life: Incarnation, now_ms: int) -> None:
         self._said.pop(life, None)
-        if self._known is not None and self._known.home == life:
+        if self._known is not None and self._known.primary == life:
             self._known = None
             self._ownerless_since_ms = now_ms
-            owned = [it for it in self._said.values() if it not in self._moved and it.home in self._roster]
+            owned = [it for it in self._said.values() if it not in self._moved and it.primary in self._roster]
             if owned and self._shards.delayed is None:
                 self._learn(min(owned, key=self._rank), now_ms)
 
     def lose(self, now_ms: int) -> None:
         """Record that this node is no longer the owner, after it has handed off the delayed shard."""
-        if self._known is not None and self._known.home == self._roster.mine.life:
+        if self._known is not None and self._known.primary == self._roster.mine.life:
             self._known = None
             self._ownerless_since_ms = now_ms
 
@@ -215,9 +217,9 @@ class Ownership:
             return
         known = self._known
         if log is not None:
-            yields = known is not None and known != log.id and known.home in self._roster
-            if yields and not log.frozen and known is not None and known.home != mine.life:
-                transfer.give(log, known.home, lambda into, at_ms: None, now_ms)
+            yields = known is not None and known != log.id and known.primary in self._roster
+            if yields and not log.frozen and known is not None and known.primary != mine.life:
+                transfer.give(log, known.primary, lambda into, at_ms: None, now_ms)
             elif known is None and not self._to_open and not log.frozen and log.home == mine.life:
                 self.renew(now_ms)  # the other owner died before the handoff
         elif known is None:
@@ -226,8 +228,8 @@ class Ownership:
                 self.open(now_ms)
             elif now_ms < self._claim_at_ms() and not self.closed:
                 self._claims_at_ms = self._claim_at_ms()
-        elif known.home != mine.life:
-            owner = self._roster.get(known.home)
+        elif known.primary != mine.life:
+            owner = self._roster.get(known.primary)
             if owner is not None and owner.lagging and owner.age_ms >= SUPERSEDED_MS:
                 self._supersede(known, takeover, replicas, now_ms)
 

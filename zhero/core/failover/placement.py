@@ -25,8 +25,17 @@ from ..replication.backup import Replicas
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.messages import AskLoans, LoansHeld, Offer, OfferRefused, OfferTaken, Owns, ReplicaReach, ShardMoved
-from ..schema.values import Life, NodeId, ShardId, earliest
+from ..schema.messages import (
+    ActiveAssignments,
+    HandoffAccepted,
+    HandoffChunk,
+    HandoffRefused,
+    OwnerAnnouncement,
+    QueryAssignments,
+    ReplicaPosition,
+    ShardMoved,
+)
+from ..schema.values import Incarnation, NodeId, ShardId, earliest
 from .census import Censuses
 from .doubts import Doubts
 from .owner import DOUBTS_MS, Ownership
@@ -91,15 +100,15 @@ class Placement:
             on_resumed,
         )
         self._doubts = Doubts(roster, shards)
-        self.hear: dict[type[Any], Callable[[Life, Any, int], None]] = {
-            ReplicaReach: self.takeover.on_replica_reach,
-            AskLoans: self._on_ask_loans,
-            LoansHeld: self._censuses.on_held,
+        self.hear: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
+            ReplicaPosition: self.takeover.on_replica_reach,
+            QueryAssignments: self._on_ask_loans,
+            ActiveAssignments: self._censuses.on_held,
             ShardMoved: self._on_shard_moved,
-            Owns: self.ownership.on_owns,
-            Offer: self._on_offer,
-            OfferTaken: self.transfer.on_taken,
-            OfferRefused: self.transfer.on_refused,
+            OwnerAnnouncement: self.ownership.on_owns,
+            HandoffChunk: self._on_offer,
+            HandoffAccepted: self.transfer.on_taken,
+            HandoffRefused: self.transfer.on_refused,
         }
 
     # --- membership changes -------------------------------------------------------------------------------------------
@@ -119,7 +128,7 @@ class Placement:
         Its jobs are requeued, unless the same process has already rejoined and still runs them. Takeovers of its shards
         start.
         """
-        life = gone.member.life
+        life = gone.member.incarnation
         self.ownership.on_gone(life, now_ms)
         self.transfer.on_gone(life, now_ms)
         now = self._roster.now(life)
@@ -134,7 +143,7 @@ class Placement:
                 follow(log, life, now)
         self.takeover.on_gone(gone, now_ms)
 
-    def be_reborn(self, before: Life, now_ms: int) -> None:
+    def be_reborn(self, before: Incarnation, now_ms: int) -> None:
         """Reset the protocols for this node's new incarnation. The caller must then start `rejoin`."""
         self.takeover.finish(now_ms)
         self._loans.be_reborn(before)
@@ -157,12 +166,12 @@ class Placement:
 
     # --- shards -------------------------------------------------------------------------------------------------------
 
-    def _on_shard_moved(self, sender: Life, message: ShardMoved, now_ms: int) -> None:
+    def _on_shard_moved(self, sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
         if message.into == message.shard_id:
             self._loans.go_on(message.shard_id, sender)
             return
         # Keep replicas of this node's own earlier shards: it is already verifying them, and the query decides.
-        if message.shard_id.home.node != self._roster.mine.life.node and not message.more:
+        if message.shard_id.primary.node != self._roster.mine.life.node and not message.more:
             self.takeover.drop(message.shard_id, now_ms)  # else this node asks already whose it is, and all will tell
         if self.transfer.is_double(sender, message):
             return
@@ -174,7 +183,7 @@ class Placement:
             # Another node has taken over a shard that this node still serves. Either this node's event loop was
             # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
             # newer.
-            self.transfer.give(mine, message.into.home, lambda into, at_ms: None, now_ms)
+            self.transfer.give(mine, message.into.primary, lambda into, at_ms: None, now_ms)
 
     def _on_kept(self, log: ShardLog, now_ms: int) -> None:
         """Resume a shard whose handoff failed."""
@@ -183,14 +192,14 @@ class Placement:
         self.takeover.orphans(log, now_ms)
         self._on_resumed(log, now_ms)
 
-    def _on_ask_loans(self, sender: Life, message: AskLoans, now_ms: int) -> None:
+    def _on_ask_loans(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
         if self.rejoin.claim(sender, message):
             self._loans.answer_loans(sender, message.ref, message.shard_id, message.shard_id, kept=True)
         else:
             self.takeover.on_ask_loans(sender, message, now_ms)
 
-    def _on_offer(self, sender: Life, message: Offer, now_ms: int) -> None:
-        if message.number:
+    def _on_offer(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
+        if message.last_index:
             self.rejoin.returns.on_offer(sender, message)
         else:
             self.transfer.on_offer(sender, message, now_ms)

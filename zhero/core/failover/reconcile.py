@@ -24,32 +24,32 @@ from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import (
     Adopted,
-    Cleared,
     DeadLettered,
     Done,
+    DoubtCleared,
     Imported,
     Orphaned,
-    Rejoined,
     Replaced,
     RetryAt,
-    Returned,
     Revived,
+    Unassigned,
+    WorkerRejoined,
 )
-from ..schema.messages import LoanHeld
-from ..schema.records import Chunk, Plan, Record, SpreadOut, whole_of
+from ..schema.messages import ActiveAssignment
+from ..schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, broadcast_outcome
 from ..schema.validation import is_valid_chunk
-from ..schema.values import NO_JOB, Failure, JobId, Life, NodeId, Outcome, ShardId, Standing, State, Status
+from ..schema.values import NO_JOB, Failure, Incarnation, JobId, JobState, MemberState, NodeId, Outcome, ShardId, Status
 
 POISON_KILLS = 3
 """Number of members that may die while running a job before the job becomes a dead letter."""
 _LOST = Outcome(Status.LOST)
 _SKIPPED = Outcome(Status.SKIPPED)
-_WAITS = (State.READY, State.DELAYED)
-_UNBEGUN = (*_WAITS, State.DOUBTFUL)
-_LIVE = (*_UNBEGUN, State.LENT, State.RUNNING)
+_WAITS = (JobState.READY, JobState.DELAYED)
+_UNBEGUN = (*_WAITS, JobState.DOUBTFUL)
+_LIVE = (*_UNBEGUN, JobState.ASSIGNED, JobState.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 """The statuses with which a run can turn its job into a dead letter."""
-_OVER = (State.ABSENT, State.DEAD)
+_OVER = (JobState.ABSENT, JobState.DEAD)
 
 
 def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: bool = True) -> int:
@@ -66,73 +66,73 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: 
     if surely:
         _clear(log, chunk)
     else:
-        chunk = chunk.doubting(source.home)
-    over = {it.job: it.outcome for it in chunk.ended}
+        chunk = chunk.with_doubtful_jobs(source.primary)
+    over = {it.job: it.outcome for it in chunk.results}
     over = {job: outcome for job, outcome in over.items() if not _may_go_on(shard, job, outcome)}
     over.update((it.job, it.outcome) for it in chunk.dead if it.outcome is not None and not _is_ahead(shard, it))
     over = {job: outcome for job, outcome in over.items() if shard.state(job) not in _OVER}
     _end(log, over, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
-    forgotten = dict.fromkeys(job for job, _ in (*chunk.ids, *chunk.tombs))
+    forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
     drop(log, [job for job in forgotten if shard.state(job) in _UNBEGUN and not _is_part(shard, job)])
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
-    drop(log, [it.job for it in chunk.parts if shard.state(it.job) in _WAITS])
+    drop(log, [it.job for it in chunk.broadcasts if shard.state(it.job) in _WAITS])
     for record in chunk.records:
         dead = shard.dead.get(record.job)
         if dead is not None and _has_gone_on(record, dead):
             log.append(Revived(record.job, record.target))  # the job was retried on the other side
         if record.job in shard.steps.kept:
             continue  # this workflow step has already succeeded here
-        if record.is_kept and shard.state(record.job) in _LIVE:
-            _keep(log, record, source.home)
-        elif record.executor is not None and shard.state(record.job) in _UNBEGUN:
+        if record.is_completed_step and shard.state(record.job) in _LIVE:
+            _keep(log, record, source.primary)
+        elif record.worker is not None and shard.state(record.job) in _UNBEGUN:
             _give_params(log, record.job, record.params)
-            log.append(Adopted([record.job], [record.attempt], record.executor))
+            log.append(Adopted([record.job], [record.attempt], record.worker))
 
     def is_new(job: JobId) -> bool:
         return job not in shard and not shard.is_over(job)
 
-    tasks = {plan.task for plan in chunk.plans if plan.task not in shard.plans}
-    fresh = chunk.only(_any if shard.never_had(chunk.ids_of_all()) else is_new, tasks)
+    tasks = {plan.task for plan in chunk.schedules if plan.task not in shard.plans}
+    fresh = chunk.filtered(_any if shard.never_had(chunk.all_job_ids()) else is_new, tasks)
     # Import child jobs only together with their broadcast.
-    spread = {it.job for it in fresh.parts}
+    spread = {it.job for it in fresh.broadcasts}
     fresh.records = [it for it in fresh.records if not it.parent or it.parent in spread]
     # Skip jobs that are in doubt because of this node. It does not have them, so it has handed them off since.
     home = shard.home.node
-    fresh.records = [it for it in fresh.records if it.state is not State.DOUBTFUL or _node_of(it) != home]
+    fresh.records = [it for it in fresh.records if it.state is not JobState.DOUBTFUL or _node_of(it) != home]
     fresh.dead = [it for it in chunk.dead if is_new(it.job) or (it.job in over and it.job not in shard)]
     live = set(fresh.jobs)
-    fresh.parts = [_with_ends(log, it, live) for it in fresh.parts]
+    fresh.broadcasts = [_with_ends(log, it, live) for it in fresh.broadcasts]
     fresh.keyed = [job for job in fresh.keyed if job in live]
-    drop(log, [shard.plans[it.task].running for it in chunk.plans if _is_behind(shard, it)])
+    drop(log, [shard.plans[it.task].running for it in chunk.schedules if _is_behind(shard, it)])
     known = tasks | shard.plans.keys()
-    fresh.rounds = [it for it in chunk.rounds if (it[0] in live or it[0] in shard) and it[1] in known]
-    fresh.rounds = [it for it in fresh.rounds if it[0] not in shard.rounds and it[0] not in shard.dead]
-    for plan in fresh.plans:
+    fresh.occurrences = [it for it in chunk.occurrences if (it[0] in live or it[0] in shard) and it[1] in known]
+    fresh.occurrences = [it for it in fresh.occurrences if it[0] not in shard.rounds and it[0] not in shard.dead]
+    for plan in fresh.schedules:
         if plan.running not in live and shard.state(plan.running) in _OVER:
             plan.running = NO_JOB
-    both = [merged for plan in chunk.plans if plan.task not in tasks and (merged := _merged(shard, plan, live))]
-    fresh.plans = fresh.plans + both
+    both = [merged for plan in chunk.schedules if plan.task not in tasks and (merged := _merged(shard, plan, live))]
+    fresh.schedules = fresh.schedules + both
     log.append(Imported(source, fresh))
-    _drop_second_rounds(log, chunk.plans)
-    for it in fresh.parts:
-        if not it.open:
-            log.append(Done([it.job], [whole_of([outcome for _, outcome in it.ended])], now_ms))
+    _drop_second_rounds(log, chunk.schedules)
+    for it in fresh.broadcasts:
+        if not it.pending:
+            log.append(Done([it.job], [broadcast_outcome([outcome for _, outcome in it.finished])], now_ms))
     return len(live)
 
 
-def _keep(log: ShardLog, record: Record, home: Life) -> None:
+def _keep(log: ShardLog, record: JobRecord, home: Incarnation) -> None:
     """Mark a local workflow step as completed because it has succeeded in the other shard."""
     assert record.outcome is not None
     if log.shard.state(record.job) in _UNBEGUN:
         log.append(Adopted([record.job], [record.attempt], home))
-    log.append(RetryAt(record.job, record.outcome, record.due_at_ms, counted=False))
+    log.append(RetryAt(record.job, record.outcome, record.due_at_ms, uses_retry=False))
 
 
 def _give_params(log: ShardLog, job: JobId, params: bytes) -> None:
     """Copy the arguments, which include the results of earlier steps, to a waiting step that started elsewhere."""
     record = log.shard.records.get(job)
-    if record is not None and record.waits:
+    if record is not None and record.is_waiting_step:
         log.append(Replaced(job, params, record.due_at_ms))
 
 
@@ -143,16 +143,16 @@ def _any(job: JobId) -> bool:
 def _clear(log: ShardLog, chunk: Chunk) -> None:
     """Release the jobs in doubt that the chunk shows as still waiting, and therefore not started."""
     shard = log.shard
-    if not shard.count(State.DOUBTFUL):
+    if not shard.count(JobState.DOUBTFUL):
         return
     waits = [job for job, _ in (*chunk.ready, *chunk.delayed)]
     waits += [it.job for it in chunk.records if it.state in _WAITS]
-    cleared = [job for job in waits if shard.state(job) is State.DOUBTFUL]
+    cleared = [job for job in waits if shard.state(job) is JobState.DOUBTFUL]
     if cleared:
-        log.append(Cleared(cleared))
+        log.append(DoubtCleared(cleared))
 
 
-def _node_of(record: Record) -> NodeId | None:
+def _node_of(record: JobRecord) -> NodeId | None:
     """Return the id of the node to which the job is pinned, or which may have started it if it is in doubt."""
     return None if record.target is None else record.target.node
 
@@ -170,17 +170,17 @@ def _may_go_on(shard: Shard, job: JobId, outcome: Outcome) -> bool:
     return record.attempt > 0 and outcome.status in _FAILURES
 
 
-def _is_ahead(shard: Shard, dead: Record) -> bool:
+def _is_ahead(shard: Shard, dead: JobRecord) -> bool:
     """Return whether the local job is newer than a dead letter from the other shard."""
     record = shard.records.get(dead.job)
     return record is not None and _has_gone_on(record, dead)
 
 
-def _has_gone_on(record: Record, dead: Record) -> bool:
+def _has_gone_on(record: JobRecord, dead: JobRecord) -> bool:
     """Return whether a job was restarted or requeued after the run that made it a dead letter elsewhere."""
     if record.parent or record.attempt < dead.attempt:
         return False
-    return record.attempt > dead.attempt or record.executor is None  # otherwise the failed run itself is still assigned
+    return record.attempt > dead.attempt or record.worker is None  # otherwise the failed run itself is still assigned
 
 
 def _end(log: ShardLog, over: dict[JobId, Outcome], now_ms: int) -> None:
@@ -188,7 +188,7 @@ def _end(log: ShardLog, over: dict[JobId, Outcome], now_ms: int) -> None:
     ends: dict[JobId, Outcome] = {}
     for job in over:
         parts = log.shard.parts.get(job)
-        for part in parts.open if parts is not None else ():
+        for part in parts.pending if parts is not None else ():
             ends[part] = over.get(part, _LOST)
     for job, outcome in over.items():
         ends.setdefault(job, outcome)
@@ -196,16 +196,16 @@ def _end(log: ShardLog, over: dict[JobId, Outcome], now_ms: int) -> None:
         log.append(Done(list(ends), list(ends.values()), now_ms))
 
 
-def _with_ends(log: ShardLog, it: SpreadOut, live: set[JobId]) -> SpreadOut:
+def _with_ends(log: ShardLog, it: BroadcastRecord, live: set[JobId]) -> BroadcastRecord:
     """Return an imported broadcast, updated with the outcomes of child jobs that have finished here."""
-    ended = list(it.ended)
-    for part, member in it.open:
+    ended = list(it.finished)
+    for part, member in it.pending:
         if part not in live:
             ended.append((member, log.shard.memory.outcome(part) or _LOST))
-    return SpreadOut(it.job, [(part, member) for part, member in it.open if part in live], ended)
+    return BroadcastRecord(it.job, [(part, member) for part, member in it.pending if part in live], ended)
 
 
-def _merged(shard: Shard, plan: Plan, live: set[JobId]) -> Plan | None:
+def _merged(shard: Shard, plan: ScheduleState, live: set[JobId]) -> ScheduleState | None:
     """Merge an imported schedule with the local one for the same task. Return None if the local one is unchanged."""
     ours = shard.plans[plan.task]
     running = ours.running
@@ -222,14 +222,14 @@ def _merged(shard: Shard, plan: Plan, live: set[JobId]) -> Plan | None:
     return None if merged == ours else merged
 
 
-def _drop_second_rounds(log: ShardLog, plans: Sequence[Plan]) -> None:
+def _drop_second_rounds(log: ShardLog, plans: Sequence[ScheduleState]) -> None:
     """Drop an imported occurrence that has not started if its schedule already has another current occurrence."""
     shard = log.shard
     second = [plan.running for plan in plans if plan.running and plan.running != shard.plans[plan.task].running]
-    drop(log, [job for job in second if shard.state(job) is State.READY])
+    drop(log, [job for job in second if shard.state(job) is JobState.READY])
 
 
-def _is_behind(shard: Shard, plan: Plan) -> bool:
+def _is_behind(shard: Shard, plan: ScheduleState) -> bool:
     """Return whether the imported schedule is ahead of the local one, whose occurrence has not started."""
     ours = shard.plans.get(plan.task)
     return ours is not None and not plan.is_new and ours.number < plan.number and is_fresh(shard, ours.running)
@@ -242,8 +242,8 @@ def _is_part(shard: Shard, job: JobId) -> bool:
 
 def adopt(
     log: ShardLog,
-    executor: Life,
-    loans: Sequence[LoanHeld],
+    executor: Incarnation,
+    loans: Sequence[ActiveAssignment],
     asked: Sequence[JobId],
     source: ShardId,
     now_ms: int,
@@ -258,11 +258,11 @@ def adopt(
     told = {it.run.job: it for it in loans}
     for job in asked:
         record = shard.records.get(job)
-        if job not in told and record is not None and record.executor == executor and shard.allows(job, Returned):
-            if record.cancel_asked:
+        if job not in told and record is not None and record.worker == executor and shard.allows(job, Unassigned):
+            if record.cancel_requested:
                 log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
-                log.append(Returned([job]))
+                log.append(Unassigned([job]))
     for job, loan in told.items():
         state = shard.state(job)
         record = shard.records.get(job)
@@ -273,21 +273,23 @@ def adopt(
         if state in _UNBEGUN:
             _give_params(log, job, loan.run.params)
             log.append(Adopted([job], [loan.run.attempt], executor))
-        elif state is State.ABSENT and not shard.is_over(job) and is_valid_chunk(chunk := _chunk_of(loan, executor)):
+        elif state is JobState.ABSENT and not shard.is_over(job) and is_valid_chunk(chunk := _chunk_of(loan, executor)):
             log.append(Imported(source, chunk))
 
 
-def _chunk_of(loan: LoanHeld, executor: Life) -> Chunk:
+def _chunk_of(loan: ActiveAssignment, executor: Incarnation) -> Chunk:
     """Return a chunk for a job that only its worker knows, because it had no replicas or crossed a partition."""
     run = loan.run
-    record = Record(run.job, run.header, run.params, run.enqueued_at_ms, State.LENT, run.attempt, run.tries - 1)
-    record.executor, record.saved = executor, run.saved
+    record = JobRecord(
+        run.job, run.header, run.params, run.enqueued_at_ms, JobState.ASSIGNED, run.attempt, run.tries - 1
+    )
+    record.worker, record.checkpoint = executor, run.checkpoint
     if run.header.scope == "all":
         record.target = executor  # an assigned job of scope "all" is a child job, pinned to its worker
     return Chunk(records=[record])
 
 
-def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, unseen: bool = False) -> None:
+def orphan(log: ShardLog, life: Incarnation, now_ms: int, *, ended: MemberState | None, unseen: bool = False) -> None:
     """Requeue the jobs of a member that is gone, or finish those that cannot run again.
 
     Args:
@@ -296,9 +298,9 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, un
     """
     shard = log.shard
     for parts in list(shard.parts.values()):
-        its = [shard.record_of(part) for part, member in parts.open.items() if member == life]
+        its = [shard.record_of(part) for part, member in parts.pending.items() if member == life]
         # A broadcast that reaches a member as it leaves has not failed.
-        outcomes = [_SKIPPED if ended is Standing.LEFT and not it.attempt else _LOST for it in its]
+        outcomes = [_SKIPPED if ended is MemberState.LEFT and not it.attempt else _LOST for it in its]
         if its:
             log.append(Done([it.job for it in its], outcomes, now_ms))
     revived = [it.job for it in shard.records.values() if it.target == life and it.state in _WAITS]
@@ -308,13 +310,13 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, un
         return
     again: list[JobId] = []
     killed: list[JobId] = []
-    for record in [it for it in shard.records.values() if it.executor == life]:
-        may_have_killed = ended is Standing.DEAD and (unseen or record.state is State.RUNNING)
+    for record in [it for it in shard.records.values() if it.worker == life]:
+        may_have_killed = ended is MemberState.DEAD and (unseen or record.state is JobState.RUNNING)
         if record.header.once or record.target == life or is_overtaken(shard, record.job):
             log.append(Done([record.job], [_LOST], now_ms))
-        elif record.cancel_asked:
+        elif record.cancel_requested:
             log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
-        elif may_have_killed and record.kills + 1 >= POISON_KILLS:
+        elif may_have_killed and record.crash_count + 1 >= POISON_KILLS:
             log.append(DeadLettered(record.job, _poisoned(record), now_ms))
         else:
             again.append(record.job)
@@ -324,19 +326,19 @@ def orphan(log: ShardLog, life: Life, now_ms: int, *, ended: Standing | None, un
         log.append(Orphaned(again, killed))
 
 
-def follow(log: ShardLog, before: Life, now: Life) -> None:
+def follow(log: ShardLog, before: Incarnation, now: Incarnation) -> None:
     """Move the assigned and pinned jobs of a member that has rejoined to its new incarnation."""
     shard = log.shard
     if before in shard.lent or before in pinned(shard):
-        log.append(Rejoined(before, now))
+        log.append(WorkerRejoined(before, now))
 
 
-def pinned(shard: Shard) -> set[Life]:
+def pinned(shard: Shard) -> set[Incarnation]:
     """Return the members to which a job is pinned, which means that no other member may run it."""
-    members = {member for parts in shard.parts.values() for member in parts.open.values()}
+    members = {member for parts in shard.parts.values() for member in parts.pending.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
 
 
-def _poisoned(record: Record) -> Outcome:
+def _poisoned(record: JobRecord) -> Outcome:
     what = f"{POISON_KILLS} members died while they ran it, {record.attempt} runs in all; it is not run again"
     return Outcome(Status.CRASHED, b"", Failure("Poisoned", what))

@@ -27,10 +27,10 @@ from ..membership.roster import Roster
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.entries import Imported, Rehomed
-from ..schema.messages import AskLoans, ShardMoved
+from ..schema.entries import Imported, PrimaryRejoined
+from ..schema.messages import QueryAssignments, ShardMoved
 from ..schema.records import Chunk
-from ..schema.values import JobId, Life, NodeId, ShardId
+from ..schema.values import Incarnation, JobId, NodeId, ShardId
 from .census import Census, Censuses
 from .returns import Returned, Returns
 from .takeover import Takeover
@@ -103,7 +103,7 @@ class Rejoin:
             self.reaches.setdefault(log.id, log.last)
             if not restarted:
                 self._before_asked(log, now_ms)
-            log.append(Rehomed(self._roster.mine.life, restarted))
+            log.append(PrimaryRejoined(self._roster.mine.life, restarted))
             self._replication.renew(log)
             self._ask(log, now_ms)
 
@@ -169,12 +169,12 @@ class Rejoin:
         self._heirs.pop(census.shard_id, None)
         mine = self._roster.mine.life
         is_restarted = log.home.boot != mine.boot
-        is_anothers = into != census.shard_id and into.home in self._roster and into.home != mine
-        if is_anothers and (is_restarted or log.home == mine or not self._is_mutual(into.home)):
+        is_anothers = into != census.shard_id and into.primary in self._roster and into.primary != mine
+        if is_anothers and (is_restarted or log.home == mine or not self._is_mutual(into.primary)):
             if is_restarted:
                 # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
                 self._takeover.orphans(log, now_ms, of=mine.node)
-            self._transfer.give(log, into.home, partial(self._given, log), now_ms)
+            self._transfer.give(log, into.primary, partial(self._given, log), now_ms)
             return
         self._resume(log, census, now_ms)
         if heir is not None:  # import at once, because the replica is newer than the resumed shard
@@ -189,7 +189,7 @@ class Rejoin:
         is_written = written is None or written >= self._unwritten.get(shard_id, 0)
         return self.reaches[shard_id] if is_written else 0
 
-    def claim(self, sender: Life, message: AskLoans) -> bool:
+    def claim(self, sender: Incarnation, message: QueryAssignments) -> bool:
         """Return whether this node claims the queried shard as its own, which stops the sender's takeover.
 
         The node claims a shard from before its restart if it has every entry that the sender has. It does so even while
@@ -197,9 +197,9 @@ class Rejoin:
         from a shorter replica (seed 7100012).
         """
         mine, shard_id = self._roster.mine.life, self._loans.moves.latest(message.shard_id)
-        if shard_id not in self.reaches or shard_id.home.boot == mine.boot or sender.node == mine.node:
+        if shard_id not in self.reaches or shard_id.primary.boot == mine.boot or sender.node == mine.node:
             return False
-        has_all = shard_id != message.shard_id or 0 < message.number <= self._reach(shard_id) + 1
+        has_all = shard_id != message.shard_id or 0 < message.next_index <= self._reach(shard_id) + 1
         self.is_wanted = self.is_wanted or (has_all and self._majority.holds)
         return has_all and self._majority.holds
 
@@ -208,17 +208,17 @@ class Rejoin:
         self._forget(before.id)
         del self._asked[before.id]
         self._heirs.pop(before.id, None)
-        log = ShardLog(Shard(name.name, name.home, before.shard.epoch, before.shard.limits), name.term)
+        log = ShardLog(Shard(name.name, name.primary, before.shard.epoch, before.shard.limits), name.term)
         log.held_back = before.held_back
         self._shards.begin(log)
         # The journal records which shards were imported into a shard, and a shard cannot be its own source.
-        source = before.id if before.id != name else ShardId(name.name, name.home, 0)
+        source = before.id if before.id != name else ShardId(name.name, name.primary, 0)
         for chunk in returned.chunks:
             log.append(Imported(source, chunk))
         to_be, now_to_be = self.name_to_be(before.id), self.name_to_be(name)
         for part in self._loans.moves.parts_of(to_be):
             log.append(Imported(part, Chunk()))  # record the earlier imports in the journal
-        log.append(Rehomed(self._roster.mine.life, restarted=True))
+        log.append(PrimaryRejoined(self._roster.mine.life, restarted=True))
         if name != before.id:
             self._loans.on_shard_moved(ShardMoved(before.id, name))
         if to_be != now_to_be:
@@ -239,16 +239,16 @@ class Rejoin:
 
     def _has_less(self, census: Census, into: ShardId) -> bool:
         """Return whether another node has a longer replica of the shard, or a replica of a later incarnation of it."""
-        is_later = into.home.node == census.shard_id.home.node and into.home not in self._roster
+        is_later = into.primary.node == census.shard_id.primary.node and into.primary not in self._roster
         return into == census.into and (into == census.shard_id or is_later)
 
     def waits_for(self) -> list[NodeId]:
         """Return the restarted nodes that took over a local shard and must resume before this node can continue."""
-        return [heir.home.node for shard_id, (heir, _) in self._heirs.items() if shard_id in self._asked]
+        return [heir.primary.node for shard_id, (heir, _) in self._heirs.items() if shard_id in self._asked]
 
     def _returned(self, heir: ShardId | None) -> ShardId | None:
         """Return the successor shard if its primary has also returned and not yet verified it, otherwise None."""
-        if heir is None or heir.home in self._roster or self._roster.of_node(heir.home.node) is None:
+        if heir is None or heir.primary in self._roster or self._roster.of_node(heir.primary.node) is None:
             return None
         return heir
 
@@ -260,22 +260,22 @@ class Rejoin:
         other's shard and this node has the higher id.
         """
         mine = self._roster.mine.life.node
-        is_mutual = into.home.node == mine
-        return not (self._takeover.knows_all(heir) or (is_mutual and mine > heir.home.node))
+        is_mutual = into.primary.node == mine
+        return not (self._takeover.knows_all(heir) or (is_mutual and mine > heir.primary.node))
 
-    def _is_mutual(self, other: Life) -> bool:
+    def _is_mutual(self, other: Incarnation) -> bool:
         """Return whether this node also took over a shard of the other node, and has the higher node id."""
         mine = self._roster.mine.life
         moved = self._loans.moves.moved.items()
-        took = any(before.home.node == other.node and into.home.node == mine.node for before, into in moved)
+        took = any(before.primary.node == other.node and into.primary.node == mine.node for before, into in moved)
         return took and mine.node > other.node
 
     def _resume(self, log: ShardLog, census: Census, now_ms: int) -> None:
         """Serve a shard again after the query has shown that no other node took it over."""
-        lent: dict[Life, list[JobId]] = {}
+        lent: dict[Incarnation, list[JobId]] = {}
         for record in log.shard.records.values():
-            if record.executor is not None and record.executor != log.shard.home:
-                lent.setdefault(record.executor, []).append(record.job)
+            if record.worker is not None and record.worker != log.shard.home:
+                lent.setdefault(record.worker, []).append(record.job)
         self._forget(log.id)
         log.frozen = False
         if log.home != self._roster.mine.life:

@@ -16,19 +16,19 @@ from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.roster import Roster
 from ..schema.effects import Outbox
-from ..schema.messages import Offer
+from ..schema.messages import HandoffChunk
 from ..schema.records import Chunk
-from ..schema.validation import is_number, is_valid_chunk
-from ..schema.values import Life, ShardId
+from ..schema.validation import are_valid_numbers, is_valid_chunk
+from ..schema.values import Incarnation, ShardId
 
 OFFER_BYTES = 128 * 1024
 
 
-def offer(outbox: Outbox, to: Life, shard_id: ShardId, shard: Shard, now_ms: int, number: int = 0) -> None:
+def offer(outbox: Outbox, to: Incarnation, shard_id: ShardId, shard: Shard, now_ms: int, number: int = 0) -> None:
     """Send a whole shard in chunks, to a successor or back to its primary. See `HandoffChunk` for `last_index`."""
     for chunk in export_all(shard):
-        outbox.post(to, Offer(shard_id, chunk, False, now_ms, number), OFFER_BYTES)
-    outbox.post(to, Offer(shard_id, export_plans(shard), True, now_ms, number))
+        outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, number), OFFER_BYTES)
+    outbox.send_reliable(to, HandoffChunk(shard_id, export_plans(shard), True, now_ms, number))
 
 
 @dataclass(slots=True)
@@ -45,31 +45,31 @@ class Returns:
     def __init__(self, roster: Roster, limits: Limits) -> None:
         self._roster = roster
         self._limits = limits
-        self._pieces: dict[tuple[Life, ShardId], list[Chunk]] = {}
+        self._pieces: dict[tuple[Incarnation, ShardId], list[Chunk]] = {}
         self._whole: dict[ShardId, Returned] = {}
 
-    def on_offer(self, sender: Life, message: Offer) -> None:
+    def on_offer(self, sender: Incarnation, message: HandoffChunk) -> None:
         """Store one chunk of a returned replica.
 
         Raises:
             ValueError: The chunks do not form a valid shard. They are discarded.
         """
         shard_id = message.shard_id
-        if shard_id.home.node != self._roster.mine.life.node:
+        if shard_id.primary.node != self._roster.mine.life.node:
             return
         chunks = self._pieces.setdefault((sender, shard_id), [])
         chunks.append(message.chunk)
         if not message.last:
             return
         del self._pieces[sender, shard_id]
-        if not (is_number(message.number) and all(map(is_valid_chunk, chunks))):
+        if not (are_valid_numbers(message.last_index) and all(map(is_valid_chunk, chunks))):
             raise ValueError("the returned chunks do not form a valid shard")
-        tried = Shard(shard_id.name, shard_id.home, 0, self._limits, is_claimed=False)
+        tried = Shard(shard_id.name, shard_id.primary, 0, self._limits, is_claimed=False)
         for chunk in chunks:
             tried.take_in(chunk)  # fail now, before the primary depends on this replica
         known = self._whole.get(shard_id)
-        if known is None or known.number < message.number:
-            self._whole[shard_id] = Returned(message.number, chunks)
+        if known is None or known.number < message.last_index:
+            self._whole[shard_id] = Returned(message.last_index, chunks)
 
     def take(self, shard_id: ShardId | None) -> Returned | None:
         """Remove and return the returned replica of a shard, or None if no complete one has arrived."""

@@ -40,11 +40,11 @@ from ..membership.roster import Gone, Roster
 from ..replication.backup import Replicas
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.facts import Doubted, TookOver
-from ..schema.messages import AskLoans, ReplicaReach, ShardMoved
-from ..schema.records import Chunk, Record
-from ..schema.validation import misbehaved
-from ..schema.values import Finished, JobId, Life, NodeId, ShardId, Standing, State, earliest
+from ..schema.facts import JobsInDoubt, TakeoverCompleted
+from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
+from ..schema.records import Chunk, JobRecord
+from ..schema.validation import misbehavior_event
+from ..schema.values import Incarnation, JobId, JobState, MemberState, NodeId, RunReport, ShardId, earliest
 from .census import GIVE_UP_MS, Census, Censuses
 from .doubts import doubtful
 from .phases import Phase
@@ -67,7 +67,7 @@ PATIENCE_MS = 50
 
 The wait keeps other entries from queueing up behind the results.
 """
-REPORT = Callable[[ShardLog, Life, list[Finished], int], None]
+REPORT = Callable[[ShardLog, Incarnation, list[RunReport], int], None]
 
 
 @dataclass(slots=True)
@@ -87,10 +87,10 @@ class _Case:
 
     since_ms: int
     supersedes: bool = False
-    said: dict[Life, tuple[int, bool]] = field(default_factory=dict[Life, tuple[int, bool]])
-    waits_for: Life | None = None
-    returned_to: Life | None = None
-    sent_to: Life | None = None
+    said: dict[Incarnation, tuple[int, bool]] = field(default_factory=dict[Incarnation, tuple[int, bool]])
+    waits_for: Incarnation | None = None
+    returned_to: Incarnation | None = None
+    sent_to: Incarnation | None = None
     known: Census | None = None
     take_at_ms: int = 0
 
@@ -148,9 +148,9 @@ class Takeover:
         self._on_reports = on_reports
         self._cases: dict[ShardId, _Case] = {}
         self._imports: dict[ShardId, _Import] = {}
-        self._lent: dict[ShardId, dict[Life, list[JobId]]] = {}  # kept for members that reply late
+        self._lent: dict[ShardId, dict[Incarnation, list[JobId]]] = {}  # kept for members that reply late
         self._again_ms = AGAIN_MS + (GIVE_UP_MS + majority.takeover_ms if majority.is_on else 0)
-        self._asked: list[tuple[Life, AskLoans]] = []
+        self._asked: list[tuple[Incarnation, QueryAssignments]] = []
         self.closed = False  # this node is leaving
         self.rests = False  # this node is leaving, and its journal keeps the replicas of members that left
         self._damaged: dict[ShardId, None] = {}  # imported from a damaged replica; at most one per journal segment
@@ -190,7 +190,7 @@ class Takeover:
         """
         for shard_id in dict.fromkeys((*self._cases, *self.expected)):
             replica = self._replicas.get(shard_id)
-            if replica is None or shard_id.home in self._roster:
+            if replica is None or shard_id.primary in self._roster:
                 continue
             if shard_id in self._imports or self._speaks_for(shard_id):
                 yield replica.shard
@@ -198,8 +198,10 @@ class Takeover:
     def _speaks_for(self, shard_id: ShardId) -> bool:
         case = self._cases.get(shard_id)
         if case is None:
-            return self._roster.of_node(shard_id.home.node) is None  # a primary that has returned reports its own shard
-        if shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).home in self._roster:
+            return (
+                self._roster.of_node(shard_id.primary.node) is None
+            )  # a primary that has returned reports its own shard
+        if shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).primary in self._roster:
             return False
         nothing: tuple[int, bool] = (0, False)
         others = [life for life in self._peers(shard_id) if case.said.get(life) != nothing]
@@ -213,11 +215,11 @@ class Takeover:
 
     def on_gone(self, gone: Gone, now_ms: int) -> None:
         """Start takeovers for the shards of a departed member."""
-        life = gone.member.life
+        life = gone.member.incarnation
         # A leaving node still takes over, because it may have the only replica. The exception is a primary that left
         # without finding a successor: then all nodes are stopping, and a takeover would put its jobs into several
         # journals.
-        if not (self.rests and gone.standing is Standing.LEFT):
+        if not (self.rests and gone.standing is MemberState.LEFT):
             for shard_id in self._replicas.of(life):
                 self.begin(shard_id, now_ms)
         for case in self._cases.values():
@@ -231,21 +233,21 @@ class Takeover:
         if replica is None:  # no usable replica
             self._replicas.drop(shard_id)
             return
-        self._cases[shard_id] = _Case(now_ms, shard_id.home in self._roster)
+        self._cases[shard_id] = _Case(now_ms, shard_id.primary in self._roster)
         for life in self._peers(shard_id):
-            self._outbox.post(life, self._replicas.reach(shard_id))
+            self._outbox.send_reliable(life, self._replicas.reach(shard_id))
 
-    def _peers(self, shard_id: ShardId) -> list[Life]:
+    def _peers(self, shard_id: ShardId) -> list[Incarnation]:
         replica = self._replicas.get(shard_id)
         mine = self._roster.mine.life
         return [] if replica is None else [it for it in replica.followers if it != mine and it in self._roster]
 
-    def on_replica_reach(self, sender: Life, message: ReplicaReach, now_ms: int) -> None:
+    def on_replica_reach(self, sender: Incarnation, message: ReplicaPosition, now_ms: int) -> None:
         case = self._cases.get(message.shard_id)
         if case is not None:
             case.said[sender] = _reach(message)
-        elif message.number:  # do not answer a message that is itself the reply of a node without a replica
-            self._outbox.post(sender, self._replicas.reach(message.shard_id))
+        elif message.next_index:  # do not answer a message that is itself the reply of a node without a replica
+            self._outbox.send_reliable(sender, self._replicas.reach(message.shard_id))
 
     def settle(self, now_ms: int) -> None:
         """Import the next chunks, retry deferred queries, and advance each takeover as far as possible."""
@@ -270,7 +272,7 @@ class Takeover:
                 if case.returned_to in self._roster and now_ms < case.since_ms + RETURN_MS:
                     continue
                 case.returned_to, case.since_ms = None, now_ms
-            home = self._roster.get(shard_id.home)
+            home = self._roster.get(shard_id.primary)
             if home is not None and not home.lagging and case.known is None:
                 if case.supersedes:
                     self._step_back(shard_id)
@@ -278,7 +280,7 @@ class Takeover:
                     self.drop(shard_id, now_ms)  # the replica came from the journal, and its primary is now a member
                 continue
             heir, kept = self._heir(shard_id, infers=True)
-            if kept or (heir is not None and heir.home == self._roster.mine.life):
+            if kept or (heir is not None and heir.primary == self._roster.mine.life):
                 self.drop(shard_id, now_ms)
                 continue
             if case.known is not None:
@@ -300,15 +302,15 @@ class Takeover:
             best = min(life for life, reach in here.items() if reach == furthest)
             if best == self._roster.mine.life:
                 self._censuses.begin(
-                    shard_id, self._take, self.hear_late, now_ms, self._replicas.reach(shard_id).number
+                    shard_id, self._take, self.hear_late, now_ms, self._replicas.reach(shard_id).next_index
                 )
             else:
                 case.waits_for = best
 
     def _must_wait(self, shard_id: ShardId) -> bool:
         """Return whether the import must wait although the recovery query has finished."""
-        row = self._roster.of_node(shard_id.home.node)
-        if self._majority.is_on and row is not None and row.life.boot == shard_id.home.boot:
+        row = self._roster.of_node(shard_id.primary.node)
+        if self._majority.is_on and row is not None and row.life.boot == shard_id.primary.boot:
             return True  # the primary has rejoined and will verify the shard; a new process might not
         into = self._shards.own if shard_id.name == "own" else self._shards.delayed
         # A frozen target may be about to move, and jobs imported into it now would be lost.
@@ -331,11 +333,11 @@ class Takeover:
 
     def holds_up(self) -> list[NodeId]:
         """Return the nodes whose shards this node has to import but cannot import yet."""
-        return [it.home.node for it, case in self._cases.items() if case.known is not None and self._must_wait(it)]
+        return [it.primary.node for it, case in self._cases.items() if case.known is not None and self._must_wait(it)]
 
     def _is_at_it(self, shard_id: ShardId, case: _Case) -> bool:
         """Return whether the winner of the election has started to import the shard."""
-        return shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).home == case.waits_for
+        return shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).primary == case.waits_for
 
     # --- import -------------------------------------------------------------------------------------------------------
 
@@ -344,7 +346,7 @@ class Takeover:
         case = self._cases.get(census.shard_id)
         is_on = self._majority.is_on
         if case is not None and census.into == census.shard_id:  # the restarted primary has claimed the shard
-            home = self._roster.of_node(census.shard_id.home.node)
+            home = self._roster.of_node(census.shard_id.primary.node)
             case.returned_to, case.since_ms = None if home is None else home.life, now_ms
             return
         if case is None or census.into is not None or not (is_on or self._must_wait(census.shard_id)):
@@ -359,12 +361,12 @@ class Takeover:
         """Drop a takeover and its replica. If the primary is alive, direct the members to follow it again."""
         self._cases.pop(shard_id, None)
         self._replicas.drop(shard_id)
-        if shard_id.home in self._roster:
+        if shard_id.primary in self._roster:
             self.tell_all(ShardMoved(shard_id, shard_id))
 
     def _step_back(self, shard_id: ShardId) -> None:
         """Cancel the takeover from a primary whose event loop runs again, and keep the replica."""
-        home = self._roster.get(shard_id.home)
+        home = self._roster.get(shard_id.primary)
         if home is not None:
             home.age_ms = 0  # its next heartbeat will confirm this
         if self._cases.pop(shard_id, None) is not None:
@@ -379,15 +381,15 @@ class Takeover:
             self._give_up(shard_id)
             return
         target = self._shards.own if shard_id.name == "own" else self._begin_delayed(shard_id.term + 1)
-        behind_ms = self._roster.behind_ms(shard_id.home)
+        behind_ms = self._roster.behind_ms(shard_id.primary)
         shard, here = replica.shard, target.shard
         told = {loan.run.job for loans in census.loans.values() for loan in loans}
         first = {job for job in chain(shard.rounds, told) if job in shard} | shard.common(here)
         first.update([job for job in shard.dead if job in here])
-        lent: dict[Life, list[JobId]] = {}
+        lent: dict[Incarnation, list[JobId]] = {}
         for record in shard.records.values():
-            if record.executor is not None:
-                lent.setdefault(record.executor, []).append(record.job)
+            if record.worker is not None:
+                lent.setdefault(record.worker, []).append(record.job)
             elif not _only_waits(record):
                 first.add(record.job)
         first.update(*lent.values())
@@ -431,10 +433,10 @@ class Takeover:
     def _put_in(self, it: _Import, chunk: Chunk, now_ms: int) -> None:
         try:
             # If the primary only became unreachable, it may still start its at-most-once jobs, so they are in doubt.
-            surely = self._roster.ended_in_sight(it.shard_id.home)
+            surely = self._roster.ended_in_sight(it.shard_id.primary)
             it.count += merge(it.target, chunk.shifted(it.behind_ms), it.shard_id, now_ms, surely=surely)
         except Exception as error:  # one invalid chunk must not stop the import of the others
-            self._outbox.tell(misbehaved(it.shard_id.home, chunk, error))
+            self._outbox.emit(misbehavior_event(it.shard_id.primary, chunk, error))
 
     def _put_in_next(self, it: _Import, now_ms: int) -> bool:
         chunk = next(it.pieces, None)
@@ -466,10 +468,10 @@ class Takeover:
         self._cases.pop(it.shard_id, None)
         self._replicas.drop(it.shard_id)
         if it.count:
-            self._outbox.tell(TookOver(self._roster.name_of(it.shard_id.home), it.count))
-        doubted = doubtful(it.target.shard, it.shard_id.home.node)
+            self._outbox.emit(TakeoverCompleted(self._roster.name_of(it.shard_id.primary), it.count))
+        doubted = doubtful(it.target.shard, it.shard_id.primary.node)
         if doubted:
-            self._outbox.tell(Doubted(self._roster.name_of(it.shard_id.home), len(doubted)))
+            self._outbox.emit(JobsInDoubt(self._roster.name_of(it.shard_id.primary), len(doubted)))
 
     def finish(self, now_ms: int, shard_id: ShardId | None = None) -> None:
         """Finish all running imports at once, or only the import of `shard_id` if it is given."""
@@ -492,10 +494,10 @@ class Takeover:
 
     def is_to_take(self, shard_id: ShardId) -> bool:
         """Return whether this node has a replica of the shard and its primary is gone."""
-        return (shard_id in self._cases or shard_id in self.expected) and shard_id.home not in self._roster
+        return (shard_id in self._cases or shard_id in self.expected) and shard_id.primary not in self._roster
 
     def take_loans(
-        self, target: ShardLog, census: Census, lent: dict[Life, list[JobId]], now_ms: int, *, more: bool = False
+        self, target: ShardLog, census: Census, lent: dict[Incarnation, list[JobId]], now_ms: int, *, more: bool = False
     ) -> None:
         """Announce that a shard is now part of `target`, and apply the results of its recovery query.
 
@@ -509,9 +511,9 @@ class Takeover:
         took = ShardMoved(shard_id, target.id, more)
         self.tell_all(took)
         for source in self._loans.moves.moved:
-            if source.home in self._roster and self._loans.moves.latest(source) == shard_id:
+            if source.primary in self._roster and self._loans.moves.latest(source) == shard_id:
                 # its first successor may not have notified it
-                self._outbox.post(source.home, ShardMoved(source, target.id, more))
+                self._outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
         latest: dict[JobId, int] = {}
         for loans in census.loans.values():
             for it in loans:
@@ -534,7 +536,7 @@ class Takeover:
     def tell_all(self, took: ShardMoved) -> None:
         """Send the new location of a shard to all other members."""
         for row in self._roster.others:
-            self._outbox.post(row.life, took)
+            self._outbox.send_reliable(row.life, took)
 
     def orphans(self, target: ShardLog, now_ms: int, *, of: NodeId | None = None) -> None:
         """Requeue or finish the jobs in a shard that are assigned or pinned to departed members.
@@ -556,7 +558,7 @@ class Takeover:
             else:
                 follow(target, life, now)
 
-    def hear_late(self, census: Census, sender: Life, now_ms: int) -> None:
+    def hear_late(self, census: Census, sender: Incarnation, now_ms: int) -> None:
         """Apply a reply to a recovery query that arrived after the shard got its new primary."""
         self.finish(now_ms, census.shard_id)
         target = self._shards.get(self._loans.moves.latest(census.shard_id))
@@ -573,13 +575,13 @@ class Takeover:
 
     # --- queries from other nodes -------------------------------------------------------------------------------------
 
-    def on_ask_loans(self, sender: Life, message: AskLoans, now_ms: int) -> None:
+    def on_ask_loans(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
         """Reply to a node that is taking over a shard or verifying its own, or defer the reply."""
         self.finish(now_ms, message.shard_id)
-        home = self._roster.get(message.shard_id.home)
-        if sender == message.shard_id.home:
+        home = self._roster.get(message.shard_id.primary)
+        if sender == message.shard_id.primary:
             self._step_back(message.shard_id)
-        elif sender.node == message.shard_id.home.node:
+        elif sender.node == message.shard_id.primary.node:
             further = self._further(sender, message)
             if further is not None:
                 self._return(further, sender, now_ms)
@@ -592,14 +594,14 @@ class Takeover:
         elif self._majority.is_on and home is not None and not home.lagging:
             self._asked.append((sender, message))  # reply when the primary no longer counts as alive here
             return
-        heir, kept = self._heir(message.shard_id, infers=sender.node != message.shard_id.home.node)
-        if heir is not None and heir.home == self._roster.mine.life and self._shards.get(heir) is None:
+        heir, kept = self._heir(message.shard_id, infers=sender.node != message.shard_id.primary.node)
+        if heir is not None and heir.primary == self._roster.mine.life and self._shards.get(heir) is None:
             # This node has returned too, and has not yet verified the successor shard.
             before = self._shards.own if heir.name == "own" else self._shards.delayed
             heir, kept = (heir, False) if before is None else (before.id, True)
         self._loans.answer_loans(sender, message.ref, message.shard_id, heir, kept=kept)
 
-    def _return(self, shard_id: ShardId, home: Life, now_ms: int) -> None:
+    def _return(self, shard_id: ShardId, home: Incarnation, now_ms: int) -> None:
         """Send the replica, once, to a restarted primary whose journal has fewer entries."""
         self.begin(shard_id, now_ms)
         case, replica = self._cases[shard_id], self._replicas.get(shard_id)
@@ -613,7 +615,7 @@ class Takeover:
         case.since_ms = now_ms
         offer(self._outbox, home, shard_id, replica.shard, now_ms, replica.number)
 
-    def _further(self, sender: Life, message: AskLoans) -> ShardId | None:
+    def _further(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
         """Return the id of a local replica that is ahead of the restarted primary's journal, or None.
 
         The replica may belong to a later incarnation of the shard, which the primary's journal does not know.
@@ -624,12 +626,12 @@ class Takeover:
             else self._loans.moves.latest(message.shard_id)
         )
         replica = self._replicas.get(shard_id)
-        if replica is None or not replica.number or not message.number:
+        if replica is None or not replica.number or not message.next_index:
             return None
         if shard_id == message.shard_id:
-            is_further = message.number <= replica.number
+            is_further = message.next_index <= replica.number
         else:
-            is_further = shard_id.home.node == sender.node and shard_id.home not in self._roster
+            is_further = shard_id.primary.node == sender.node and shard_id.primary not in self._roster
         if not is_further:
             return None
         if shard_id in self.expected:
@@ -647,15 +649,15 @@ class Takeover:
             infer: Whether a later incarnation of the shard counts as its successor. False if its primary is asking.
         """
         into = None if shard_id in self._loans.moves.moving else self._loans.moves.latest(shard_id)
-        if not infers or into is None or (into != shard_id and into.home in self._roster):
+        if not infers or into is None or (into != shard_id and into.primary in self._roster):
             return (None if into == shard_id else into), False
         for name, replica in self._replicas:
             is_later = name == into != shard_id or _is_later(name, into)
-            if is_later and replica.is_whole and replica.number and name.home not in self._roster:
+            if is_later and replica.is_whole and replica.number and name.primary not in self._roster:
                 return name, True
         for name in self._loans.moves.moved:
             latest = self._loans.moves.latest(name)
-            if _is_later(name, into) and latest.home == self._roster.mine.life and name not in self._damaged:
+            if _is_later(name, into) and latest.primary == self._roster.mine.life and name not in self._damaged:
                 return latest, False
         return (None if into == shard_id else into), False
 
@@ -673,7 +675,7 @@ class Takeover:
         for case in self._cases.values():
             case.waits_for = case.known = case.returned_to = case.sent_to = None
         for shard_id, _ in list(self._replicas):
-            if shard_id.home in self._roster:
+            if shard_id.primary in self._roster:
                 self._replicas.drop(shard_id)
 
     # --- time -----------------------------------------------------------------------------------------------------
@@ -701,16 +703,16 @@ class Takeover:
         return least
 
 
-def _only_waits(record: Record) -> bool:
+def _only_waits(record: JobRecord) -> bool:
     """Return whether the job is waiting, is not pinned to a member, and has no parent job."""
-    return record.state in (State.READY, State.DELAYED) and record.target is None and not record.parent
+    return record.state in (JobState.READY, JobState.DELAYED) and record.target is None and not record.parent
 
 
 def _is_later(one: ShardId, other: ShardId) -> bool:
     """Return whether the first shard is a later incarnation or term of the other shard, on the same node."""
-    same = (one.name, one.home.node) == (other.name, other.home.node)
-    return same and (one.home, one.term) > (other.home, other.term)
+    same = (one.name, one.primary.node) == (other.name, other.primary.node)
+    return same and (one.primary, one.term) > (other.primary, other.term)
 
 
-def _reach(have: ReplicaReach) -> tuple[int, bool]:
-    return have.number, have.complete
+def _reach(have: ReplicaPosition) -> tuple[int, bool]:
+    return have.next_index, have.complete

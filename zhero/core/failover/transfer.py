@@ -31,10 +31,10 @@ from ..replication.backup import Replicas
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
-from ..schema.messages import Offer, OfferRefused, OfferTaken, ShardMoved
-from ..schema.records import Chunk, Record
-from ..schema.validation import is_valid_chunk, misbehaved
-from ..schema.values import JobId, Life, ShardId, earliest
+from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
+from ..schema.records import Chunk, JobRecord
+from ..schema.validation import is_valid_chunk, misbehavior_event
+from ..schema.values import Incarnation, JobId, ShardId, earliest
 from .doubts import end_doubts
 from .reconcile import merge
 from .returns import offer
@@ -52,7 +52,7 @@ class _Gift:
     """A shard that this node is handing off. `on_done` receives the successor's shard id, or None on failure."""
 
     log: ShardLog
-    to: Life
+    to: Incarnation
     ended: Callable[[ShardId | None, int], None]
 
 
@@ -98,7 +98,7 @@ class _Coming:
         """Return the number of unfinished jobs."""
         return sum(len(it.jobs) for it in self.pieces) if self.copy is None else len(self.copy)
 
-    def records(self) -> Iterator[Record]:
+    def records(self) -> Iterator[JobRecord]:
         """Yield the job records. Jobs that are still stored in packed form have none."""
         if self.copy is not None:
             return iter(self.copy.records.values())
@@ -108,7 +108,7 @@ class _Coming:
         """Return whether the shard has the job or a record that it finished."""
         if self.copy is not None:
             return job in self.copy or job in self.copy.memory
-        return any(it.knows(job) for it in self.pieces)
+        return any(it.mentions(job) for it in self.pieces)
 
 
 class Transfer:
@@ -151,7 +151,7 @@ class Transfer:
         self._on_kept = on_kept
         self._gifts: dict[ShardId, _Gift] = {}
         self._coming: dict[ShardId, _Coming] = {}
-        self._whole: list[tuple[Life, ShardId, int]] = []  # source, shard, and arrival time of the last chunk
+        self._whole: list[tuple[Incarnation, ShardId, int]] = []  # source, shard, and arrival time of the last chunk
         self._look_at_ms: int | None = None
         self._doubles: dict[ShardId, _Double] = {}
         self.closed = False  # this node is leaving and refuses handoffs
@@ -182,7 +182,7 @@ class Transfer:
 
     # --- source -------------------------------------------------------------------------------------------------------
 
-    def give(self, log: ShardLog, to: Life, ended: Callable[[ShardId | None, int], None], now_ms: int) -> None:
+    def give(self, log: ShardLog, to: Incarnation, ended: Callable[[ShardId | None, int], None], now_ms: int) -> None:
         """Freeze a shard and send it to the successor. See `_OutgoingHandoff` for `on_done`."""
         self._takeover.finish(now_ms)
         self._before_given(log, now_ms)
@@ -194,11 +194,11 @@ class Transfer:
         row = self._roster.get(to)
         if row is not None and row.protocol and self._replication.has_all(log, to):
             self._replication.flush(log, now_ms)
-            self._outbox.post(to, Offer(log.id, Chunk(), True, now_ms, copy=log.last))
+            self._outbox.send_reliable(to, HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last))
         else:
             offer(self._outbox, to, log.id, log.shard, now_ms)
 
-    def on_taken(self, sender: Life, message: OfferTaken, now_ms: int) -> None:
+    def on_taken(self, sender: Incarnation, message: HandoffAccepted, now_ms: int) -> None:
         gift = self._gifts.get(message.shard_id)
         if gift is None or gift.to != sender:
             return
@@ -208,11 +208,11 @@ class Transfer:
         self._on_given(gift.log, now_ms)
         gift.ended(message.into, now_ms)
 
-    def on_refused(self, sender: Life, message: OfferRefused, now_ms: int) -> None:
+    def on_refused(self, sender: Incarnation, message: HandoffRefused, now_ms: int) -> None:
         gift = self._gifts.get(message.shard_id)
         if gift is None or gift.to != sender:
             return
-        if message.lacks:
+        if message.lacks_replica:
             offer(self._outbox, sender, message.shard_id, gift.log.shard, now_ms)
         else:
             self._fail(message.shard_id, now_ms)
@@ -221,8 +221,8 @@ class Transfer:
         gift = self._gifts.pop(shard_id)
         gift.log.frozen = False
         into = self._loans.moves.latest(shard_id)
-        if into != shard_id and into.home in self._roster and into.home not in (gift.to, self._roster.mine.life):
-            self.give(gift.log, into.home, gift.ended, now_ms)  # the successor has passed its shard on
+        if into != shard_id and into.primary in self._roster and into.primary not in (gift.to, self._roster.mine.life):
+            self.give(gift.log, into.primary, gift.ended, now_ms)  # the successor has passed its shard on
             return
         gift.ended(None, now_ms)
         if not gift.log.frozen:  # otherwise `on_done` has frozen it to verify it again
@@ -240,13 +240,13 @@ class Transfer:
         log.term = (max(log.term, into.term) if log.name == "delayed" else log.term) + 1
         took = ShardMoved(before, log.id)
         for row in self._roster.others:
-            self._outbox.post(row.life, took)
+            self._outbox.send_reliable(row.life, took)
         self._loans.on_shard_moved(took)
 
     # --- successor ----------------------------------------------------------------------------------------------------
 
-    def on_offer(self, sender: Life, message: Offer, now_ms: int) -> None:
-        if message.shard_id.home.node != sender.node:
+    def on_offer(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
+        if message.shard_id.primary.node != sender.node:
             return
         if not is_valid_chunk(message.chunk):
             raise ValueError("the handoff chunk is invalid")
@@ -255,10 +255,10 @@ class Transfer:
         said_ms = self._roster.behind_ms(sender)
         if said_ms is not None:
             behind_ms = min(behind_ms, said_ms)
-        if message.copy:
+        if message.replica_index:
             replica = self._replicas.get(message.shard_id)
-            if replica is None or replica.number != message.copy or not replica.is_complete:
-                self._outbox.post(sender, OfferRefused(message.shard_id, lacks=True))
+            if replica is None or replica.number != message.replica_index or not replica.is_complete:
+                self._outbox.send_reliable(sender, HandoffRefused(message.shard_id, lacks_replica=True))
                 return
             replica.is_still = True  # if the source keeps the shard after all, it sends a new snapshot
             self._coming[message.shard_id] = _Coming(copy=replica.shard, behind_ms=behind_ms)
@@ -283,7 +283,7 @@ class Transfer:
             if into is not None and into.frozen and not self.closed:
                 if self._crosses(into, sender):
                     del self._coming[shard_id]
-                    self._outbox.post(sender, OfferRefused(shard_id))
+                    self._outbox.send_reliable(sender, HandoffRefused(shard_id))
                 else:
                     self._whole.append((sender, shard_id, since_ms))
             elif waits and not self.closed and now_ms < since_ms + ARRIVES_MS and self._lacks_executor(shard_id):
@@ -300,9 +300,9 @@ class Transfer:
         it = self._coming.get(shard_id)
         if it is None or it.log is not None:
             return False
-        return any(one.executor is not None and self._roster.now(one.executor) is None for one in it.records())
+        return any(one.worker is not None and self._roster.now(one.worker) is None for one in it.records())
 
-    def _builds(self, sender: Life, shard_id: ShardId, now_ms: int) -> bool:
+    def _builds(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> bool:
         """Merge the next chunk of a large delayed shard. Return whether this gradual build is still in progress."""
         it = self._coming.get(shard_id)
         is_for_here = shard_id.name == "delayed" and self._shards.delayed is None and sender in self._roster
@@ -324,7 +324,7 @@ class Transfer:
         """Return the time at which a waiting handoff needs attention again, or None."""
         return self._look_at_ms
 
-    def _crosses(self, log: ShardLog, sender: Life) -> bool:
+    def _crosses(self, log: ShardLog, sender: Incarnation) -> bool:
         """Return whether to refuse a handoff because the sources may be waiting for one another in a cycle.
 
         A cycle of two nodes is visible to both. In a longer cycle of leaving nodes, each sees only its two neighbours.
@@ -336,13 +336,13 @@ class Transfer:
         neighbours = self._roster.get(sender), self._roster.get(gift.to)
         return gift.to == sender or all(row is not None and row.leaves for row in neighbours)
 
-    def _take(self, sender: Life, shard_id: ShardId, now_ms: int) -> None:
+    def _take(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> None:
         it = self._coming.pop(shard_id, None)
         if it is None or sender not in self._roster:
             return
         target = None if self.closed else self._target(shard_id, it.log)
         if target is None:
-            self._outbox.post(sender, OfferRefused(shard_id))
+            self._outbox.send_reliable(sender, HandoffRefused(shard_id))
             return
         self._takeover.drop(shard_id, now_ms)
         self._takeover.finish(now_ms)
@@ -351,32 +351,34 @@ class Transfer:
         end_doubts(target, sender.node, now_ms)
         into = target.id
         for row in self._roster.others:
-            self._outbox.post(row.life, ShardMoved(shard_id, into))
+            self._outbox.send_reliable(row.life, ShardMoved(shard_id, into))
         self._takeover.orphans(target, now_ms)
         self._loans.on_shard_moved(ShardMoved(shard_id, into))
         staying = sum(not row.leaves for row in self._roster.peers)  # the source may be the only other member
         copies = min(target.shard.limits.backups, staying)
         target.when_committed(copies, lambda: self._confirm(sender, shard_id, into))
 
-    def _merge(self, target: ShardLog, chunks: Iterable[Chunk], sender: Life, shard_id: ShardId, now_ms: int) -> bool:
+    def _merge(
+        self, target: ShardLog, chunks: Iterable[Chunk], sender: Incarnation, shard_id: ShardId, now_ms: int
+    ) -> bool:
         """Merge chunks into the target, and return whether that succeeded. If not, the source keeps its whole shard."""
         try:
             for chunk in chunks:
                 merge(target, chunk, shard_id, now_ms)
         except Exception as error:
             self._coming.pop(shard_id, None)
-            self._outbox.tell(misbehaved(sender, Offer(shard_id, Chunk(), True), error))
-            self._outbox.post(sender, OfferRefused(shard_id))
+            self._outbox.emit(misbehavior_event(sender, HandoffChunk(shard_id, Chunk(), True), error))
+            self._outbox.send_reliable(sender, HandoffRefused(shard_id))
             return False
         return True
 
-    def _confirm(self, sender: Life, shard_id: ShardId, into: ShardId) -> None:
+    def _confirm(self, sender: Incarnation, shard_id: ShardId, into: ShardId) -> None:
         if sender in self._roster:
-            self._outbox.post(sender, OfferTaken(shard_id, into))
+            self._outbox.send_reliable(sender, HandoffAccepted(shard_id, into))
 
     # --- duplicate imports --------------------------------------------------------------------------------------------
 
-    def tell_taken(self, to: Life) -> None:
+    def tell_taken(self, to: Incarnation) -> None:
         """Announce to a new member which shards this node has imported, and where its own earlier shards went.
 
         The member may come from the other side of a partition or from a restart. It may also still follow an owner
@@ -384,17 +386,17 @@ class Transfer:
         """
         own, latest = self._shards.own, self._loans.moves.latest
         known = [it for it in self._loans.moves.moved if it.name == "own"]
-        taken = [it for it in known if it.home.node == own.home.node or (latest(it) == own.id and not own.frozen)]
+        taken = [it for it in known if it.primary.node == own.home.node or (latest(it) == own.id and not own.frozen)]
         taken = [it for it in taken if it not in self._loans.moves.moving]
         mine = self._roster.mine.life
-        queues = [it for it, into in self._loans.moves.moved.items() if it.name == "delayed" and into.home == mine]
+        queues = [it for it, into in self._loans.moves.moved.items() if it.name == "delayed" and into.primary == mine]
         queue = self._shards.delayed
         if queue is not None and queue.frozen:
             queues = []  # the shard's future id is not known yet
         for shard_id in (*taken[-TOLD_MAX_COUNT:], *queues[-TOLD_MAX_COUNT:]):
-            self._outbox.post(to, ShardMoved(shard_id, latest(shard_id)))
+            self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
 
-    def is_double(self, sender: Life, message: ShardMoved) -> bool:
+    def is_double(self, sender: Incarnation, message: ShardMoved) -> bool:
         """Return whether a shard that moved elsewhere was also imported here, and if so start to resolve that.
 
         The caller must leave the assignments of such a shard unchanged for now.
@@ -404,8 +406,8 @@ class Transfer:
         comes = latest.name == "own" and latest != shard_id and self._takeover.is_to_take(latest)
         if shard_id in (own, into) or not (comes or latest == own) or self._loans.moves.latest(into) == own:
             return False
-        if not comes and self._roster.mine.life > into.home:
-            self._outbox.post(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
+        if not comes and self._roster.mine.life > into.primary:
+            self._outbox.send_reliable(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
         elif shard_id not in self._doubles:
             self._doubles[shard_id] = _Double(into)
             if len(self._doubles) > DOUBLES_MAX_COUNT:
@@ -424,16 +426,16 @@ class Transfer:
                 continue  # it is part of a shard that this node is about to import
             if latest != own.id or into == own.id:
                 del self._doubles[shard_id]
-            elif into.home in self._roster and self._roster.mine.life > into.home:
-                self._outbox.post(into.home, ShardMoved(shard_id, own.id))
+            elif into.primary in self._roster and self._roster.mine.life > into.primary:
+                self._outbox.send_reliable(into.primary, ShardMoved(shard_id, own.id))
                 del self._doubles[shard_id]
-            elif into != double.tried and into.home in self._roster and not own.frozen and not self.closed:
+            elif into != double.tried and into.primary in self._roster and not own.frozen and not self.closed:
                 double.tried = into
-                self.give(own, into.home, lambda into, at_ms: None, now_ms)
+                self.give(own, into.primary, lambda into, at_ms: None, now_ms)
 
     # --- membership changes -------------------------------------------------------------------------------------------
 
-    def on_gone(self, life: Life, now_ms: int) -> None:
+    def on_gone(self, life: Incarnation, now_ms: int) -> None:
         """Fail or redirect the handoffs to a departed member, and drop the handoffs from it."""
         now = self._roster.now(life)
         for shard_id, gift in list(self._gifts.items()):
@@ -444,7 +446,7 @@ class Transfer:
             elif gift.to == life:
                 self._fail(shard_id, now_ms)
         self._whole = [it for it in self._whole if it[0] != life]
-        for shard_id in [it for it in self._coming if it.home == life]:
+        for shard_id in [it for it in self._coming if it.primary == life]:
             del self._coming[shard_id]
 
     def be_reborn(self, now_ms: int) -> None:

@@ -14,22 +14,22 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from ..schema.entries import (
-    Advanced,
-    CancelAsked,
+    BroadcastStarted,
+    CancelRequested,
+    CheckpointSaved,
     DeadLettered,
+    DeadLetterRemoved,
     Entry,
     Imported,
-    LetterDropped,
-    Planned,
-    PlanStopped,
+    PrimaryRejoined,
     Put,
-    Rehomed,
-    Rejoined,
     Replaced,
     RetryAt,
     Revived,
-    Saved,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    ScheduleStopped,
+    WorkerRejoined,
 )
 from ..schema.records import Chunk
 from ..schema.values import JobId
@@ -53,7 +53,7 @@ class Snapshot:
         self._shard = shard
         self._piece = Piece(shard, size_bytes)
         self._ready, self._delayed, self._claimed = list(shard.ready), list(shard.delayed), shard.claimed_jobs()
-        self._parts = {part for parts in shard.parts.values() for part in parts.open}  # exported with their parent
+        self._parts = {part for parts in shard.parts.values() for part in parts.pending}  # exported with their parent
         self._dead = dict(shard.dead)
         self._ended = [it for it in export_memory(shard, remembered) if it != Chunk(epoch=shard.epoch)]
         self._held: dict[JobId, bytes | None] = {}  # packed jobs before they changed; None: added later
@@ -66,17 +66,25 @@ class Snapshot:
         """Save the current state of the jobs that `entry` is about to change."""
         if isinstance(entry, Put):
             self._is_new([job for job, _ in entry.jobs])
-        elif isinstance(entry, Advanced):
+        elif isinstance(entry, ScheduleAdvanced):
             self._is_new([entry.job])
         elif isinstance(entry, Imported):
             self._is_new(entry.chunk.jobs)
-        elif isinstance(entry, Rehomed | Rejoined):
+        elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             self.is_void = True
         elif isinstance(
-            entry, Replaced | RetryAt | DeadLettered | CancelAsked | Revived | LetterDropped | Saved | Spread
+            entry,
+            Replaced
+            | RetryAt
+            | DeadLettered
+            | CancelRequested
+            | Revived
+            | DeadLetterRemoved
+            | CheckpointSaved
+            | BroadcastStarted,
         ):
             self._keep([entry.job])
-        elif not isinstance(entry, Planned | PlanStopped):
+        elif not isinstance(entry, ScheduleSet | ScheduleStopped):
             self._keep(entry.jobs)
 
     def _is_new(self, jobs: list[JobId]) -> None:

@@ -20,8 +20,8 @@ from itertools import groupby, islice, repeat
 from operator import is_
 
 from ..limits import TOMBSTONE_MS, Limits
-from ..schema.records import Chunk, Remembered, UniqueSpan
-from ..schema.values import JobId, Life, Outcome, earliest
+from ..schema.records import Chunk, StoredResult, UniqueWindow
+from ..schema.values import Incarnation, JobId, Outcome, earliest
 
 STALE_MAX = 1000
 """Number of stale ids that the expiry queues may hold, in addition to one for each stored outcome."""
@@ -63,8 +63,8 @@ class History:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._outcomes: dict[JobId, _Place] = {}
-        self._parts: dict[JobId, dict[Life, Outcome]] = {}  # only for broadcast jobs
-        self._spans: dict[JobId, UniqueSpan] = {}  # only for unique jobs
+        self._parts: dict[JobId, dict[Incarnation, Outcome]] = {}  # only for broadcast jobs
+        self._spans: dict[JobId, UniqueWindow] = {}  # only for unique jobs
         self._same: dict[bytes, JobId] = {}  # unique key -> the last finished job with that key
         self._lines: dict[int, deque[_Place]] = {}  # TTL -> groups in order of expiry; no queue is empty
         self._ids: dict[JobId, int] = {}  # job -> expiry time in ms
@@ -91,11 +91,13 @@ class History:
         place = self._outcomes.get(job)
         return None if place is None else place.outcome_of(job)
 
-    def parts(self, job: JobId) -> dict[Life, Outcome] | None:
+    def parts(self, job: JobId) -> dict[Incarnation, Outcome] | None:
         """Return the outcome on each member if `job` is a finished broadcast, and None otherwise."""
         return self._parts.get(job)
 
-    def keep(self, job: JobId, outcome: Outcome, parts: dict[Life, Outcome] | None, at_ms: int, ttl_ms: int) -> None:
+    def keep(
+        self, job: JobId, outcome: Outcome, parts: dict[Incarnation, Outcome] | None, at_ms: int, ttl_ms: int
+    ) -> None:
         """Store the outcome of a job that finished at `at_ms`, and keep it for `ttl_ms`."""
         if parts is not None:
             self._parts[job] = parts
@@ -123,13 +125,13 @@ class History:
         while (excess := len(self._outcomes) - self._limits.results_max_count) > 0:
             self._make_room(excess)
 
-    def _remembered(self, job: JobId, place: _Place) -> Remembered:
+    def _remembered(self, job: JobId, place: _Place) -> StoredResult:
         parts = self._parts.get(job)
         at_ms = place.forget_at_ms - place.ttl_ms
         told = None if parts is None else list(parts.items())
-        return Remembered(job, place.outcome_of(job), at_ms, place.ttl_ms, told, self._spans.get(job))
+        return StoredResult(job, place.outcome_of(job), at_ms, place.ttl_ms, told, self._spans.get(job))
 
-    def keep_span(self, job: JobId, span: UniqueSpan) -> None:
+    def keep_span(self, job: JobId, span: UniqueWindow) -> None:
         """Record the time window in which a finished unique job still prevents duplicates.
 
         The window is ignored if the outcome of the job is not stored.
@@ -153,13 +155,13 @@ class History:
         size = 0
         place = self._outcomes.get(job)
         if place is not None:
-            to.ended.append(self._remembered(job, place))
-            size += 80 + len(to.ended[-1].outcome.result)
+            to.results.append(self._remembered(job, place))
+            size += 80 + len(to.results[-1].outcome.result)
         if job in self._ids:
-            to.ids.append((job, self._ids[job]))
+            to.keyed_ids.append((job, self._ids[job]))
             size += 40
         if job in self._tombs:
-            to.tombs.append((job, self._tombs[job]))
+            to.tombstones.append((job, self._tombs[job]))
             size += 40
         return size
 
@@ -170,11 +172,11 @@ class History:
             if place is None:
                 continue
             if place.results is not None or self._parts or self._spans:
-                to.ended += [self._remembered(job, place) for job in alike]
+                to.results += [self._remembered(job, place) for job in alike]
             else:
                 outcome, at_ms, ttl_ms = place.outcome, place.forget_at_ms - place.ttl_ms, place.ttl_ms
-                to.ended += [Remembered(job, outcome, at_ms, ttl_ms) for job in alike]
-        for kept, told in ((self._ids, to.ids), (self._tombs, to.tombs)):
+                to.results += [StoredResult(job, outcome, at_ms, ttl_ms) for job in alike]
+        for kept, told in ((self._ids, to.keyed_ids), (self._tombs, to.tombstones)):
             if kept:
                 told += [(job, kept[job]) for job in filter(kept.__contains__, jobs)]
 
@@ -184,18 +186,24 @@ class History:
         others = [job for job in ids if job not in outcomes]
         return [*outcomes, *others, *[job for job in self._tombs if job not in outcomes and job not in ids]]
 
-    def take_in(self, ended: list[Remembered], ids: list[tuple[JobId, int]], tombs: list[tuple[JobId, int]]) -> None:
+    def take_in(self, ended: list[StoredResult], ids: list[tuple[JobId, int]], tombs: list[tuple[JobId, int]]) -> None:
         """Add results, keyed ids and tombstones from another shard. Existing data takes precedence."""
         for job, forget_at_ms in tombs:
             if job not in self._tombs:
                 self.entomb(job, forget_at_ms - TOMB_MS)
         for it in ended:
             if it.job not in self._outcomes:
-                self.keep(it.job, it.outcome, None if it.parts is None else dict(it.parts), it.at_ms, it.ttl_ms)
-                if it.span is not None:
-                    self.keep_span(it.job, it.span)
-            elif it.parts and self._parts.get(it.job) == {}:
-                self._parts[it.job].update(it.parts)  # the local result lacked the child outcomes
+                self.keep(
+                    it.job,
+                    it.outcome,
+                    None if it.child_outcomes is None else dict(it.child_outcomes),
+                    it.at_ms,
+                    it.ttl_ms,
+                )
+                if it.unique_window is not None:
+                    self.keep_span(it.job, it.unique_window)
+            elif it.child_outcomes and self._parts.get(it.job) == {}:
+                self._parts[it.job].update(it.child_outcomes)  # the local result lacked the child outcomes
         for job, forget_at_ms in ids:
             if job not in self._ids:
                 self._ids[job] = forget_at_ms

@@ -28,7 +28,7 @@ from heapq import heappop, heappush
 from operator import attrgetter
 
 from ...errors import Bug
-from ..schema.values import Header, JobId, Limit, Pace, Work
+from ..schema.values import Header, JobId, LimitSpec, RateLimiterState, WorkKey
 from .places import Kind, Lane, Place, PlaceKey
 
 VALUE_MAX_BYTES = 32
@@ -88,7 +88,7 @@ class Limited:
         self._changed: dict[Place, None] = {}  # pools that may have a permit for a waiting lane
         self._counts = False  # False until the jobs that are already assigned have been counted
         self._read: ReadParam = no_param
-        self._known: Mapping[str, Limit] = {}  # by name, from the current task definitions
+        self._known: Mapping[str, LimitSpec] = {}  # by name, from the current task definitions
         self._now_ms = 0
         self._begun_at_ms = 0  # when this primary replaced an earlier one; 0 if there was none
         self._watched: list[tuple[int, PlaceKey]] = []  # a heap of the times at which pools are checked again
@@ -96,7 +96,7 @@ class Limited:
 
     # --- job state changes --------------------------------------------------------------------------------------------
 
-    def follow(self, known: Mapping[str, Limit]) -> None:
+    def follow(self, known: Mapping[str, LimitSpec]) -> None:
         """Apply the current definitions of the limits, by name. A limit that is not listed keeps its old values."""
         self._known = known
         for place in self._places.values():
@@ -208,12 +208,12 @@ class Limited:
             lane.out -= 1
         self._lent[job] = lane
 
-    def paces_of(self, jobs: Iterable[JobId]) -> list[Pace]:
+    def paces_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
         """Return the states of the slow rate limits of `jobs`, which have just acquired their permits."""
         slow = {it: None for job in jobs if job in self._lent for it in self._lent[job].places if it.is_slow}
         return [it.pace for it in slow]
 
-    def rest(self, job: JobId, until_ms: int) -> list[Pace]:
+    def rest(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
         """Block the limits of an assigned job until `until_ms`, and return their new states.
 
         If the job has rate limits, only those are blocked. Otherwise all its limits are.
@@ -433,7 +433,7 @@ class Limited:
     def _find(self, header: Header, params: bytes) -> Lane:
         keys = tuple([(it.name, self._value(it, params) if it.by else b"") for it in header.limits])
         # Jobs keep their order even if different versions of the task's code enqueued them.
-        work = (header.task, "") if _is_in_order(header) else header.work
+        work = (header.task, "") if _is_in_order(header) else header.work_key
         key = (work, header.priority), keys
         lane = self._lanes.get(key)
         if lane is None:
@@ -443,12 +443,12 @@ class Limited:
                 place.users += 1
         return lane
 
-    def _value(self, limit: Limit, params: bytes) -> bytes:
+    def _value(self, limit: LimitSpec, params: bytes) -> bytes:
         value = self._read(params, limit.by)
         value = limit.default if value is None else value
         return value if len(value) <= VALUE_MAX_BYTES else b"#" + blake2b(value, digest_size=VALUE_MAX_BYTES).digest()
 
-    def _place(self, key: tuple[str, bytes], limit: Limit) -> Place:
+    def _place(self, key: tuple[str, bytes], limit: LimitSpec) -> Place:
         place = self._places.get(key)
         if place is None:
             place = self._places[key] = Place(key, self._known.get(limit.name, limit))
@@ -510,9 +510,9 @@ class Limited:
         for lane in self._lanes.values():
             yield from lane.jobs
 
-    def waiting(self) -> dict[Work, int]:
+    def waiting(self) -> dict[WorkKey, int]:
         """Count the jobs that are not admitted yet, by work key. Counts may include stale ids."""
-        counts: dict[Work, int] = {}
+        counts: dict[WorkKey, int] = {}
         for lane in self._lanes.values():
             if self._first(lane) is not None:
                 counts[lane.kind[0]] = counts.get(lane.kind[0], 0) + len(lane.jobs)

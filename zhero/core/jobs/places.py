@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections import deque
 
-from ..schema.values import NO_JOB, Header, JobId, Limit, Pace, Work
+from ..schema.values import NO_JOB, Header, JobId, LimitSpec, RateLimiterState, WorkKey
 
-Kind = tuple[Work, int]
+Kind = tuple[WorkKey, int]
 """The work key (task and definition) and the priority of a job."""
 
 PlaceKey = tuple[str, bytes]
@@ -70,7 +70,7 @@ class Place:
         *("ahead_us", "held", "in_line", "kept", "key", "last", "limit", "share_us", "users", "waiting", "watched_ms"),
     )
 
-    def __init__(self, key: PlaceKey, limit: Limit) -> None:
+    def __init__(self, key: PlaceKey, limit: LimitSpec) -> None:
         self.key = key
         self.held = self.users = self.ahead_us = self.watched_ms = 0
         self.last = NO_JOB
@@ -79,7 +79,7 @@ class Place:
         self.waiting: dict[Kind, deque[Lane]] = {}
         self.follow(limit)
 
-    def follow(self, limit: Limit) -> None:
+    def follow(self, limit: LimitSpec) -> None:
         """Replace the limit that this pool enforces."""
         self.limit = limit
         self.share_us = limit.per_ms * _SHARE_US // limit.starts + 1 if limit.starts else 0
@@ -142,6 +142,6 @@ class Place:
         return self.share_us >= SLOW_US
 
     @property
-    def pace(self) -> Pace:
+    def pace(self) -> RateLimiterState:
         """The rate limiter state that the next primary needs to keep the same rate."""
-        return Pace(*self.key, self.is_over_at_ms)
+        return RateLimiterState(*self.key, self.is_over_at_ms)

@@ -19,8 +19,18 @@ from dataclasses import replace
 from itertools import groupby
 
 from ..limits import Limits
-from ..schema.records import HEAD, Chunk, Parts, Record
-from ..schema.values import PLANS, Header, JobId, Life, Limit, Pace, ShardName, State, Work
+from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobRecord
+from ..schema.values import (
+    SCHEDULE_TASK,
+    Header,
+    Incarnation,
+    JobId,
+    JobState,
+    LimitSpec,
+    RateLimiterState,
+    ShardName,
+    WorkKey,
+)
 from .due import DueQueue
 from .limited import Limited, ReadParam
 from .ready import ReadyLines
@@ -38,7 +48,9 @@ Holds = Callable[[str, bytes], bool]
 class Queue(Store):
     """The jobs of one shard, together with the queues that order them for dispatch."""
 
-    def __init__(self, name: ShardName, home: Life, epoch: int, limits: Limits, *, is_claimed: bool = True) -> None:
+    def __init__(
+        self, name: ShardName, home: Incarnation, epoch: int, limits: Limits, *, is_claimed: bool = True
+    ) -> None:
         """Create an empty queue. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
         super().__init__(name, home, epoch, limits)
         self.last: int = 0  # index of the last applied entry
@@ -52,14 +64,14 @@ class Queue(Store):
         self._holds: Holds | None = None
         self._held: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
         self._paces_max = STALE_MAX  # above this count, expired limiter states are removed
-        self._limits: Mapping[str, Limit] = {}  # by name, from the current task definitions
+        self._limits: Mapping[str, LimitSpec] = {}  # by name, from the current task definitions
         self._is_claimed = is_claimed
         self._imported_at = -1  # index of the last entry that imported jobs from another shard
         self._due = DueQueue(self._waits)
 
     # --- taking jobs --------------------------------------------------------------------------------------------------
 
-    def take(self, count: int, member: Life, runnable: Container[Work]) -> list[JobId]:
+    def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` ready jobs that `member` can run, in dispatch order.
 
         `runnable` contains the work keys that the member accepts. The caller must assign the jobs immediately.
@@ -69,7 +81,9 @@ class Queue(Store):
         jobs = self._lines.take(count, member, runnable)
         return jobs if self._limited is None else self._take_limited(jobs, count, member, runnable)
 
-    def _take_limited(self, jobs: list[JobId], count: int, member: Life, runnable: Container[Work]) -> list[JobId]:
+    def _take_limited(
+        self, jobs: list[JobId], count: int, member: Incarnation, runnable: Container[WorkKey]
+    ) -> list[JobId]:
         """Return those of `jobs` that acquire their permits, and take more jobs to replace the others."""
         assert self._limited is not None
         taken: list[JobId] = []
@@ -78,7 +92,7 @@ class Queue(Store):
             jobs = self._lines.take(count - len(taken), member, runnable)
         return taken
 
-    def follow_limits(self, limits: Mapping[str, Limit]) -> None:
+    def follow_limits(self, limits: Mapping[str, LimitSpec]) -> None:
         """Set the current definitions of the limits, by name. They override the values that jobs were enqueued with."""
         self._limits = limits
         if self._limited is not None:
@@ -102,29 +116,29 @@ class Queue(Store):
         self._tidy()
         return came
 
-    def paces_of(self, jobs: Iterable[JobId]) -> list[Pace]:
+    def paces_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
         """Return the states of the slow rate limits of `jobs`, which have just been taken."""
         return [] if self._limited is None else self._limited.paces_of(jobs)
 
-    def rest(self, job: JobId, until_ms: int) -> list[Pace]:
+    def rest(self, job: JobId, until_ms: int) -> list[RateLimiterState]:
         """Block the limits of an assigned job until `until_ms`, and return the limiter states to replicate."""
         return [] if self._limited is None else self._limited.rest(job, until_ms)
 
     def _tried(self) -> list[JobId]:
         """Return the jobs that have run before and are now delayed or ready for another attempt."""
-        waits, records = (State.DELAYED, State.READY), self._records.items()
-        return [job for job, it in records if it.attempt and it.state in waits and not it.is_kept]
+        waits, records = (JobState.DELAYED, JobState.READY), self._records.items()
+        return [job for job, it in records if it.attempt and it.state in waits and not it.is_completed_step]
 
     @property
     def has_all(self) -> bool:
         """Whether the ready queues may contain broadcast jobs or their child jobs."""
         return self._lines.has_all
 
-    def to_spread(self) -> set[Work]:
+    def to_spread(self) -> set[WorkKey]:
         """Return the work keys of the ready broadcast jobs."""
         return self._lines.to_spread()
 
-    def take_to_spread(self, runnable: Container[Work]) -> list[JobId]:
+    def take_to_spread(self, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return the ready broadcast jobs whose work key is in `runnable`.
 
         The caller must create their child jobs immediately.
@@ -132,26 +146,26 @@ class Queue(Store):
         return self._lines.take_to_spread(runnable)
 
     @property
-    def pinned(self) -> list[Life]:
+    def pinned(self) -> list[Incarnation]:
         """The members that may have ready child jobs of a broadcast."""
         return self._lines.pinned
 
-    def pinned_tasks(self, member: Life) -> dict[Work, int]:
+    def pinned_tasks(self, member: Incarnation) -> dict[WorkKey, int]:
         """Count the ready jobs that only `member` may run, by work key. Counts may include stale ids."""
         return self._lines.pinned_tasks(member)
 
-    def pinned_to(self, member: Life) -> list[Record]:
+    def pinned_to(self, member: Incarnation) -> list[JobRecord]:
         """Return the records of the ready jobs that only `member` may run."""
         records = [self._records.get(job) for job in self._lines.pinned_to(member)]
         return [record for record in records if record is not None and record.target == member]
 
-    def waiting_tasks(self) -> dict[Work, int]:
+    def waiting_tasks(self) -> dict[WorkKey, int]:
         """Count the jobs in the ready queues by work key, and update `has_queued`. Counts may include stale ids."""
         waiting = self._lines.waiting()
         self.has_line = bool(waiting) or self._limited is not None
         return waiting
 
-    def limited_tasks(self) -> dict[Work, int]:
+    def limited_tasks(self) -> dict[WorkKey, int]:
         """Count, by work key, the ready jobs that a limit blocks."""
         return {} if self._limited is None else self._limited.waiting()
 
@@ -196,7 +210,7 @@ class Queue(Store):
         if job in self.ready:
             return True
         record = self._records.get(job)
-        return record is not None and record.state is State.READY and not self.unique.is_held(record)
+        return record is not None and record.state is JobState.READY and not self.unique.is_held(record)
 
     def _ready_at_ms(self, job: JobId) -> int:
         """Return the time at which a ready job became ready."""
@@ -210,9 +224,9 @@ class Queue(Store):
     def _waits(self, due_at_ms: int, job: JobId) -> bool:
         held = self.delayed.get(job)
         if held is not None:
-            return int.from_bytes(held[10:HEAD]) == due_at_ms
+            return int.from_bytes(held[10:PREFIX_BYTES]) == due_at_ms
         record = self._records.get(job)
-        return record is not None and record.state is State.DELAYED and record.due_at_ms == due_at_ms
+        return record is not None and record.state is JobState.DELAYED and record.due_at_ms == due_at_ms
 
     # --- queueing ready jobs ------------------------------------------------------------------------------------------
 
@@ -220,7 +234,9 @@ class Queue(Store):
         """Return how many backups must have a job with this header before it may start."""
         return self.limits.backups if header.backups is None else header.backups
 
-    def _line_up(self, header: Header, jobs: list[JobId], target: Life | None = None, *, front: bool = False) -> None:
+    def _line_up(
+        self, header: Header, jobs: list[JobId], target: Incarnation | None = None, *, front: bool = False
+    ) -> None:
         """Queue jobs that have become ready. On the primary, they first wait until their entry is committed."""
         copies = self.copies_of(header)
         self.copies_asked.add(copies)
@@ -258,7 +274,7 @@ class Queue(Store):
         return free
 
     def _push(
-        self, header: Header, jobs: list[JobId], target: Life | None, front: bool, *, imported: bool = False
+        self, header: Header, jobs: list[JobId], target: Incarnation | None, front: bool, *, imported: bool = False
     ) -> None:
         self.has_line = True
         if self._holds is not None:
@@ -275,7 +291,7 @@ class Queue(Store):
                 )
                 self._limited.follow(self._limits)
             self._limited.arrive(header, jobs, front=front)
-            if imported and header.is_own:  # a chunk lists these jobs last, regardless of enqueue order
+            if imported and header.is_unshared:  # a chunk lists these jobs last, regardless of enqueue order
                 self._limited.restore_order()
             self._tidy()
             return
@@ -314,7 +330,7 @@ class Queue(Store):
             case _:
                 return None
 
-    def take_withheld(self, count: int, copies: int, runnable: Collection[Work]) -> list[JobId]:
+    def take_withheld(self, count: int, copies: int, runnable: Collection[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` uncommitted jobs that wait for `replica_count` replicas, in order.
 
         The caller must assign the jobs immediately. Only ordinary jobs that were never assigned are taken. At-most-once
@@ -332,7 +348,7 @@ class Queue(Store):
 
         def is_shared(group: Group) -> bool:
             header = group.header
-            runs = group.target is None and header.scope == "any" and not header.once and header.work in runnable
+            runs = group.target is None and header.scope == "any" and not header.once and header.work_key in runnable
             return runs and not header.limits and self.rounds.keys().isdisjoint(group.jobs)
 
         def was_claimed(group: Group) -> bool:
@@ -380,12 +396,12 @@ class Queue(Store):
             )
         for queue, taken in ((self.ready, ready), (self.delayed, delayed)):
             queue.update(taken)
-            self.bytes += sum([len(held) for _, held in taken]) - HEAD * len(taken)
+            self.bytes += sum([len(held) for _, held in taken]) - PREFIX_BYTES * len(taken)
         for number, alike in groupby(ready, lambda it: it[1][:4]):
             self._line_up(self.headers.of(number), [job for job, _ in alike])
-        self._due.push_all((int.from_bytes(held[10:HEAD]), job) for job, held in delayed)
-        for it in chunk.parts:
-            self.parts[it.job] = Parts(dict(it.open), dict(it.ended))
+        self._due.push_all((int.from_bytes(held[10:PREFIX_BYTES]), job) for job, held in delayed)
+        for it in chunk.broadcasts:
+            self.parts[it.job] = BroadcastState(dict(it.pending), dict(it.finished))
         for told in chunk.records:
             self._take_in_record(replace(told))
         for dead in chunk.dead:
@@ -393,32 +409,32 @@ class Queue(Store):
             self.steps.note(dead)
             if len(self.dead) > self.limits.dead_max_count:
                 self.steps.forget(self.dead.pop(next(iter(self.dead))))
-        self._schedules.take_in(chunk.plans, chunk.rounds)
-        self.keep_paces(chunk.paces)
+        self._schedules.take_in(chunk.schedules, chunk.occurrences)
+        self.keep_paces(chunk.limiter_states)
         self.keyed.update(chunk.keyed)
-        self.memory.take_in(chunk.ended, chunk.ids, chunk.tombs)
+        self.memory.take_in(chunk.results, chunk.keyed_ids, chunk.tombstones)
         self._tidy()
 
-    def _take_in_record(self, record: Record) -> None:
+    def _take_in_record(self, record: JobRecord) -> None:
         self.records[record.job] = record
         self._tally[record.state] += 1
         self.bytes += record.size
-        if record.header.task == PLANS:
+        if record.header.task == SCHEDULE_TASK:
             self._name(record)
         self.unique.add(record)
         self.steps.note(record)
-        if record.executor is not None:
-            self._lend_to(record, record.executor)
+        if record.worker is not None:
+            self._lend_to(record, record.worker)
             if self._limited is not None and record.header.limits:
                 self._limited.adopt(record.job)
-        if record.state is State.READY:
+        if record.state is JobState.READY:
             # A job with a shared header has a record only if it was assigned before, so it was first in its lane.
-            was_first = bool(record.header.limits) and not record.header.is_own
+            was_first = bool(record.header.limits) and not record.header.is_unshared
             self._line_up(record.header, [record.job], record.target, front=was_first)
-        elif record.state is State.DELAYED:
+        elif record.state is JobState.DELAYED:
             self._due.push(record.due_at_ms, record.job)
 
-    def _let_next_go(self, record: Record) -> None:
+    def _let_next_go(self, record: JobRecord) -> None:
         following = self.unique.remove(record)
         if following is not None:
             ready = self.records[following]
@@ -438,7 +454,7 @@ class Queue(Store):
             self._due,
             self.withheld,
         )
-        stands = (self.last, self.bytes, self._tally[State.RUNNING], *map(len, places))
+        stands = (self.last, self.bytes, self._tally[JobState.RUNNING], *map(len, places))
         if stands != self._checked:
             super().check()
             self._check_lines()
@@ -447,14 +463,14 @@ class Queue(Store):
     def _check_lines(self) -> None:
         """Check that every delayed or ready job is in a queue from which it will be taken."""
         records = self._records.values()  # jobs in in-flight batches are assigned, so they wait in no queue
-        waits = {(int.from_bytes(held[10:HEAD]), job) for job, held in self.delayed.items()}
-        if self._tally[State.DELAYED]:
-            waits |= {(record.due_at_ms, record.job) for record in records if record.state is State.DELAYED}
+        waits = {(int.from_bytes(held[10:PREFIX_BYTES]), job) for job, held in self.delayed.items()}
+        if self._tally[JobState.DELAYED]:
+            waits |= {(record.due_at_ms, record.job) for record in records if record.state is JobState.DELAYED}
         if waits and not waits.issubset(self._due):
             raise self._bug(f"delayed jobs would never become due: {sorted(waits.difference(self._due))}")
         ready = set(self.ready)
-        if self._tally[State.READY]:
-            ready |= {it.job for it in records if it.state is State.READY and not self.unique.is_held(it)}
+        if self._tally[JobState.READY]:
+            ready |= {it.job for it in records if it.state is JobState.READY and not self.unique.is_held(it)}
         if self._limited is not None:
             self._limited.check(self._is_lent)
             ready.difference_update(self._limited)

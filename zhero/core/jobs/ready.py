@@ -14,7 +14,7 @@ from bisect import insort
 from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
 
-from ..schema.values import Header, JobId, Life, Work
+from ..schema.values import Header, Incarnation, JobId, WorkKey
 
 LOWEST_EVERY = 16
 """One job in this many is taken from the lower priorities, in rotation, so that no priority starves."""
@@ -31,7 +31,7 @@ class ReadyQueue:
     __slots__ = ("_claims", "_levels", "_order", "size")
 
     def __init__(self) -> None:
-        self._levels: dict[int, dict[Work, deque[JobId]]] = {}
+        self._levels: dict[int, dict[WorkKey, deque[JobId]]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
         self._claims = 0
         self.size = 0  # number of queued ids, including stale ones
@@ -45,18 +45,18 @@ class ReadyQueue:
             for line in level.values():
                 yield from line
 
-    def push(self, task: Work, priority: int, jobs: Sequence[JobId]) -> None:
+    def push(self, task: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
         """Add `jobs` behind all jobs with the same work key and priority."""
         if jobs:
             self._line(task, priority).extend(jobs)
             self.size += len(jobs)
 
-    def push_front(self, task: Work, priority: int, job: JobId) -> None:
+    def push_front(self, task: WorkKey, priority: int, job: JobId) -> None:
         """Add a job that came back from a worker in front of all jobs with the same work key and priority."""
         self._line(task, priority).appendleft(job)
         self.size += 1
 
-    def _line(self, task: Work, priority: int) -> deque[JobId]:
+    def _line(self, task: WorkKey, priority: int) -> deque[JobId]:
         level = self._levels.get(priority)
         if level is None:
             level = self._levels[priority] = {}
@@ -66,7 +66,7 @@ class ReadyQueue:
             line = level[task] = deque()
         return line
 
-    def _close(self, priority: int, task: Work) -> None:
+    def _close(self, priority: int, task: WorkKey) -> None:
         """Remove a FIFO, and its priority level if that becomes empty."""
         level = self._levels[priority]
         del level[task]
@@ -74,7 +74,7 @@ class ReadyQueue:
             del self._levels[priority]
             self._order.remove(-priority)
 
-    def take(self, count: int, is_ready: IsReady, runnable: Container[Work]) -> list[JobId]:
+    def take(self, count: int, is_ready: IsReady, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` jobs whose work key is in `runnable`, in order. Stale ids are dropped.
 
         The cost per job is O(1) if there is only one FIFO, and O(priorities + tasks) otherwise.
@@ -93,7 +93,9 @@ class ReadyQueue:
                 break
         return list(taken)
 
-    def _take_alike(self, count: int, is_ready: IsReady, runnable: Container[Work], taken: dict[JobId, None]) -> None:
+    def _take_alike(
+        self, count: int, is_ready: IsReady, runnable: Container[WorkKey], taken: dict[JobId, None]
+    ) -> None:
         """Take jobs without round-robin if there is only one FIFO, which is the common case."""
         (level,) = self._levels.values()
         if len(level) != 1:
@@ -119,7 +121,7 @@ class ReadyQueue:
         place = 1 + number // LOWEST_EVERY % (len(order) - 1)
         return order[place:] + order[:place]
 
-    def _take_from(self, priority: int, is_ready: IsReady, runnable: Container[Work]) -> JobId | None:
+    def _take_from(self, priority: int, is_ready: IsReady, runnable: Container[WorkKey]) -> JobId | None:
         level = self._levels[priority]
         while True:
             for task in level:
@@ -139,12 +141,12 @@ class ReadyQueue:
                     return job
             self._close(priority, task)
 
-    def waiting(self, is_ready: IsReady) -> dict[Work, int]:
+    def waiting(self, is_ready: IsReady) -> dict[WorkKey, int]:
         """Count the queued ids by work key. Each count includes at least one ready job, and may include stale ids.
 
         The cost is O(tasks), plus O(1) for each stale id that is dropped from the front of a FIFO.
         """
-        counts: dict[Work, int] = {}
+        counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
             for task, line in list(level.items()):
                 while line and not is_ready(line[0]):
@@ -166,7 +168,7 @@ class ReadyQueue:
         self.size -= len(taken)
         return taken
 
-    def heads(self) -> list[tuple[Work, JobId]]:
+    def heads(self) -> list[tuple[WorkKey, JobId]]:
         """Return the first id of each queue. Call `waiting` first to drop stale ones."""
         return [(work, line[0]) for level in self._levels.values() for work, line in level.items()]
 
@@ -200,8 +202,8 @@ class ReadyLines:
     def __init__(self, is_ready: IsReady) -> None:
         self._is_ready = is_ready
         self._shared = ReadyQueue()
-        self._pinned: dict[Life, ReadyQueue] = {}  # only for members that have had ready child jobs
-        self._shared_first: set[Life] = set()  # members whose next take starts with the shared queue
+        self._pinned: dict[Incarnation, ReadyQueue] = {}  # only for members that have had ready child jobs
+        self._shared_first: set[Incarnation] = set()  # members whose next take starts with the shared queue
         self._to_spread = ReadyQueue()
 
     def _queues(self) -> Iterator[ReadyQueue]:
@@ -227,7 +229,7 @@ class ReadyLines:
         for queue in self._queues():
             yield from queue
 
-    def _queue_of(self, header: Header, target: Life | None) -> ReadyQueue:
+    def _queue_of(self, header: Header, target: Incarnation | None) -> ReadyQueue:
         if target is not None:
             return self._pinned.setdefault(target, ReadyQueue())
         return self._to_spread if header.scope == "all" else self._shared
@@ -236,15 +238,15 @@ class ReadyLines:
         """Remove and return all queued ids of `tasks`, including stale ones. Each FIFO keeps its order."""
         return [job for queue in self._queues() for job in queue.take_tasks(tasks)]
 
-    def push(self, header: Header, jobs: Sequence[JobId], target: Life | None) -> None:
+    def push(self, header: Header, jobs: Sequence[JobId], target: Incarnation | None) -> None:
         """Queue jobs that have become ready. `target` is the only member that may run them, or None for any."""
-        self._queue_of(header, target).push(header.work, header.priority, jobs)
+        self._queue_of(header, target).push(header.work_key, header.priority, jobs)
 
-    def push_front(self, header: Header, job: JobId, target: Life | None) -> None:
+    def push_front(self, header: Header, job: JobId, target: Incarnation | None) -> None:
         """Queue a job that came back from a worker at the front of its FIFO."""
-        self._queue_of(header, target).push_front(header.work, header.priority, job)
+        self._queue_of(header, target).push_front(header.work_key, header.priority, job)
 
-    def take(self, count: int, member: Life, runnable: Container[Work]) -> list[JobId]:
+    def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
         """Take up to `count` jobs for `member`, in equal parts from its pinned and the shared queue."""
         is_ready, shared, pinned = self._is_ready, self._shared, self._pinned.get(member)
         if not pinned:
@@ -257,31 +259,31 @@ class ReadyLines:
             self._shared_first ^= {member}
         return list(taken)
 
-    def to_spread(self) -> set[Work]:
+    def to_spread(self) -> set[WorkKey]:
         """Return the work keys of the queued broadcast jobs."""
         return set(self._to_spread.waiting(self._is_ready))
 
-    def take_to_spread(self, runnable: Container[Work]) -> list[JobId]:
+    def take_to_spread(self, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return all broadcast jobs whose work key is in `runnable`."""
         count = len(self._to_spread)
         return self._to_spread.take(count, self._is_ready, runnable) if count else []
 
     @property
-    def pinned(self) -> list[Life]:
+    def pinned(self) -> list[Incarnation]:
         """The members whose pinned queue is not empty."""
         return [member for member, queue in self._pinned.items() if queue]
 
-    def pinned_tasks(self, member: Life) -> dict[Work, int]:
+    def pinned_tasks(self, member: Incarnation) -> dict[WorkKey, int]:
         """Count the ids in the pinned queue of `member`, by work key."""
         return self._pinned[member].waiting(self._is_ready)
 
-    def pinned_to(self, member: Life) -> list[JobId]:
+    def pinned_to(self, member: Incarnation) -> list[JobId]:
         """Return the ready jobs in the pinned queue of `member`."""
         return [job for job in dict.fromkeys(self._pinned[member]) if self._is_ready(job)]
 
-    def waiting(self) -> dict[Work, int]:
+    def waiting(self) -> dict[WorkKey, int]:
         """Count the ids in all queues by work key. Each count includes a ready job, and may include stale ids."""
-        counts: dict[Work, int] = {}
+        counts: dict[WorkKey, int] = {}
         if not self:
             return counts
         if not (self._pinned or self._to_spread.size):
@@ -291,11 +293,11 @@ class ReadyLines:
                 counts[task] = counts.get(task, 0) + count
         return counts
 
-    def heads(self) -> list[tuple[Work, JobId]]:
+    def heads(self) -> list[tuple[WorkKey, JobId]]:
         """Return the first id of each queue. Call `waiting` first to drop stale ones."""
         return [head for queue in self._queues() for head in queue.heads()]
 
-    def rename(self, before: Life, now: Life) -> None:
+    def rename(self, before: Incarnation, now: Incarnation) -> None:
         """Move the pinned queue of a member that has rejoined to its new incarnation."""
         queue = self._pinned.pop(before, None)
         if queue is not None:

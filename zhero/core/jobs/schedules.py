@@ -17,25 +17,25 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ...errors import Bug
-from ..schema.entries import Advanced, Planned, PlanStopped
-from ..schema.records import Plan
-from ..schema.values import NO_JOB, JobId, after, planned_at_ms
+from ..schema.entries import ScheduleAdvanced, ScheduleSet, ScheduleStopped
+from ..schema.records import ScheduleState
+from ..schema.values import NO_JOB, JobId, deadline_after, scheduled_at_ms
 
 
 class Schedules:
     """The schedules of a shard and their live occurrences, as its log entries define them."""
 
     def __init__(self) -> None:
-        self.plans: dict[str, Plan] = {}
+        self.plans: dict[str, ScheduleState] = {}
         self.rounds: dict[JobId, tuple[str, int]] = {}  # live job -> (task, occurrence number)
 
-    def plan(self, entry: Planned) -> None:
+    def plan(self, entry: ScheduleSet) -> None:
         """Create or replace a schedule. An occurrence that is running is not affected."""
         old = self.plans.get(entry.task)
-        if old is not None and entry.number < old.number and not (old.by_calendar or entry.cron):
+        if old is not None and entry.number < old.number and not (old.is_cron or entry.cron):
             raise Bug(f"{entry} lowers the occurrence number of {old}")
         running = old.running if old is not None else NO_JOB
-        self.plans[entry.task] = Plan(
+        self.plans[entry.task] = ScheduleState(
             entry.task,
             entry.frequency_ms,
             entry.fixed_rate,
@@ -46,14 +46,14 @@ class Schedules:
             is_new=entry.is_new,
         )
 
-    def stop(self, entry: PlanStopped) -> None:
+    def stop(self, entry: ScheduleStopped) -> None:
         """Mark a schedule as stopped. It stays in the table so that its occurrence numbers are never reused."""
         self.plans[entry.task].stopped = True
 
-    def advance(self, entry: Advanced) -> None:
+    def advance(self, entry: ScheduleAdvanced) -> None:
         """Record the start of a new occurrence."""
         plan = self.plans.get(entry.header.task)
-        if plan is None or not plan.waits or entry.number <= plan.number:
+        if plan is None or not plan.is_waiting or entry.number <= plan.number:
             raise Bug(f"{entry} is not valid for schedule {plan}")
         plan.number, plan.is_new = entry.number, False
         if entry.due_at_ms:
@@ -76,9 +76,9 @@ class Schedules:
             plan.due_at_ms += max(0, (at_ms - plan.due_at_ms) // period + 1) * period
         else:
             # the schedule may have been changed during the run
-            plan.due_at_ms = max(plan.due_at_ms, after(at_ms, period))
+            plan.due_at_ms = max(plan.due_at_ms, deadline_after(at_ms, period))
 
-    def take_in(self, plans: list[Plan], rounds: list[tuple[JobId, str, int]]) -> None:
+    def take_in(self, plans: list[ScheduleState], rounds: list[tuple[JobId, str, int]]) -> None:
         """Add schedules and their live occurrences from another shard."""
         for plan in plans:
             self.plans[plan.task] = replace(plan)
@@ -107,9 +107,9 @@ class Schedules:
             if self._is_to_come(self.plans[task], number):
                 raise Bug(f"occurrence {number} of {task} is live, but its schedule has not reached it")
 
-    def _is_to_come(self, plan: Plan, number: int) -> bool:
+    def _is_to_come(self, plan: ScheduleState, number: int) -> bool:
         """Return whether `schedule` has not reached occurrence `number` yet.
 
         Cron occurrences are exempt, because a wrong clock may have created one ahead of its schedule.
         """
-        return number > plan.number and not planned_at_ms(number)
+        return number > plan.number and not scheduled_at_ms(number)

@@ -15,43 +15,43 @@ from dataclasses import replace
 from ..limits import Limits
 from ..schema.entries import (
     Adopted,
-    Advanced,
-    CancelAsked,
-    Cleared,
+    Assigned,
+    BroadcastStarted,
+    CancelRequested,
+    CheckpointSaved,
     DeadLettered,
+    DeadLetterRemoved,
     Done,
+    DoubtCleared,
     Due,
     Entry,
     Imported,
-    Lent,
-    LetterDropped,
     Moved,
     Orphaned,
-    Planned,
-    PlanStopped,
+    PrimaryRejoined,
     Put,
-    Rehomed,
-    Rejoined,
     Replaced,
     RetryAt,
-    Returned,
     Revived,
-    Saved,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    ScheduleStopped,
+    Unassigned,
+    WorkerRejoined,
 )
-from ..schema.records import HEAD, Claim, EndedAlike, Ending, Parts, Record
+from ..schema.records import PREFIX_BYTES, BroadcastState, FinishedBatch, FinishedJob, InFlightBatch, JobRecord
 from ..schema.values import (
+    FAR_FUTURE_MS,
     NO_JOB,
     NO_PARAMS,
-    SOMEDAY_MS,
     SUCCEEDED,
+    Incarnation,
     JobId,
-    Life,
+    JobState,
     Outcome,
     ShardName,
-    State,
     Status,
-    part_id,
+    child_job_id,
 )
 from .queue import Queue
 from .transitions import STEPS
@@ -60,7 +60,9 @@ from .transitions import STEPS
 class Shard(Queue):
     """The jobs and schedules of one primary, built by applying the entries of its log."""
 
-    def __init__(self, name: ShardName, home: Life, epoch: int, limits: Limits, *, is_claimed: bool = True) -> None:
+    def __init__(
+        self, name: ShardName, home: Incarnation, epoch: int, limits: Limits, *, is_claimed: bool = True
+    ) -> None:
         """Create an empty shard. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
         super().__init__(name, home, epoch, limits, is_claimed=is_claimed)
         self.given: list[JobId] = []  # jobs moved to other primaries since the engine last read this list
@@ -68,27 +70,27 @@ class Shard(Queue):
         self._apply: dict[type[Entry], Callable[..., None]] = {
             Put: self._put,
             Due: self._become_due,
-            Lent: self._lend,
-            Returned: self._return,
-            Cleared: self._clear,
+            Assigned: self._lend,
+            Unassigned: self._return,
+            DoubtCleared: self._clear,
             Orphaned: self._orphan,
             Adopted: self._adopt,
             Done: self._end,
             RetryAt: self._wait,
             DeadLettered: self._die,
-            CancelAsked: self._ask_cancel,
+            CancelRequested: self._ask_cancel,
             Replaced: self._replace,
-            Saved: self._save,
+            CheckpointSaved: self._save,
             Revived: self._revive,
-            LetterDropped: self._drop,
-            Spread: self._spread,
-            Planned: self._schedules.plan,
-            PlanStopped: self._schedules.stop,
-            Advanced: self._advance,
+            DeadLetterRemoved: self._drop,
+            BroadcastStarted: self._spread,
+            ScheduleSet: self._schedules.plan,
+            ScheduleStopped: self._schedules.stop,
+            ScheduleAdvanced: self._advance,
             Imported: self._import,
             Moved: self._give_away,
-            Rehomed: self._rehome,
-            Rejoined: self._rejoin,
+            PrimaryRejoined: self._rehome,
+            WorkerRejoined: self._rejoin,
         }
 
     def allows(self, job: JobId, entry: type[Entry]) -> bool:
@@ -99,7 +101,7 @@ class Shard(Queue):
         """
         return self._next(job, entry) is not None
 
-    def _next(self, job: JobId, entry: type[Entry]) -> State | None:
+    def _next(self, job: JobId, entry: type[Entry]) -> JobState | None:
         state = self.state(job)
         try:
             return STEPS[state, entry]
@@ -124,7 +126,7 @@ class Shard(Queue):
         """The entries of an incomplete batch at the end of the log. Their jobs are not in the shard yet."""
         return list(self._batch)
 
-    def _must(self, job: JobId, entry: Entry) -> State:
+    def _must(self, job: JobId, entry: Entry) -> JobState:
         to = self._next(job, type(entry))
         if to is None:
             raise self._bug(f"{entry} for job {job:032x} should have been ignored")
@@ -144,7 +146,7 @@ class Shard(Queue):
 
     def _put_now(self, entry: Put) -> None:
         header, due_at_ms = entry.header, entry.due_at_ms
-        if header.is_own:
+        if header.is_unshared:
             self._put_records(entry)
             return
         head = self.headers.number(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
@@ -179,11 +181,11 @@ class Shard(Queue):
     def _put_records(self, entry: Put) -> None:
         """Insert jobs with an unshared header as records. As packed jobs, they would grow the header table for ever."""
         due_at_ms = entry.due_at_ms
-        state = State.DELAYED if due_at_ms else State.READY
+        state = JobState.DELAYED if due_at_ms else JobState.READY
         for job, params in entry.jobs:
             if job in self:
                 self._must(job, entry)
-            self._take_in_record(Record(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms))
+            self._take_in_record(JobRecord(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms))
             if entry.keyed:
                 self.keyed.add(job)
         self._tidy()
@@ -205,15 +207,15 @@ class Shard(Queue):
                 continue
             self._must(job, entry)
             record = self.records[job]
-            self._move(record, State.READY)
+            self._move(record, JobState.READY)
             self._line_up(record.header, [job], record.target)
         if alike:
             self._line_up(self.headers.of(mark), alike)
 
-    def _lend(self, entry: Lent) -> None:
-        if entry.paces:
-            self.keep_paces(entry.paces)
-        ready, rounds, to = self.ready, self.rounds, entry.to
+    def _lend(self, entry: Assigned) -> None:
+        if entry.limiter_states:
+            self.keep_paces(entry.limiter_states)
+        ready, rounds, to = self.ready, self.rounds, entry.worker
         claims, claimed = self.claims, self.claimed
         head, claim = b"", None  # jobs that were enqueued together have the same prefix
         fresh = 0
@@ -223,30 +225,30 @@ class Shard(Queue):
                 if held is None or job in rounds:
                     self._lend_record(job, held, entry)
                     continue
-                if claim is None or held[:HEAD] != head:
-                    head = held[:HEAD]
-                    claim = Claim(*self._read_head(head), to)
+                if claim is None or held[:PREFIX_BYTES] != head:
+                    head = held[:PREFIX_BYTES]
+                    claim = InFlightBatch(*self._read_head(head), to)
                 claims[job] = claim
                 claimed[job] = held
                 fresh += 1
         finally:  # replay of a damaged journal skips an invalid entry, so count the jobs that were already assigned
             if fresh:
-                self._tally[State.LENT] += fresh
+                self._tally[JobState.ASSIGNED] += fresh
                 self.lent[to] = self.lent.get(to, 0) + fresh
 
-    def _lend_record(self, job: JobId, held: bytes | None, entry: Lent) -> None:
+    def _lend_record(self, job: JobId, held: bytes | None, entry: Assigned) -> None:
         """Assign a job that needs a record. `packed` is its packed form, or None if it already has a record."""
         if held is None:
             self._must(job, entry)
             record = self.record_of(job)
         else:
-            record = self.records[job] = self._unpack(job, held, State.READY)
-            self._tally[State.READY] += 1
+            record = self.records[job] = self._unpack(job, held, JobState.READY)
+            self._tally[JobState.READY] += 1
         record.attempt += 1
-        self._lend_to(record, entry.to)
-        self._move(record, State.LENT)
+        self._lend_to(record, entry.worker)
+        self._move(record, JobState.ASSIGNED)
 
-    def _return(self, entry: Returned) -> None:
+    def _return(self, entry: Unassigned) -> None:
         for job in entry.jobs:
             self._must(job, entry)
             record = self.record_of(job)
@@ -254,36 +256,36 @@ class Shard(Queue):
             self._come_back(record, has_begun=False)
             # an at-most-once job from an unreachable primary
             if record.target is not None and record.header.scope == "any":
-                self._move(record, State.DOUBTFUL)
+                self._move(record, JobState.DOUBTFUL)
                 continue
-            self._move(record, State.READY)
+            self._move(record, JobState.READY)
             self._line_up(record.header, [job], record.target, front=True)
 
-    def _clear(self, entry: Cleared) -> None:
+    def _clear(self, entry: DoubtCleared) -> None:
         for job in entry.jobs:
             self._must(job, entry)
             record = self.records[job]
             record.target = None
             if record.due_at_ms:
-                self._move(record, State.DELAYED)
+                self._move(record, JobState.DELAYED)
                 self._due.push(record.due_at_ms, job)
                 self.steps.note(record)
             else:
-                self._move(record, State.READY)
+                self._move(record, JobState.READY)
                 self._line_up(record.header, [job], None)
 
     def _end(self, entry: Done) -> None:
         match entry.jobs, entry.outcomes:
             case [job], [outcome] if job in self.claims:  # fast path: a third of the cost of the general case
-                claim, size = self.claims.pop(job), len(self.claimed.pop(job)) - HEAD
-                self._close_alike(EndedAlike([job], claim.header, claim.to, [outcome], entry.at_ms), size)
+                claim, size = self.claims.pop(job), len(self.claimed.pop(job)) - PREFIX_BYTES
+                self._close_alike(FinishedBatch([job], claim.header, claim.worker, [outcome], entry.at_ms), size)
             case _:
                 self._end_many(entry)
 
     def _end_many(self, entry: Done) -> None:
         claims, claimed, rounds, at_ms = self.claims, self.claimed, self.rounds, entry.at_ms
-        alike, status = EndedAlike([], None, None, [], at_ms), SUCCEEDED.status
-        claim: Claim | None = None  # shared by the jobs in `group`; None if they have records
+        alike, status = FinishedBatch([], None, None, [], at_ms), SUCCEEDED.status
+        claim: InFlightBatch | None = None  # shared by the jobs in `group`; None if they have records
         size = 0
         for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
             its = claims.pop(job, None)
@@ -291,25 +293,25 @@ class Shard(Queue):
                 if (
                     claim is None
                     or outcome.status is not status
-                    or (its is not claim and (its.header is not claim.header or its.to != claim.to))
+                    or (its is not claim and (its.header is not claim.header or its.worker != claim.worker))
                 ):
                     self._close_alike(alike, size)
                     claim, size, status = its, 0, outcome.status
-                    alike = EndedAlike([], its.header, its.to, [], at_ms)
+                    alike = FinishedBatch([], its.header, its.worker, [], at_ms)
                 alike.jobs.append(job)
                 alike.outcomes.append(outcome)
-                size += len(claimed.pop(job)) - HEAD
+                size += len(claimed.pop(job)) - PREFIX_BYTES
                 continue
             record = self._records.get(job)
             if (
                 record is None
-                or record.executor is None
+                or record.worker is None
                 or record.parent
                 or job in rounds
                 or record.header.step is not None
             ):
                 self._close_alike(alike, size)
-                claim, size, alike = None, 0, EndedAlike([], None, None, [], at_ms)
+                claim, size, alike = None, 0, FinishedBatch([], None, None, [], at_ms)
                 self._must(job, entry)
                 self._close(self._record(job), outcome, at_ms)
                 continue
@@ -317,11 +319,11 @@ class Shard(Queue):
                 claim is not None
                 or outcome.status is not status
                 or record.header is not alike.header
-                or record.executor != alike.executor
+                or record.worker != alike.worker
             ):
                 self._close_alike(alike, size)
                 claim, size, status = None, 0, outcome.status
-                alike = EndedAlike([], record.header, record.executor, [], at_ms)
+                alike = FinishedBatch([], record.header, record.worker, [], at_ms)
             del self._records[job]
             alike.jobs.append(job)
             alike.outcomes.append(outcome)
@@ -333,30 +335,30 @@ class Shard(Queue):
         job = entry.job
         self._must(job, entry)
         record = self.records[job]
-        self.keep_paces(entry.paces)
-        self._move(record, State.DELAYED)
+        self.keep_paces(entry.limiter_states)
+        self._move(record, JobState.DELAYED)
         self.bytes -= record.size
-        record.tries += entry.counted
+        record.tries += entry.uses_retry
         started_at_ms, record.started_at_ms = record.started_at_ms, 0
         record.due_at_ms = entry.due_at_ms
         record.outcome = entry.outcome
         self.bytes += record.size
-        if record.is_kept:
+        if record.is_completed_step:
             self._keep(record, entry, started_at_ms)
         else:
             self._come_back(record)
         self._due.push(entry.due_at_ms, job)
         self._tidy()
 
-    def _keep(self, record: Record, entry: RetryAt, started_at_ms: int) -> None:
+    def _keep(self, record: JobRecord, entry: RetryAt, started_at_ms: int) -> None:
         """Report a successful workflow step as finished. It stays in the shard to keep its result for later steps."""
         if self._limited is not None:
             self._limited.leave(record.job)
         executor = self._take_back(record)
         self.steps.note(record)
-        told = Record(record.job, record.header, b"", record.enqueued_at_ms, State.RUNNING, record.attempt)
-        told.executor, told.started_at_ms = executor, started_at_ms
-        self.endings.append(Ending(told, entry.outcome, entry.due_at_ms - SOMEDAY_MS, None, 0))
+        told = JobRecord(record.job, record.header, b"", record.enqueued_at_ms, JobState.RUNNING, record.attempt)
+        told.worker, told.started_at_ms = executor, started_at_ms
+        self.endings.append(FinishedJob(told, entry.outcome, entry.due_at_ms - FAR_FUTURE_MS, None, 0))
 
     def _die(self, entry: DeadLettered) -> None:
         job = entry.job
@@ -365,22 +367,24 @@ class Shard(Queue):
         record.tries += 1
         keyed = job in self.keyed
         ending = self._close(record, entry.outcome, entry.at_ms)
-        self.dead[job] = replace(record, state=State.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
+        self.dead[job] = replace(
+            record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms
+        )
         self.steps.note(self.dead[job])
         if len(self.dead) > self.limits.dead_max_count:
-            ending.displaced = self.dead.pop(next(iter(self.dead)))
-            self.steps.forget(ending.displaced)
+            ending.evicted = self.dead.pop(next(iter(self.dead)))
+            self.steps.forget(ending.evicted)
 
-    def _ask_cancel(self, entry: CancelAsked) -> None:
+    def _ask_cancel(self, entry: CancelRequested) -> None:
         self._must(entry.job, entry)
-        self.records[entry.job].cancel_asked = True
+        self.records[entry.job].cancel_requested = True
 
-    def _save(self, entry: Saved) -> None:
+    def _save(self, entry: CheckpointSaved) -> None:
         self._must(entry.job, entry)
         record = self.record_of(entry.job)
-        self.bytes += len(entry.state) - len(record.saved)
-        record.saved = entry.state
-        record.kills = 0  # a job that makes progress between crashes is not poisoned
+        self.bytes += len(entry.state) - len(record.checkpoint)
+        record.checkpoint = entry.state
+        record.crash_count = 0  # a job that makes progress between crashes is not poisoned
 
     def _replace(self, entry: Replaced) -> None:
         job, due_at_ms = entry.job, entry.due_at_ms
@@ -388,9 +392,9 @@ class Shard(Queue):
         record = self._record(job)
         if self._limited is not None:
             self._limited.withdraw(job)
-        self.bytes += len(entry.params) - len(record.params) - len(record.saved)
-        record.params, record.due_at_ms, record.saved = entry.params, due_at_ms, b""
-        self._move(record, State.DELAYED if due_at_ms else State.READY)
+        self.bytes += len(entry.params) - len(record.params) - len(record.checkpoint)
+        record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
+        self._move(record, JobState.DELAYED if due_at_ms else JobState.READY)
         if due_at_ms:
             self._due.push(due_at_ms, job)
             self._tidy()
@@ -401,52 +405,52 @@ class Shard(Queue):
         job = entry.job
         self._must(job, entry)
         record = self.dead.pop(job)
-        record.state = State.READY
+        record.state = JobState.READY
         record.tries = 0
-        record.executor = None
+        record.worker = None
         if entry.target is not None:
             record.target = entry.target
         record.started_at_ms = 0
         record.due_at_ms = record.ended_at_ms = 0
         record.parent = NO_JOB
-        record.cancel_asked = False
+        record.cancel_requested = False
         self.records[job] = record
         self.unique.add(record)
         self.steps.note(record)
-        self._tally[State.READY] += 1
+        self._tally[JobState.READY] += 1
         self.bytes += record.size
         self.memory.revive(job)
         if record.keyed:
             self.keyed.add(job)  # remember the keyed id again when the job finishes for the second time
         self._line_up(record.header, [job], record.target)
 
-    def _drop(self, entry: LetterDropped) -> None:
+    def _drop(self, entry: DeadLetterRemoved) -> None:
         self._must(entry.job, entry)
         self.steps.forget(self.dead.pop(entry.job))
 
-    def _advance(self, entry: Advanced) -> None:
+    def _advance(self, entry: ScheduleAdvanced) -> None:
         self._must(entry.job, entry)
         self._schedules.advance(entry)
         self._put_now(Put(entry.header, [(entry.job, NO_PARAMS)], entry.at_ms))
 
-    def _spread(self, entry: Spread) -> None:
+    def _spread(self, entry: BroadcastStarted) -> None:
         self._must(entry.job, entry)
         record = self._record(entry.job)
-        self._move(record, State.SPREAD)
+        self._move(record, JobState.BROADCAST)
         skipped = Outcome(Status.SKIPPED)
-        parts = self.parts[entry.job] = Parts({}, dict.fromkeys(entry.skipped, skipped))
+        parts = self.parts[entry.job] = BroadcastState({}, dict.fromkeys(entry.skipped, skipped))
         header = record.header
         if header.key or header.unique is not None:
             header = replace(header, key="", unique=None)  # the key and the unique key belong to the parent only
         for member in entry.members:
-            job = part_id(entry.job, member.node)
-            part = Record(job, header, record.params, record.enqueued_at_ms, State.READY)
+            job = child_job_id(entry.job, member.node)
+            part = JobRecord(job, header, record.params, record.enqueued_at_ms, JobState.READY)
             part.parent, part.target = entry.job, member
             self.dead.pop(job, None)  # a dead letter of an earlier broadcast with the same keyed id
             self.records[job] = part
-            self._tally[State.READY] += 1
+            self._tally[JobState.READY] += 1
             self.bytes += part.size
-            parts.open[job] = member
+            parts.pending[job] = member
             self._line_up(part.header, [job], member)
 
     # --- membership changes and moves between shards ------------------------------------------------------------------
@@ -457,12 +461,12 @@ class Shard(Queue):
             record = self._record(job)
             record.attempt = max(record.attempt, attempt)
             record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
-            if record.state is State.DOUBTFUL:
+            if record.state is JobState.DOUBTFUL:
                 record.target = None  # the worker is known now, so the job is no longer in doubt
-            self._lend_to(record, entry.to)
+            self._lend_to(record, entry.worker)
             if self._limited is not None and record.header.limits:
                 self._limited.adopt(job)
-            self._move(record, State.LENT)
+            self._move(record, JobState.ASSIGNED)
             self.steps.note(record)
 
     def _orphan(self, entry: Orphaned) -> None:
@@ -470,45 +474,45 @@ class Shard(Queue):
         for job in entry.jobs:
             self._must(job, entry)
             record = self.records[job]
-            record.kills += job in killed
+            record.crash_count += job in killed
             record.started_at_ms = 0
             self._come_back(record)
-            self._move(record, State.READY)
+            self._move(record, JobState.READY)
             self._line_up(record.header, [job], record.target, front=True)
 
-    def _rehome(self, entry: Rehomed) -> None:
-        before, self.home = self.home, entry.home
+    def _rehome(self, entry: PrimaryRejoined) -> None:
+        before, self.home = self.home, entry.primary
         if entry.restarted:
             self._restart(before)
         else:
             self._rename(before, self.home)
 
-    def _rejoin(self, entry: Rejoined) -> None:
-        self._rename(entry.before, entry.now)
+    def _rejoin(self, entry: WorkerRejoined) -> None:
+        self._rename(entry.old, entry.new)
 
-    def _rename(self, before: Life, now: Life) -> None:
+    def _rename(self, before: Incarnation, now: Incarnation) -> None:
         """Move the assignments and pinned jobs of a member from its old incarnation to its new one."""
         if before in self.lent:
             self.lent[now] = self.lent.pop(before) + self.lent.get(now, 0)
         for record in (*self.records.values(), *self.dead.values()):
-            if record.executor == before:
-                record.executor = now
+            if record.worker == before:
+                record.worker = now
             if record.target == before:
                 record.target = now
         for parts in self.parts.values():
-            parts.open.update({job: now for job, member in parts.open.items() if member == before})
+            parts.pending.update({job: now for job, member in parts.pending.items() if member == before})
         self._lines.rename(before, now)
         self.withheld.rename(before, now)
 
-    def _restart(self, before: Life) -> None:
+    def _restart(self, before: Incarnation) -> None:
         """Start a new epoch, and pin the unassigned child jobs of the primary's old process to its new process."""
         self.epoch += 1
         for record in (*self.records.values(), *self.dead.values()):
-            if record.target == before and record.executor is None:
+            if record.target == before and record.worker is None:
                 record.target = self.home
                 parts = self.parts.get(record.parent)
-                if parts is not None and record.job in parts.open:
-                    parts.open[record.job] = self.home
+                if parts is not None and record.job in parts.pending:
+                    parts.pending[record.job] = self.home
         self._lines.rename(before, self.home)
         self.withheld.rename(before, self.home)
 
@@ -516,8 +520,8 @@ class Shard(Queue):
         chunk = entry.chunk
         self.epoch = max(self.epoch, entry.source.term, chunk.epoch + 1)
         self.take_in(chunk)
-        keyed = {*chunk.keyed, *[job for job, _ in chunk.ids]}
-        ended = [*[it.job for it in chunk.ended], *[job for job, _ in chunk.tombs]]
+        keyed = {*chunk.keyed, *[job for job, _ in chunk.keyed_ids]}
+        ended = [*[it.job for it in chunk.results], *[job for job, _ in chunk.tombstones]]
         taken = [job for job in (*chunk.jobs, *ended) if job not in keyed]
         if taken:
             self.memory.keep_taken(taken)
@@ -542,7 +546,7 @@ class Shard(Queue):
                 self._limited.leave(job)
             held = self.ready.pop(job, None) or self.delayed.pop(job, None)
             if held is not None:
-                self.bytes -= len(held) - HEAD
+                self.bytes -= len(held) - PREFIX_BYTES
             else:
                 record = self.records.pop(job)
                 self._take_back(record)

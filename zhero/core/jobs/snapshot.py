@@ -10,8 +10,8 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from ..schema.records import Chunk, Record, SpreadOut
-from ..schema.values import JobId, Pace, State
+from ..schema.records import BroadcastRecord, Chunk, JobRecord
+from ..schema.values import JobId, JobState, RateLimiterState
 from .shard import Shard
 
 AT_ONCE_COUNT = 1_000
@@ -69,8 +69,12 @@ def export_memory(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_B
 def export_plans(shard: Shard) -> Chunk:
     """Return a chunk with the schedules, occurrences and rate limiter states. Send it after the chunks with jobs."""
     plans = [replace(plan) for plan in shard.plans.values()]
-    paces = [Pace(name, value, until_ms) for (name, value), until_ms in shard.paces.items()]
-    return Chunk(plans=plans, rounds=[(job, task, number) for job, (task, number) in shard.rounds.items()], paces=paces)
+    paces = [RateLimiterState(name, value, until_ms) for (name, value), until_ms in shard.paces.items()]
+    return Chunk(
+        schedules=plans,
+        occurrences=[(job, task, number) for job, (task, number) in shard.rounds.items()],
+        limiter_states=paces,
+    )
 
 
 def _fill_jobs(shard: Shard, piece: Piece, jobs: Iterable[JobId]) -> Iterator[Chunk]:
@@ -138,28 +142,28 @@ class Piece:
         """Add a job that has a record. For a broadcast job, also add its unfinished child jobs."""
         shard, chunk = self._shard, self.chunk
         parts = shard.parts.get(job)
-        for one in (job, *(parts.open if parts is not None else ())):
+        for one in (job, *(parts.pending if parts is not None else ())):
             record = shard.record_of(one)
-            lent = record.state is State.RUNNING
-            chunk.records.append(replace(record, state=State.LENT, started_at_ms=0) if lent else replace(record))
+            lent = record.state is JobState.RUNNING
+            chunk.records.append(replace(record, state=JobState.ASSIGNED, started_at_ms=0) if lent else replace(record))
             if one in shard.keyed:
                 chunk.keyed.append(one)
             self.size += _size(record)
         if parts is not None:
-            chunk.parts.append(SpreadOut(job, list(parts.open.items()), list(parts.ended.items())))
+            chunk.broadcasts.append(BroadcastRecord(job, list(parts.pending.items()), list(parts.finished.items())))
 
     def add_claimed(self, other: Chunk) -> None:
         """Add the records that `add_recorded` has put into another chunk."""
         self.chunk.records += other.records
-        self.chunk.parts += other.parts
+        self.chunk.broadcasts += other.broadcasts
         self.chunk.keyed += other.keyed
         self.size += sum(map(_size, other.records))
 
-    def dead(self, record: Record) -> None:
+    def dead(self, record: JobRecord) -> None:
         self.chunk.dead.append(replace(record))
         self.size += _size(record)
 
 
-def _size(record: Record) -> int:
+def _size(record: JobRecord) -> int:
     failure = record.outcome.failure if record.outcome is not None else None
     return 200 + record.size + (0 if failure is None else len(failure.message) + len(failure.traceback))

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import islice
 
-from ..schema.records import Record
-from ..schema.values import JobId, Progress, State, step_id
+from ..schema.records import JobRecord
+from ..schema.values import JobId, JobState, Progress, step_id
 
 NAMED_COUNT = 3
 """Maximum number of task names that are shown as the dependencies of a waiting step."""
@@ -37,29 +37,33 @@ class Steps:
         self.news: dict[JobId, dict[JobId, None]] = {}
         self.late: dict[JobId, None] = {}
 
-    def note(self, record: Record) -> None:
+    def note(self, record: JobRecord) -> None:
         """Index a live job or dead letter that is new or has changed. A job outside a workflow is ignored."""
         step = record.header.step
         if step is None:
             return
         self.jobs.setdefault(step.flow, {})[record.job] = None
         self.news.setdefault(step.flow, {})[record.job] = None
-        if record.is_kept:
+        if record.is_completed_step:
             self.kept[record.job] = None
         else:
             self.kept.pop(record.job, None)
 
-    def awaited(self, record: Record, live: Mapping[JobId, Record]) -> tuple[str, ...]:
+    def awaited(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
         """Return, for display, the tasks that a waiting step depends on, or the active tasks for a root job."""
         step = record.header.step
-        if step is None or not record.waits:
+        if step is None or not record.is_waiting_step:
             return ()
         if step.number:
             jobs = [step_id(step.flow, number) for number in step.needs[:LOOKED_AT_COUNT]]
-            found = [live[job] for job in jobs if job in live and not live[job].is_kept]
+            found = [live[job] for job in jobs if job in live and not live[job].is_completed_step]
         else:
             found = [live[job] for job in self.jobs[step.flow] if job in live]
-            found = [it for it in found if it.state is not State.DELAYED or not (it.waits or it.is_kept)]
+            found = [
+                it
+                for it in found
+                if it.state is not JobState.DELAYED or not (it.is_waiting_step or it.is_completed_step)
+            ]
         return tuple(islice(dict.fromkeys(it.header.task for it in found), NAMED_COUNT))
 
     def progress(self, flow: JobId) -> Progress:
@@ -67,7 +71,7 @@ class Steps:
         jobs = self.jobs[flow].keys()
         return Progress(len(jobs & self.kept.keys()), len(jobs) - 1)
 
-    def forget(self, record: Record) -> None:
+    def forget(self, record: JobRecord) -> None:
         """Remove a job that has left the shard from the index."""
         step = record.header.step
         if step is None:

@@ -20,8 +20,28 @@ from dataclasses import replace
 
 from ...errors import Bug
 from ..limits import Limits
-from ..schema.records import HEAD, Claim, EndedAlike, Ending, Parts, Record, UniqueSpan
-from ..schema.values import Header, JobId, JobInfo, Life, Outcome, Pace, Place, Progress, ShardName, State, Status
+from ..schema.records import (
+    PREFIX_BYTES,
+    BroadcastState,
+    FinishedBatch,
+    FinishedJob,
+    InFlightBatch,
+    JobRecord,
+    UniqueWindow,
+)
+from ..schema.values import (
+    Header,
+    Incarnation,
+    JobId,
+    JobInfo,
+    JobState,
+    Outcome,
+    Progress,
+    RateLimiterState,
+    ShardName,
+    SortKey,
+    Status,
+)
 from .headers import Headers
 from .history import TOMB_MS, History
 from .limited import Limited
@@ -58,18 +78,18 @@ def _both(one: Collection[JobId], other: Collection[JobId]) -> list[JobId]:
 class Store:
     """The current jobs, dead letters, schedules and results of one shard."""
 
-    def __init__(self, name: ShardName, home: Life, epoch: int, limits: Limits) -> None:
+    def __init__(self, name: ShardName, home: Incarnation, epoch: int, limits: Limits) -> None:
         self.name: ShardName = name
         self.home = home
         self.epoch = epoch
         self.limits = limits
         self.ready: dict[JobId, bytes] = {}
         self.delayed: dict[JobId, bytes] = {}
-        self._records: dict[JobId, Record] = {}  # live jobs that have a record
-        self.claims: dict[JobId, Claim] = {}  # jobs on their first assignment that have no record yet
+        self._records: dict[JobId, JobRecord] = {}  # live jobs that have a record
+        self.claims: dict[JobId, InFlightBatch] = {}  # jobs on their first assignment that have no record yet
         self.claimed: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
-        self.dead: dict[JobId, Record] = {}  # oldest first; at most `dead_max_count`
-        self.parts: dict[JobId, Parts] = {}  # for each record in state BROADCAST
+        self.dead: dict[JobId, JobRecord] = {}  # oldest first; at most `dead_max_count`
+        self.parts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
         self._schedules = Schedules()
         self.plans = self._schedules.plans
         self.rounds = self._schedules.rounds
@@ -80,17 +100,17 @@ class Store:
         self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.steps = Steps()
         self._named: dict[str, JobId] = {}  # key -> its latest `SCHEDULE_TASK` job, which may have finished
-        self.endings: list[Ending | EndedAlike] = []  # since the engine last read this list
+        self.endings: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
         self.bytes: int = 0  # total payload size of all live jobs
-        self.lent: dict[Life, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
-        self._tally = dict.fromkeys(State, 0)  # number of records in each state
+        self.lent: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
+        self._tally = dict.fromkeys(JobState, 0)  # number of records in each state
         self._limited: Limited | None = None  # created when the first job with limits becomes ready
         self.paces: dict[PlaceKey, int] = {}  # pool -> time until which it is used up; least recently set first
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     @property
-    def records(self) -> dict[JobId, Record]:
+    def records(self) -> dict[JobId, JobRecord]:
         """The records of all live jobs that are not packed. Reading this converts in-flight batches to records."""
         if self.claims:
             self._records.update(self._made_of_claims())
@@ -103,24 +123,24 @@ class Store:
         job = self._named.get(key)
         return job if job is not None and job in self._records else None
 
-    def _name(self, record: Record) -> None:
+    def _name(self, record: JobRecord) -> None:
         self._named[record.header.key] = record.job
         if len(self._named) > NAMED_MAX + 2 * len(self._records):
             self._named = {key: job for key, job in self._named.items() if job in self._records}
 
-    def peek(self) -> dict[JobId, Record]:
+    def peek(self) -> dict[JobId, JobRecord]:
         """Return a copy of `records` without converting the in-flight batches."""
         return self._records | self._made_of_claims()
 
-    def record(self, job: JobId) -> Record | None:
+    def record(self, job: JobId) -> JobRecord | None:
         """Return the record of `job`, or None. In-flight batches are converted only if the job is in one."""
         return (self.records if job in self.claims else self._records).get(job)
 
-    def record_of(self, job: JobId) -> Record:
+    def record_of(self, job: JobId) -> JobRecord:
         """Return the record of a job that is known to have a record or to be in an in-flight batch."""
         return (self.records if job in self.claims else self._records)[job]
 
-    def look_at(self, job: JobId) -> Record | None:
+    def look_at(self, job: JobId) -> JobRecord | None:
         """Return the record of `job` for reading only, or None. No in-flight batch is converted."""
         return self._made_of_claim(job, self.claims[job]) if job in self.claims else self._records.get(job)
 
@@ -128,12 +148,20 @@ class Store:
         """Return all jobs that have a record or are in an in-flight batch."""
         return [*self._records, *self.claims]
 
-    def _made_of_claims(self) -> dict[JobId, Record]:
+    def _made_of_claims(self) -> dict[JobId, JobRecord]:
         return {job: self._made_of_claim(job, its) for job, its in self.claims.items()}
 
-    def _made_of_claim(self, job: JobId, its: Claim) -> Record:
-        return Record(
-            job, its.header, self.claimed[job][HEAD:], its.enqueued_at_ms, State.LENT, 1, 0, its.to, its.due_at_ms
+    def _made_of_claim(self, job: JobId, its: InFlightBatch) -> JobRecord:
+        return JobRecord(
+            job,
+            its.header,
+            self.claimed[job][PREFIX_BYTES:],
+            its.enqueued_at_ms,
+            JobState.ASSIGNED,
+            1,
+            0,
+            its.worker,
+            its.due_at_ms,
         )
 
     def __contains__(self, job: JobId) -> bool:
@@ -179,9 +207,9 @@ class Store:
         """Return a new list of all dead letters if `dead` is true, and of all live jobs otherwise."""
         return [*self.dead] if dead else [*self.ready, *self.delayed, *self._records, *self.claims]
 
-    def in_states(self, states: Collection[State]) -> list[JobId]:
+    def in_states(self, states: Collection[JobState]) -> list[JobId]:
         """Return the live jobs that are in one of `states`. The cost is linear in the result plus all records."""
-        places = ((State.READY, self.ready), (State.DELAYED, self.delayed), (State.LENT, self.claims))
+        places = ((JobState.READY, self.ready), (JobState.DELAYED, self.delayed), (JobState.ASSIGNED, self.claims))
         unclaimed = [job for state, jobs in places if state in states for job in jobs]
         return [*unclaimed, *[job for job, record in self._records.items() if record.state in states]]
 
@@ -191,7 +219,7 @@ class Store:
         for job in jobs:
             held = self.ready.get(job) or self.delayed.get(job)
             if held is not None:
-                if held.find(data, HEAD) >= 0 and not self.headers.of(held).sensitive:
+                if held.find(data, PREFIX_BYTES) >= 0 and not self.headers.of(held).sensitive:
                     found.append(job)
             elif (info := self.info(job)) is not None and has_text(info, text):
                 found.append(job)
@@ -210,7 +238,7 @@ class Store:
         places = [[it for it in (one.ready, one.delayed, one.claims, one._records) if it] for one in (self, other)]
         return {job for mine in places[0] for its in places[1] for job in _both(mine, its)}
 
-    def places(self, jobs: Sequence[JobId], task: str | None, last: Place | None = None) -> tuple[int, list[Place]]:
+    def places(self, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None) -> tuple[int, list[SortKey]]:
         """Count the given jobs for a listing, and return the count and their sort keys (`JobInfo.sort_key`).
 
         Broadcast jobs are skipped, because their child jobs are listed. A packed job that sorts after `last` costs
@@ -223,55 +251,55 @@ class Store:
         ready, delayed = self.ready, self.delayed
         numbers = None if task is None else self.headers.numbers_of(task)
         until = _LATEST if last is None or last[0] < 0 else last[0].to_bytes(6)
-        places: list[Place] = []
+        places: list[SortKey] = []
         count = 0
         for job in jobs:
             held = ready.get(job) or delayed.get(job)
             if held is not None:
                 if numbers is None or held[:4] in numbers:
                     count += 1
-                    at = held[10:HEAD]
+                    at = held[10:PREFIX_BYTES]
                     if at == _AT_ONCE:
                         at = held[4:10]
                     if at <= until:  # big-endian bytes of equal length compare like their numbers
                         places.append((int.from_bytes(at), job))
                 continue
             info = self.info(job)
-            if info is not None and info.state is not State.SPREAD and task in (None, info.task):
+            if info is not None and info.state is not JobState.BROADCAST and task in (None, info.task):
                 count += 1
-                places.append(info.place)
+                places.append(info.sort_key)
         return count, places
 
-    def state(self, job: JobId) -> State:
+    def state(self, job: JobId) -> JobState:
         if job in self.ready:
-            return State.READY
+            return JobState.READY
         if job in self.delayed:
-            return State.DELAYED
+            return JobState.DELAYED
         if job in self.claims:
-            return State.LENT
+            return JobState.ASSIGNED
         record = self._records.get(job)
         if record is not None:
             return record.state
-        return State.DEAD if job in self.dead else State.ABSENT
+        return JobState.DEAD if job in self.dead else JobState.ABSENT
 
-    def count(self, state: State) -> int:
+    def count(self, state: JobState) -> int:
         """Return the number of jobs in `state`."""
-        if state is State.READY:
+        if state is JobState.READY:
             return len(self.ready) + self._tally[state]
-        if state is State.DELAYED:
+        if state is JobState.DELAYED:
             return len(self.delayed) + self._tally[state]
-        return len(self.dead) if state is State.DEAD else self._tally[state]
+        return len(self.dead) if state is JobState.DEAD else self._tally[state]
 
     @property
     def has_ready(self) -> bool:
         """Whether any job is ready, even if it is not in a ready queue yet."""
-        return bool(self.ready or self._tally[State.READY])
+        return bool(self.ready or self._tally[JobState.READY])
 
     def is_over(self, job: JobId) -> bool:
         """Return whether `job` is known to have been in this shard, but is no longer live or a dead letter."""
         return job not in self and (job in self.memory or self.memory.was_taken(job))
 
-    def round_of(self, record: Record) -> int:
+    def round_of(self, record: JobRecord) -> int:
         """Return the occurrence number of a live job or of its parent, or 0 if it is not a scheduled run."""
         return self.rounds.get(record.parent or record.job, ("", 0))[1]
 
@@ -284,9 +312,9 @@ class Store:
         """Return a description of a live job or a dead letter, or None if the shard does not have `job`."""
         record = self.record(job) or self.dead.get(job)
         if record is None:
-            held, state = self.ready.get(job), State.READY
+            held, state = self.ready.get(job), JobState.READY
             if held is None:
-                held, state = self.delayed.get(job), State.DELAYED
+                held, state = self.delayed.get(job), JobState.DELAYED
             if held is None:
                 return None
             record = self._unpack(job, held, state)
@@ -314,8 +342,8 @@ class Store:
             enqueued_at_ms=record.enqueued_at_ms,
             run_at_ms=record.due_at_ms,
             started_at_ms=record.started_at_ms,
-            home=self.home,
-            node=record.executor or record.target,
+            primary=self.home,
+            node=record.worker or record.target,
             parent=parent,
             number=self.round_of(record),
             outcome=outcome,
@@ -335,9 +363,9 @@ class Store:
         record = self._records.get(job)
         if record is None or record.header.step is None:
             return None
-        if record.is_kept:
+        if record.is_completed_step:
             return record.outcome
-        failed = self.dead.get(record.header.step.flow) if record.waits else None
+        failed = self.dead.get(record.header.step.flow) if record.is_waiting_step else None
         if failed is None:
             return None
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
@@ -352,72 +380,72 @@ class Store:
         """Return the header and arguments of a job that is ready, is assigned or has a record, or else None."""
         held = self.ready.get(job) or self.claimed.get(job)
         if held is not None:
-            return self.headers.of(held), held[HEAD:]
+            return self.headers.of(held), held[PREFIX_BYTES:]
         record = self._records.get(job)
         return None if record is None else (record.header, record.params)
 
     def _is_lent(self, job: JobId) -> bool:
         record = self._records.get(job)
-        return job in self.claims if record is None else record.executor is not None
+        return job in self.claims if record is None else record.worker is not None
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
-    def note_started(self, job: JobId, now_ms: int) -> Record | None:
+    def note_started(self, job: JobId, now_ms: int) -> JobRecord | None:
         """Mark an assigned job as running, and return its record, or None if the job is in another state.
 
         The RUNNING state is for display only, so this change has no log entry.
         """
         record = self.record(job)
-        if record is None or record.state is not State.LENT:
+        if record is None or record.state is not JobState.ASSIGNED:
             return None
-        self._move(record, State.RUNNING)
+        self._move(record, JobState.RUNNING)
         record.started_at_ms = now_ms
         return record
 
-    def note_progress(self, job: JobId, executor: Life, progress: Progress) -> None:
+    def note_progress(self, job: JobId, executor: Incarnation, progress: Progress) -> None:
         """Store the progress that `worker` reports for a job assigned to it. Progress is not replicated."""
         record = self.record(job)
-        if record is not None and record.executor == executor:
+        if record is not None and record.worker == executor:
             self._progress[job] = progress
 
-    def _record(self, job: JobId) -> Record:
+    def _record(self, job: JobId) -> JobRecord:
         """Return the record of a live job, and create it if the job is packed."""
         record = self.records.get(job)
         if record is None:
-            held, state = self.ready.pop(job, None), State.READY
+            held, state = self.ready.pop(job, None), JobState.READY
             if held is None:
-                held, state = self.delayed.pop(job), State.DELAYED
+                held, state = self.delayed.pop(job), JobState.DELAYED
             record = self.records[job] = self._unpack(job, held, state)
             self._tally[state] += 1
         return record
 
-    def _unpack(self, job: JobId, held: bytes, state: State) -> Record:
+    def _unpack(self, job: JobId, held: bytes, state: JobState) -> JobRecord:
         header, enqueued_at_ms, due_at_ms = self._read_head(held)
-        return Record(job, header, held[HEAD:], enqueued_at_ms, state, due_at_ms=due_at_ms)
+        return JobRecord(job, header, held[PREFIX_BYTES:], enqueued_at_ms, state, due_at_ms=due_at_ms)
 
     def _read_head(self, held: bytes) -> tuple[Header, int, int]:
         """Return the header, the enqueue time and the due time of a packed job."""
-        head = int.from_bytes(held[:HEAD])
+        head = int.from_bytes(held[:PREFIX_BYTES])
         return self.headers.by_number[head >> 96], head >> 48 & INSTANT_MASK, head & INSTANT_MASK
 
-    def _move(self, record: Record, to: State) -> None:
+    def _move(self, record: JobRecord, to: JobState) -> None:
         self._tally[record.state] -= 1
         self._tally[to] += 1
         record.state = to
 
-    def _lend_to(self, record: Record, to: Life) -> None:
-        record.executor = to
+    def _lend_to(self, record: JobRecord, to: Incarnation) -> None:
+        record.worker = to
         self.lent[to] = self.lent.get(to, 0) + 1
 
-    def _take_back(self, record: Record) -> Life | None:
+    def _take_back(self, record: JobRecord) -> Incarnation | None:
         """End the assignment of a job, and return the worker that had it, if any."""
-        executor, record.executor = record.executor, None
+        executor, record.worker = record.worker, None
         if self._progress:
             self._progress.pop(record.job, None)
         self._give_back(executor, 1)
         return executor
 
-    def keep_paces(self, paces: Iterable[Pace]) -> None:
+    def keep_paces(self, paces: Iterable[RateLimiterState]) -> None:
         """Store rate limiter states so that the next primary keeps the same rate."""
         for name, value, until_ms in paces:
             self.paces[name, value] = max(until_ms, self.paces.pop((name, value), 0))
@@ -426,13 +454,13 @@ class Store:
             if self._limited is not None:
                 self._limited.hear_pace((name, value), until_ms)
 
-    def _come_back(self, record: Record, *, has_begun: bool = True) -> None:
+    def _come_back(self, record: JobRecord, *, has_begun: bool = True) -> None:
         """End the assignment of a job that will run again, and update its permits."""
         if self._limited is not None and record.header.limits:
             self._limited.leave(record.job, comes_back=True, has_begun=has_begun)
         self._take_back(record)
 
-    def _give_back(self, executor: Life | None, count: int) -> None:
+    def _give_back(self, executor: Incarnation | None, count: int) -> None:
         """Subtract `count` from the number of jobs that are assigned to `worker`."""
         if executor is not None:
             left = self.lent[executor] - count
@@ -441,7 +469,7 @@ class Store:
             else:
                 del self.lent[executor]
 
-    def _close_alike(self, ended: EndedAlike, size: int) -> None:
+    def _close_alike(self, ended: FinishedBatch, size: int) -> None:
         """Finish a batch of assigned jobs that the caller has already removed from their containers.
 
         This is the bulk form of `_finish`. The batch must not contain child jobs or scheduled runs. `size` is the total
@@ -455,12 +483,12 @@ class Store:
                 self._limited.leave(job)
         count = len(jobs)
         for record in ended.records:
-            if record.state is State.RUNNING:
-                self._tally[State.RUNNING] -= 1
-                self._tally[State.LENT] += 1
-        self._tally[State.LENT] -= count
+            if record.state is JobState.RUNNING:
+                self._tally[JobState.RUNNING] -= 1
+                self._tally[JobState.ASSIGNED] += 1
+        self._tally[JobState.ASSIGNED] -= count
         self.bytes -= size
-        self._give_back(ended.executor, count)
+        self._give_back(ended.worker, count)
         if self._progress:
             for job in jobs:
                 self._progress.pop(job, None)
@@ -479,10 +507,10 @@ class Store:
                 self._leave_unique(record, outcome, at_ms)
         self.endings.append(ended)
 
-    def _close(self, record: Record, outcome: Outcome, at_ms: int) -> Ending:
+    def _close(self, record: JobRecord, outcome: Outcome, at_ms: int) -> FinishedJob:
         """Remove a finished job, store its outcome, advance its schedule, and report it to the engine."""
         job = record.job
-        number, is_kept = self.round_of(record), record.is_kept
+        number, is_kept = self.round_of(record), record.is_completed_step
         if is_kept and record.outcome is not None:
             outcome = record.outcome  # a completed step keeps its own outcome when its workflow ends
         if record.parent:
@@ -490,13 +518,13 @@ class Store:
         if self._limited is not None:
             self._limited.leave(job)
         executor = self._take_back(record)
-        record.executor = executor  # keep the worker for display
+        record.worker = executor  # keep the worker for display
         del self.records[job]
         self._tally[record.state] -= 1
         self.bytes -= record.size
-        parts: dict[Life, Outcome] | None = None
-        if record.state is State.SPREAD:
-            parts = self.parts.pop(job).ended
+        parts: dict[Incarnation, Outcome] | None = None
+        if record.state is JobState.BROADCAST:
+            parts = self.parts.pop(job).finished
         elif record.header.scope == "all" and not record.parent and not record.target and outcome.status in _RAN:
             parts = {}  # the child jobs ran under another primary; their outcomes may arrive with its stored results
         if record.header.result_ttl_ms > 0:
@@ -511,28 +539,28 @@ class Store:
         if record.header.step is not None:
             self.steps.forget(record)
         self._schedules.ended(job, at_ms)
-        ending = Ending(record, outcome, at_ms, parts, number)
+        ending = FinishedJob(record, outcome, at_ms, parts, number)
         if not is_kept:  # a completed step was already reported when it succeeded
             self.endings.append(ending)
         return ending
 
-    def _leave_unique(self, record: Record, outcome: Outcome, at_ms: int) -> None:
+    def _leave_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
         """Release the key of a finished unique job. A successful job may block duplicates until its window ends."""
         unique = record.header.unique
         if unique is not None and outcome.status is Status.SUCCEEDED:
             until_ms = record.enqueued_at_ms + unique.per_ms
             if until_ms > at_ms:
-                self.memory.keep_span(record.job, UniqueSpan(unique.key, until_ms))
+                self.memory.keep_span(record.job, UniqueWindow(unique.key, until_ms))
         self._let_next_go(record)
 
-    def _let_next_go(self, record: Record) -> None:
+    def _let_next_go(self, record: JobRecord) -> None:
         """Remove a job from the unique index. `JobQueue` extends this to queue the next job with the same key."""
         self.unique.remove(record)
 
-    def _part_ended(self, part: Record, outcome: Outcome) -> None:
+    def _part_ended(self, part: JobRecord, outcome: Outcome) -> None:
         parts = self.parts.get(part.parent)
-        if parts is not None and part.job in parts.open:
-            parts.ended[parts.open.pop(part.job)] = outcome
+        if parts is not None and part.job in parts.pending:
+            parts.finished[parts.pending.pop(part.job)] = outcome
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
@@ -547,12 +575,12 @@ class Store:
         self._check_places(records)
         self._check_records(records)
         for parent, parts in self.parts.items():
-            if any(part not in records or records[part].parent != parent for part in parts.open):
+            if any(part not in records or records[part].parent != parent for part in parts.pending):
                 raise self._bug(f"a child job of broadcast {parent:032x} is missing")
         if len(self.dead) > self.limits.dead_max_count or len(self.memory) > self.limits.results_max_count:
             raise self._bug("there are more dead letters or results than the limits allow")
 
-    def _check_places(self, claimed: dict[JobId, Record]) -> None:
+    def _check_places(self, claimed: dict[JobId, JobRecord]) -> None:
         ready, delayed, records, dead = self.ready.keys(), self.delayed.keys(), claimed.keys(), self.dead.keys()
         if len(records) != len(self._records) + len(self.claims) or not self.claims.keys().isdisjoint(self.rounds):
             raise self._bug("a job in an in-flight batch also has a record or is a scheduled run")
@@ -563,19 +591,21 @@ class Store:
             if any(job not in ready and job not in delayed and job not in records for job in jobs):
                 raise self._bug(f"{what} refers to a job that is not live")
 
-    def _check_records(self, records: dict[JobId, Record]) -> None:
+    def _check_records(self, records: dict[JobId, JobRecord]) -> None:
         tally = dict.fromkeys(self._tally, 0)
-        lent: dict[Life, int] = {}
-        size = sum(len(held) - HEAD for queue in (self.ready, self.delayed) for held in queue.values())
+        lent: dict[Incarnation, int] = {}
+        size = sum(len(held) - PREFIX_BYTES for queue in (self.ready, self.delayed) for held in queue.values())
         for record in records.values():
-            state, executor = record.state, record.executor
+            state, executor = record.state, record.worker
             tally[state] += 1
             size += record.size
-            if (state is State.LENT or state is State.RUNNING) != (executor is not None):
+            if (state is JobState.ASSIGNED or state is JobState.RUNNING) != (executor is not None):
                 raise self._bug(f"worker and state disagree in {record}")
-            if (state is State.SPREAD) != (record.job in self.parts):
+            if (state is JobState.BROADCAST) != (record.job in self.parts):
                 raise self._bug(f"child jobs and state disagree in {record}")
-            if record.parent and (record.parent not in self.parts or record.job not in self.parts[record.parent].open):
+            if record.parent and (
+                record.parent not in self.parts or record.job not in self.parts[record.parent].pending
+            ):
                 raise self._bug(f"{record} is not a pending child job of its parent")
             if executor is not None:
                 lent[executor] = lent.get(executor, 0) + 1

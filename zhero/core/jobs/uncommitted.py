@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from ..lazy_dataclass import dataclass
-from ..schema.values import Header, JobId, Life, Work
+from ..schema.values import Header, Incarnation, JobId, WorkKey
 
 
 @dataclass(slots=True)
@@ -26,7 +26,7 @@ class Group:
     number: int
     header: Header
     jobs: list[JobId]
-    target: Life | None
+    target: Incarnation | None
     front: bool
 
 
@@ -73,9 +73,9 @@ class Uncommitted:
         """Return the distinct numbers of replicas that jobs are waiting for."""
         return list(self.lines)
 
-    def tasks(self, copies: int) -> set[Work]:
+    def tasks(self, copies: int) -> set[WorkKey]:
         """Return the work keys of the jobs that wait for `replica_count` replicas."""
-        return {group.header.work for group in self.lines.get(copies, ())}
+        return {group.header.work_key for group in self.lines.get(copies, ())}
 
     def let_go(self, held: Callable[[int], int]) -> list[Group]:
         """Remove and return the groups whose entries are committed.
@@ -115,7 +115,7 @@ class Uncommitted:
             del self.lines[copies]
         return taken
 
-    def rename(self, before: Life, after: Life) -> None:
+    def rename(self, before: Incarnation, after: Incarnation) -> None:
         """Pin the groups of a member that has rejoined to its new incarnation."""
         for group in self:
             if group.target == before:

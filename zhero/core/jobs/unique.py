@@ -10,24 +10,24 @@ from bisect import insort
 from collections.abc import Mapping
 from operator import itemgetter
 
-from ..schema.records import Record
-from ..schema.values import JobId, State
+from ..schema.records import JobRecord
+from ..schema.values import JobId, JobState
 
 
 class UniqueJobs:
     """The live jobs of each unique key, in enqueue order. `records` holds the job records of the shard."""
 
-    def __init__(self, records: Mapping[JobId, Record]) -> None:
+    def __init__(self, records: Mapping[JobId, JobRecord]) -> None:
         self._records = records
         self._jobs: dict[bytes, list[tuple[int, JobId]]] = {}  # key -> (enqueue time in ms, job)
 
-    def add(self, record: Record) -> None:
+    def add(self, record: JobRecord) -> None:
         """Index a job that has become live. A job without a unique key is ignored."""
         unique = record.header.unique
         if unique is not None:
             insort(self._jobs.setdefault(unique.key, []), (record.enqueued_at_ms, record.job), key=itemgetter(0))
 
-    def remove(self, record: Record) -> JobId | None:
+    def remove(self, record: JobRecord) -> JobId | None:
         """Remove a job that is no longer live, and return the next job with its key if that job is ready."""
         unique = record.header.unique
         if unique is None:
@@ -38,7 +38,7 @@ class UniqueJobs:
             del self._jobs[unique.key]
             return None
         following = self._records.get(jobs[0][1])  # None if the same entry finishes that job too
-        return following.job if following is not None and following.state is State.READY else None
+        return following.job if following is not None and following.state is JobState.READY else None
 
     def __len__(self) -> int:
         """Return the number of live jobs that have a unique key."""
@@ -46,15 +46,15 @@ class UniqueJobs:
 
     def first(self, key: bytes) -> JobId | None:
         """Return the oldest live job with `key` that is not being cancelled, or None."""
-        return next((job for _, job in self._jobs.get(key, ()) if not self._records[job].cancel_asked), None)
+        return next((job for _, job in self._jobs.get(key, ()) if not self._records[job].cancel_requested), None)
 
     def waiting(self, key: bytes) -> JobId | None:
         """Return the newest job with `key` that is ready or delayed, or None."""
         states = [(self._records[job].state, job) for _, job in self._jobs.get(key, ())]
-        waiting = [job for state, job in states if state in (State.READY, State.DELAYED)]
+        waiting = [job for state, job in states if state in (JobState.READY, JobState.DELAYED)]
         return waiting[-1] if waiting else None
 
-    def is_held(self, record: Record) -> bool:
+    def is_held(self, record: JobRecord) -> bool:
         """Return whether a job must wait until an earlier job with the same key has finished."""
         unique = record.header.unique
-        return unique is not None and unique.in_turn and self._jobs[unique.key][0][1] != record.job
+        return unique is not None and unique.is_sequential and self._jobs[unique.key][0][1] != record.job

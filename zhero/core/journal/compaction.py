@@ -18,33 +18,33 @@ from typing import assert_type
 from ..jobs.shard import Shard
 from ..schema.entries import (
     Adopted,
-    Advanced,
-    CancelAsked,
-    Cleared,
+    Assigned,
+    BroadcastStarted,
+    CancelRequested,
+    CheckpointSaved,
     DeadLettered,
+    DeadLetterRemoved,
     Done,
+    DoubtCleared,
     Due,
     Entry,
     Imported,
-    Lent,
-    LetterDropped,
     Moved,
     Orphaned,
-    Planned,
-    PlanStopped,
+    PrimaryRejoined,
     Put,
-    Rehomed,
-    Rejoined,
     Replaced,
     RetryAt,
-    Returned,
     Revived,
-    Saved,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    ScheduleStopped,
+    Unassigned,
+    WorkerRejoined,
 )
-from ..schema.journal import Portion
-from ..schema.records import HEAD, Chunk, Record, SpreadOut
-from ..schema.values import JobId, State, params_bytes, part_id
+from ..schema.journal import JournalChunk
+from ..schema.records import PREFIX_BYTES, BroadcastRecord, Chunk, JobRecord
+from ..schema.values import JobId, JobState, child_job_id, params_bytes
 
 PORTION_BYTES = 1024 * 1024
 """The approximate size of a chunk."""
@@ -54,13 +54,13 @@ AGAIN_FACTOR = 2
 """The size of a compaction's share of a rewrite, relative to its other output or to the entries that it replaces."""
 STEP_COUNT = 100
 """How many queued jobs are looked up together. They go into one chunk, however large they are."""
-QUEUED_BYTES = HEAD + 20
+QUEUED_BYTES = PREFIX_BYTES + 20
 """The approximate size of a queued job without its arguments."""
 RECORD_BYTES = 500
 """The approximate size of a job record or a dead letter without its arguments and traceback."""
 
 
-_OF_SEVERAL = (Lent, Due, Returned, Cleared, Orphaned, Adopted, Moved)
+_OF_SEVERAL = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved)
 
 
 class Compaction:
@@ -107,24 +107,26 @@ class Compaction:
         elif isinstance(entry, Done):
             changed.update(dict.fromkeys(entry.jobs))
             self.bytes += 40 * len(entry.jobs) + sum([len(outcome.result) for outcome in entry.outcomes])
-        elif isinstance(entry, Advanced):
+        elif isinstance(entry, ScheduleAdvanced):
             self._put([entry.job], is_delayed=False)
-        elif isinstance(entry, Spread):
+        elif isinstance(entry, BroadcastStarted):
             changed[entry.job] = None
-            changed.update(dict.fromkeys([part_id(entry.job, member.node) for member in entry.members]))
-        elif isinstance(entry, RetryAt | DeadLettered | CancelAsked | Revived | LetterDropped | Replaced | Saved):
+            changed.update(dict.fromkeys([child_job_id(entry.job, member.node) for member in entry.members]))
+        elif isinstance(
+            entry, RetryAt | DeadLettered | CancelRequested | Revived | DeadLetterRemoved | Replaced | CheckpointSaved
+        ):
             changed[entry.job] = None
             self.bytes += 400
-            if isinstance(entry, Replaced | Saved):
+            if isinstance(entry, Replaced | CheckpointSaved):
                 self.bytes += len(entry.params if isinstance(entry, Replaced) else entry.state)
         elif isinstance(entry, Imported):
             self._change_all(entry.chunk)
             changed.update(dict.fromkeys([job for job, _ in (*entry.chunk.ready, *entry.chunk.delayed)]))
-        elif isinstance(entry, Rehomed | Rejoined):
+        elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             changed.update(dict.fromkeys([*shard.records, *shard.dead]))
         else:
             # These change no job. The type checker reports any new entry type here.
-            assert_type(entry, Planned | PlanStopped)
+            assert_type(entry, ScheduleSet | ScheduleStopped)
 
     def touch_piece(self, piece: Chunk) -> None:
         """Mark the jobs of a snapshot chunk as changed."""
@@ -143,10 +145,10 @@ class Compaction:
         for record in (*chunk.records, *chunk.dead):
             self._changed[record.job] = None
             self.bytes += 200 + record.size
-        for ended in chunk.ended:
+        for ended in chunk.results:
             self._changed[ended.job] = None
             self.bytes += 80 + len(ended.outcome.result)
-        self._changed.update(dict.fromkeys([job for job, _ in (*chunk.ids, *chunk.tombs)]))
+        self._changed.update(dict.fromkeys([job for job, _ in (*chunk.keyed_ids, *chunk.tombstones)]))
         self.bytes += sum([25 + len(held) for _, held in (*chunk.ready, *chunk.delayed)])
 
     def forget_gone(self, shard: Shard) -> None:
@@ -161,7 +163,7 @@ class Compaction:
 
     # --- compacting ---------------------------------------------------------------------------------------------------
 
-    def fold(self, shard: Shard) -> tuple[list[Portion], Chunk]:
+    def fold(self, shard: Shard) -> tuple[list[JournalChunk], Chunk]:
         """Build the chunks for all tracked changes, and reset the tracking.
 
         Returns:
@@ -218,7 +220,7 @@ class _Pages:
     """A builder that distributes jobs over chunks. `size` is the approximate total size of the chunks, in bytes."""
 
     def __init__(self, shard: Shard) -> None:
-        self.portions: list[Portion] = []
+        self.portions: list[JournalChunk] = []
         self.size = 0
         self._shard = shard
         self._until = 0
@@ -227,9 +229,9 @@ class _Pages:
 
     def turn(self) -> None:
         """Start a new chunk."""
-        portion = Portion(Chunk(), [])
+        portion = JournalChunk(Chunk(), [])
         self.portions.append(portion)
-        self._chunk, self._gone = portion.chunk, portion.gone
+        self._chunk, self._gone = portion.contents, portion.removed
         self._until = self.size + PORTION_BYTES
 
     def _grow(self, size: int) -> None:
@@ -257,7 +259,7 @@ class _Pages:
             self._grow(len(held) + 20)
             (self._chunk.ready if is_ready else self._chunk.delayed).append((job, held))
         elif (record := shard.look_at(job)) is not None:
-            if record.parent or record.state is State.SPREAD:
+            if record.parent or record.state is JobState.BROADCAST:
                 return
             self._grow(RECORD_BYTES + record.size)
             # The record of a job in an in-flight batch is already a new object.
@@ -274,10 +276,10 @@ class _Pages:
     def add_spread(self, job: JobId) -> None:
         """Add a broadcast job and its unfinished child jobs to one chunk, because they are valid only together."""
         shard, parts = self._shard, self._shard.parts[job]
-        records = [_still(shard.records[one]) for one in (job, *parts.open)]
+        records = [_still(shard.records[one]) for one in (job, *parts.pending)]
         self._grow(sum([RECORD_BYTES + record.size for record in records]))
         self._chunk.records += records
-        self._chunk.parts.append(SpreadOut(job, list(parts.open.items()), list(parts.ended.items())))
+        self._chunk.broadcasts.append(BroadcastRecord(job, list(parts.pending.items()), list(parts.finished.items())))
         if job in shard.keyed:
             self._chunk.keyed.append(job)
 
@@ -287,8 +289,8 @@ class _Pages:
         self._gone += jobs
 
 
-def _still(record: Record) -> Record:
+def _still(record: JobRecord) -> JobRecord:
     """Copy a record for storage. No entry records a start, so a running job is stored as assigned."""
-    if record.state is State.RUNNING:
-        return replace(record, state=State.LENT, started_at_ms=0)
+    if record.state is JobState.RUNNING:
+        return replace(record, state=JobState.ASSIGNED, started_at_ms=0)
     return replace(record)

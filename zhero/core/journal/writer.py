@@ -31,7 +31,17 @@ from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox, Persist
 from ..schema.entries import Entry, Imported
 from ..schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
-from ..schema.journal import Added, Checkpoint, Cleared, DiskFault, Noted, Renamed, Shelf, Shelved, Step
+from ..schema.journal import (
+    AppendToSegment,
+    ClusterMetadata,
+    CompactSegment,
+    CreateSegment,
+    DeleteSegment,
+    DiskFault,
+    JournalOp,
+    RenameSegment,
+    StoredSegment,
+)
 from ..schema.values import Pause, ShardId
 from .compaction import Compaction
 
@@ -91,11 +101,11 @@ class JournalWriter:
         self._wait_ms = wait_ms
         self._look_at_ms: int | None = None  # When to check for an overdue write.
         self._is_late = self._lacks_room = False
-        self._put_off: list[Step] = []  # Segment operations deferred while the journal is late.
+        self._put_off: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._has_all_with: int | None = None  # The ticket of the write that brings a late journal up to date.
         self._noted: tuple[int, ShardId | None, bool, list[Pause]] | None = None
         # The metadata from before the restart. It is kept until this process knows which members still exist.
-        self.before: Noted | None = None
+        self.before: ClusterMetadata | None = None
         if is_on:
             shards.keep_entries()
             replicas.keeps_entries = True
@@ -110,13 +120,13 @@ class JournalWriter:
         """Whether a stopping node may leave ready jobs in the journal, because the user configured it for restarts."""
         return self.keeps and not self._wait_ms
 
-    def place(self, log: ShardLog | Replica, found: Shelf) -> None:
+    def place(self, log: ShardLog | Replica, found: StoredSegment) -> None:
         """Associate a recovered shard or replica with the segment that it was read from."""
-        taken = dict.fromkeys(found.taken)
-        folding = Compaction(found.portion, found.portions_bytes)
-        shelf = _Shelf(found.shelf, log, found.shard_id, folding, len(found.chunk.headers), taken)
+        taken = dict.fromkeys(found.imported)
+        folding = Compaction(found.next_chunk, found.chunks_bytes)
+        shelf = _Shelf(found.segment, log, found.shard_id, folding, len(found.contents.headers), taken)
         self._shelves[id(log)] = shelf
-        self._next = max(self._next, found.shelf + 1)
+        self._next = max(self._next, found.segment + 1)
         for entry in found.entries:
             _touch(shelf, entry, log.shard)
 
@@ -124,18 +134,18 @@ class JournalWriter:
 
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
         """Write all changes since the last flush. `delayed` is the id of the delayed shard, if known."""
-        self._outbox.agenda.journal = False
+        self._outbox.pending_work.journal = False
         if not self.is_on or self.failed:
             return
-        shards_may_differ = self._outbox.agenda.cluster or self._is_late
-        steps: list[Step] = []
+        shards_may_differ = self._outbox.pending_work.cluster or self._is_late
+        steps: list[JournalOp] = []
         written: list[tuple[ShardLog | Replica, int]] = []
         here = self._all() if shards_may_differ else self._with_entries()
         for log, name in here:
             shelf = self._shelves.get(id(log)) or self._take(log, name, steps)
             if shelf.name != name:
                 shelf.name = name
-                steps.append(Renamed(shelf.number, name))
+                steps.append(RenameSegment(shelf.number, name))
             number: int | None = None
             if self._is_late and self._has_all_with is None:
                 self._remember(shelf, log)
@@ -157,7 +167,7 @@ class JournalWriter:
                 steps, self._put_off = self._put_off + steps, []
                 self._has_all_with = self._ticket
             self._under_way.append((self._ticket, now_ms, written))
-            self._outbox.want(Persist(self._ticket, steps))
+            self._outbox.add_effect(Persist(self._ticket, steps))
             if self._wait_ms and self._look_at_ms is None:
                 self._look_at_ms = now_ms + self._wait_ms
 
@@ -168,23 +178,23 @@ class JournalWriter:
         """Return the logs that have new entries. In a steady cluster, all have a segment and nothing else changes."""
         return [(shelf.log, shelf.name) for shelf in self._shelves.values() if shelf.log.kept_entries]
 
-    def _clear(self, steps: list[Step]) -> None:
+    def _clear(self, steps: list[JournalOp]) -> None:
         """Delete the segments of shards that are no longer on this node.
 
         A segment keeps its log alive, so no other object can have the same `id()`.
         """
         here = {id(log) for log, _ in self._all()}
         for key in [key for key in self._shelves if key not in here]:
-            steps.append(Cleared(self._shelves.pop(key).number))
+            steps.append(DeleteSegment(self._shelves.pop(key).number))
 
-    def _take(self, log: ShardLog | Replica, name: ShardId, steps: list[Step]) -> _Shelf:
+    def _take(self, log: ShardLog | Replica, name: ShardId, steps: list[JournalOp]) -> _Shelf:
         shelf = self._shelves[id(log)] = _Shelf(self._next, log, name)
         self._next += 1
         is_copy = isinstance(log, Replica)
-        steps.append(Shelved(shelf.number, name, is_copy, log.behind_ms if isinstance(log, Replica) else 0))
+        steps.append(CreateSegment(shelf.number, name, is_copy, log.behind_ms if isinstance(log, Replica) else 0))
         return shelf
 
-    def _note(self, delayed: ShardId | None, steps: list[Step]) -> None:
+    def _note(self, delayed: ShardId | None, steps: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
         pauses = self._roster.pauses.known
         known = (self._roster.view, delayed, self.before is None, pauses)
@@ -195,9 +205,9 @@ class JournalWriter:
         if self.before is not None:
             nodes.update(dict.fromkeys(self.before.nodes))
             delayed = delayed or self.before.delayed
-        steps.append(Noted([*nodes], delayed, pauses))
+        steps.append(ClusterMetadata([*nodes], delayed, pauses))
 
-    def _add(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[Step], now_ms: int) -> int | None:
+    def _add(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[JournalOp], now_ms: int) -> int | None:
         """Write the new entries of one shard. Return the last index written, or None if it is unchanged."""
         if isinstance(log, Replica) and log.pieces:
             # Entries that arrived with the chunks are already applied, so the compaction includes them.
@@ -208,20 +218,20 @@ class JournalWriter:
         log.kept_entries = []
         if isinstance(log, ShardLog):
             log.seal()
-        steps.append(Added(shelf.number, entries))
+        steps.append(AppendToSegment(shelf.number, entries))
         for entry in entries:
             _touch(shelf, entry, log.shard)
         if self._is_full(shelf, log.shard):
             steps.append(self._fold(shelf, log, now_ms))
         return log.shard.last
 
-    def _bring_up(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[Step], now_ms: int) -> int | None:
+    def _bring_up(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[JournalOp], now_ms: int) -> int | None:
         """Write the current state of all changed jobs. Return the last index written, or None if not in sync."""
         _take_note(shelf, log)
         steps.append(self._fold(shelf, log, now_ms))
         batch = log.shard.batch
         if batch:
-            steps.append(Added(shelf.number, [*batch]))
+            steps.append(AppendToSegment(shelf.number, [*batch]))
             for entry in batch:
                 _touch(shelf, entry, log.shard)
         if isinstance(log, Replica):
@@ -240,7 +250,7 @@ class JournalWriter:
         full = folding.count >= FOLD_COUNT or folding.bytes >= max(FOLD_BYTES, shard.bytes // 4)
         return full and not shard.batch
 
-    def _fold(self, shelf: _Shelf, of: ShardLog | Replica, now_ms: int) -> Checkpoint:
+    def _fold(self, shelf: _Shelf, of: ShardLog | Replica, now_ms: int) -> CompactSegment:
         shard = of.shard
         first_portion = shelf.folding.number
         portions, ended = shelf.folding.fold(shard)
@@ -250,10 +260,11 @@ class JournalWriter:
         shelf.taken.update(dict.fromkeys(self._parts_of(shelf.name)))
         is_whole = not isinstance(of, Replica) or of.is_whole
         forget_at_ms = max(
-            [it.at_ms + it.ttl_ms for it in ended.ended] + [at_ms for _, at_ms in (*ended.ids, *ended.tombs)],
+            [it.at_ms + it.ttl_ms for it in ended.results]
+            + [at_ms for _, at_ms in (*ended.keyed_ids, *ended.tombstones)],
             default=0,
         )
-        return Checkpoint(
+        return CompactSegment(
             shelf.number,
             shard.home,
             shard.epoch,
@@ -295,13 +306,13 @@ class JournalWriter:
                 self._do_without(why)
             else:
                 self.failed = True
-                self._outbox.tell(DiskFailed(why))
+                self._outbox.emit(DiskFailed(why))
         elif self._wait_ms:
             self._lacks_room = True
             self._be_late(is_late=True)
         elif not self._replicas.disk_is_full:
             self._replicas.disk_is_full = True
-            self._outbox.tell(DiskFull(is_over=False))
+            self._outbox.emit(DiskFull(is_over=False))
 
     def on_room(self) -> None:
         """Resume writing, because the disk has space again."""
@@ -309,7 +320,7 @@ class JournalWriter:
         self._catch_up()
         if self._replicas.disk_is_full:
             self._replicas.disk_is_full = False
-            self._outbox.tell(DiskFull(is_over=True))
+            self._outbox.emit(DiskFull(is_over=True))
 
     # --- late journal -------------------------------------------------------------------------------------------------
 
@@ -334,14 +345,14 @@ class JournalWriter:
         if self._is_late is not is_late:
             self._is_late = self._replicas.journal_is_late = is_late
             self._shards.wait_for_journal(waits=not is_late)
-            self._outbox.agenda.cluster = True
-            self._outbox.tell(JournalLate(is_over=not is_late))
+            self._outbox.pending_work.cluster = True
+            self._outbox.emit(JournalLate(is_over=not is_late))
 
     def _catch_up(self) -> None:
         """Schedule the write that brings a late journal up to date, if it has no outstanding writes and has space."""
         if self._is_late and self._has_all_with is None and not (self._under_way or self._lacks_room):
             self._has_all_with = NEXT
-            self._outbox.agenda.journal = True
+            self._outbox.pending_work.journal = True
 
     def _do_without(self, why: str) -> None:
         self.is_on = self._is_late = False
@@ -349,7 +360,7 @@ class JournalWriter:
         self._under_way.clear()
         self._shards.keep_no_more()
         self._replicas.keep_no_more()
-        self._outbox.tell(JournalLost(why))
+        self._outbox.emit(JournalLost(why))
 
     def taken(self) -> Iterator[tuple[ShardId, ShardId]]:
         """Yield (source, destination) for every shard that was merged into a journaled shard."""

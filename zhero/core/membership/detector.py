@@ -23,11 +23,21 @@ from random import Random
 
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..schema.effects import Knock, Outbox, Probe
-from ..schema.facts import Confirmed, Death, Paused, PeerLagging
-from ..schema.gossip import Heartbeat, IdentityInUse, Ping, PingFor, Pong, PongFor, ProbedFor, ProbeFor, Sync
+from ..schema.effects import Outbox, Probe, SendToEndpoint
+from ..schema.facts import DeathCause, MembershipConfirmed, PeerLagging, ProcessPaused
+from ..schema.gossip import (
+    Heartbeat,
+    IdentityInUse,
+    IndirectPing,
+    IndirectPong,
+    IndirectProbe,
+    IndirectProbeResult,
+    Ping,
+    Pong,
+    SyncMembers,
+)
 from ..schema.messages import Frame
-from ..schema.values import Life, Listener, Member, Standing
+from ..schema.values import Incarnation, MemberInfo, MemberState, ProbeResult
 from .roster import Roster, Row
 from .swim import Swim
 
@@ -54,7 +64,7 @@ class _Check:
     ref: int
     since_ms: int
     until_ms: int
-    rival: Member | None = None
+    rival: MemberInfo | None = None
     again: bool = False
 
 
@@ -81,9 +91,9 @@ class _Connect:
 class _Errand:
     """A ping or probe that this node runs for another member. `ref` is the requester's number for the check."""
 
-    asker: Life
+    asker: Incarnation
     ref: int
-    target: Life
+    target: Incarnation
     ping: bool
     since_ms: int
     until_ms: int
@@ -99,9 +109,9 @@ class FailureDetector:
         self._outbox = outbox
         self._rng = rng
         self._ref = 0
-        self._checks: dict[Life, _Check] = {}
-        self._connects: dict[Life, _Connect] = {}
-        self._tried_at_ms: dict[Life, int] = {}
+        self._checks: dict[Incarnation, _Check] = {}
+        self._connects: dict[Incarnation, _Connect] = {}
+        self._tried_at_ms: dict[Incarnation, int] = {}
         self._errands: dict[int, _Errand] = {}
         self._turned_at_ms = now_ms
         self._ticked_at_ms = now_ms
@@ -139,7 +149,7 @@ class FailureDetector:
         self._swim.ail()
         if late_ms >= self._profile.pause_ms and not self._swim.left:
             if not self._doubt_ref:
-                self._outbox.tell(Paused(late_ms))
+                self._outbox.emit(ProcessPaused(late_ms))
             self._doubt(now_ms)
         return late_ms
 
@@ -159,7 +169,7 @@ class FailureDetector:
 
     def _confirm(self) -> None:
         self._doubt_ref = 0
-        self._outbox.tell(Confirmed())
+        self._outbox.emit(MembershipConfirmed())
 
     def be_reborn(self, now_ms: int) -> None:
         """Restart a confirmation that is in progress, because earlier replies apply to the old incarnation."""
@@ -176,19 +186,19 @@ class FailureDetector:
             check = self._checks.get(row.life)
             if check is not None and check.rival is None:
                 del self._checks[row.life]
-        if row.standing is Standing.SUSPECT:
+        if row.standing is MemberState.SUSPECT:
             self._swim.relieve(row)
-            self._outbox.agenda.cluster = True
+            self._outbox.pending_work.cluster = True
 
     def on_beat(self, row: Row, beat: Heartbeat, now_ms: int) -> None:
         """Update a member's load and lag from its heartbeat."""
-        if not row.beats_count or beat.slots != row.slots or beat.full != row.full or row.lagging:
-            self._outbox.agenda.cluster = True
-        row.beats_count, row.view = beat.number, beat.view
+        if not row.beats_count or beat.slots != row.slots or beat.full_percent != row.full or row.lagging:
+            self._outbox.pending_work.cluster = True
+        row.beats_count, row.view = beat.number, beat.view_hash
         if (beat.slots > 0) != row.has_workers:
             self._roster.rematch()
-        row.slots, row.busy, row.paused = beat.slots, beat.held, beat.paused
-        row.age_ms, row.full = beat.age_ms, beat.full
+        row.slots, row.busy, row.paused = beat.slots, beat.busy, beat.paused
+        row.age_ms, row.full = beat.age_ms, beat.full_percent
         if beat.age_ms > self._profile.lag_ms:
             row.late_at_ms = now_ms
         # A loop that is blocked repeatedly reports little lag in between. Hold the flag for a while, because each
@@ -196,13 +206,13 @@ class FailureDetector:
         lagging = now_ms - row.late_at_ms < LAG_ENDS_TIMES * self._profile.lag_ms
         if lagging is not row.lagging:
             row.lagging = lagging
-            self._outbox.agenda.cluster = True
-            self._outbox.tell(PeerLagging(row.member, beat.age_ms, lagging))
+            self._outbox.pending_work.cluster = True
+            self._outbox.emit(PeerLagging(row.member, beat.age_ms, lagging))
 
-    def on_ping(self, sender: Life, message: Ping, now_ms: int) -> None:
+    def on_ping(self, sender: Incarnation, message: Ping, now_ms: int) -> None:
         self._outbox.send(sender, Pong(message.ref))
 
-    def on_pong(self, sender: Life, message: Pong, now_ms: int) -> None:
+    def on_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
         if self._doubt_ref and self._doubt_ref <= message.ref <= self._ref:
             self._confirm()
         check = self._checks.get(sender)
@@ -215,34 +225,34 @@ class FailureDetector:
         errand = self._errands.get(message.ref)
         if errand is not None and errand.ping and errand.target == sender:
             del self._errands[message.ref]
-            self._outbox.send(errand.asker, PongFor(errand.ref, sender, True))
+            self._outbox.send(errand.asker, IndirectPong(errand.ref, sender, True))
 
-    def on_ping_for(self, sender: Life, message: PingFor, now_ms: int) -> None:
+    def on_ping_for(self, sender: Incarnation, message: IndirectPing, now_ms: int) -> None:
         target = self._roster.get(message.target)
         if target is None or target is self._roster.mine:
-            self._outbox.send(sender, PongFor(message.ref, message.target, target is not None))
+            self._outbox.send(sender, IndirectPong(message.ref, message.target, target is not None))
         elif now_ms - target.heard_at_ms <= 2 * self._swim.beat_ms:
-            self._outbox.send(sender, PongFor(message.ref, message.target, True))
+            self._outbox.send(sender, IndirectPong(message.ref, message.target, True))
         elif len(self._errands) < ERRANDS_MAX_COUNT:
             ref = self._go(sender, message.ref, message.target, True, now_ms, self._profile.ping_ms)
             self._outbox.send(target.life, Ping(ref))
 
-    def on_pong_for(self, sender: Life, message: PongFor, now_ms: int) -> None:
+    def on_pong_for(self, sender: Incarnation, message: IndirectPong, now_ms: int) -> None:
         row, check = self._roster.get(message.target), self._checks.get(message.target)
         if row is None or check is None or check.ref != message.ref or check.rival is not None:
             return
-        if message.heard:
+        if message.is_reachable:
             row.heard_at_ms = max(row.heard_at_ms, now_ms)
             del self._checks[message.target]
 
-    def _go(self, asker: Life, ref: int, target: Life, ping: bool, now_ms: int, span_ms: int) -> int:
+    def _go(self, asker: Incarnation, ref: int, target: Incarnation, ping: bool, now_ms: int, span_ms: int) -> int:
         self._ref += 1
         self._errands[self._ref] = _Errand(asker, ref, target, ping, now_ms, now_ms + span_ms)
         return self._ref
 
     # --- refused connects -----------------------------------------------------------------------------------------
 
-    def on_lost(self, life: Life, now_ms: int) -> None:
+    def on_lost(self, life: Incarnation, now_ms: int) -> None:
         """Probe a member after an established connection to it was lost."""
         row = self._roster.get(life)
         if row is not None and row is not self._roster.mine:
@@ -257,9 +267,9 @@ class FailureDetector:
         self._ref += 1
         self._tried_at_ms[row.life] = now_ms
         self._connects[row.life] = _Connect(self._ref, now_ms, until_ms=now_ms + 2 * PROBE_EVERY_MS)
-        self._outbox.want(Probe(row.member))
+        self._outbox.add_effect(Probe(row.member))
 
-    def _try_again(self, life: Life, connect: _Connect, now_ms: int) -> None:
+    def _try_again(self, life: Incarnation, connect: _Connect, now_ms: int) -> None:
         """Probe a member again after one refused connect, unless it has sent something since."""
         row = self._roster.get(life)
         if row is None or row.heard_at_ms > connect.since_ms:
@@ -267,7 +277,7 @@ class FailureDetector:
             return
         connect.again, connect.again_at_ms, connect.until_ms = True, None, now_ms + 2 * PROBE_EVERY_MS
         self._tried_at_ms[life] = now_ms
-        self._outbox.want(Probe(row.member))
+        self._outbox.add_effect(Probe(row.member))
 
     def _can_show(self, row: Row) -> bool:
         """Return whether a refused connect would prove that the member is dead.
@@ -275,15 +285,15 @@ class FailureDetector:
         It proves nothing if the member was never reached, if its address may belong to a proxy, or if its listener is
         paused.
         """
-        return row.beats_count > 0 and not row.member.advertised and not row.paused
+        return row.beats_count > 0 and not row.member.is_advertised and not row.paused
 
-    def on_probed(self, life: Life, found: Listener, now_ms: int) -> None:
+    def on_probed(self, life: Incarnation, found: ProbeResult, now_ms: int) -> None:
         """Handle the result of a probe, for this node's own check and for checks that other members requested."""
-        row, refused = self._roster.get(life), found is not Listener.UNKNOWN
+        row, refused = self._roster.get(life), found is not ProbeResult.UNKNOWN
         for ref, errand in list(self._errands.items()):
             if not errand.ping and errand.target == life:
                 silent = row is None or row.heard_at_ms <= errand.since_ms
-                self._outbox.send(errand.asker, ProbedFor(errand.ref, life, refused and silent))
+                self._outbox.send(errand.asker, IndirectProbeResult(errand.ref, life, refused and silent))
                 del self._errands[ref]
         connect = self._connects.get(life)
         if connect is None:
@@ -292,33 +302,33 @@ class FailureDetector:
             del self._connects[life]
             return
         # A refusal from another host may come from a firewall that is being reloaded, so it must happen twice.
-        if found is Listener.REFUSED and not connect.again:
+        if found is ProbeResult.REFUSED and not connect.again:
             if connect.again_at_ms is None:
                 connect.again_at_ms, connect.until_ms = now_ms + PROBE_EVERY_MS, None
             return
         connect.again_at_ms = None
-        helpers = [other for other in self._roster.others if other is not row and other.standing is Standing.ALIVE]
+        helpers = [other for other in self._roster.others if other is not row and other.standing is MemberState.ALIVE]
         if not helpers:
             self._die(row, now_ms)
             return
         # Ask one other member for a second opinion. If it does not reply in time, the local result decides.
         connect.refused, connect.until_ms = True, now_ms + self._profile.refused_ms
-        self._outbox.send(self._rng.choice(helpers).life, ProbeFor(connect.ref, life))
+        self._outbox.send(self._rng.choice(helpers).life, IndirectProbe(connect.ref, life))
 
-    def on_probe_for(self, sender: Life, message: ProbeFor, now_ms: int) -> None:
+    def on_probe_for(self, sender: Incarnation, message: IndirectProbe, now_ms: int) -> None:
         target = self._roster.get(message.target)
         if target is None or not target.beats_count:
             if message.target in self._roster.gone:  # already declared dead here
-                self._outbox.send(sender, ProbedFor(message.ref, message.target, True))
+                self._outbox.send(sender, IndirectProbeResult(message.ref, message.target, True))
             # Otherwise this node has never reached the target, perhaps because it has just joined, so it does not
             # reply.
         elif target is self._roster.mine or not self._can_show(target):
-            self._outbox.send(sender, ProbedFor(message.ref, message.target, False))
+            self._outbox.send(sender, IndirectProbeResult(message.ref, message.target, False))
         elif len(self._errands) < ERRANDS_MAX_COUNT:
             self._go(sender, message.ref, message.target, False, now_ms, 2 * PROBE_EVERY_MS)
-            self._outbox.want(Probe(target.member))
+            self._outbox.add_effect(Probe(target.member))
 
-    def on_probed_for(self, sender: Life, message: ProbedFor, now_ms: int) -> None:
+    def on_probed_for(self, sender: Incarnation, message: IndirectProbeResult, now_ms: int) -> None:
         connect, row = self._connects.get(message.target), self._roster.get(message.target)
         if connect is None or row is None or connect.ref != message.ref or not connect.refused:
             return
@@ -329,7 +339,7 @@ class FailureDetector:
 
     def _die(self, row: Row, now_ms: int) -> None:
         self._connects.pop(row.life, None)
-        self._swim.die(row, Death.REFUSED, now_ms)
+        self._swim.die(row, DeathCause.REFUSED, now_ms)
 
     # --- time -----------------------------------------------------------------------------------------------------
 
@@ -362,7 +372,7 @@ class FailureDetector:
             if now_ms >= errand.until_ms:
                 del self._errands[ref]
                 if errand.ping:
-                    self._outbox.send(errand.asker, PongFor(errand.ref, errand.target, False))
+                    self._outbox.send(errand.asker, IndirectPong(errand.ref, errand.target, False))
         if self._doubt_ref and now_ms >= self._doubt_again_ms:
             self._ask_about_me(now_ms)
 
@@ -380,29 +390,29 @@ class FailureDetector:
         span_ms = 2 * self._profile.ping_ms * self._swim.patience
         self._checks[row.life] = _Check(self._ref, now_ms, now_ms + span_ms)
         self._outbox.send(row.life, Ping(self._ref))
-        helpers = [other for other in self._roster.others if other is not row and other.standing is Standing.ALIVE]
+        helpers = [other for other in self._roster.others if other is not row and other.standing is MemberState.ALIVE]
         for helper in self._rng.sample(helpers, min(HELPERS, len(helpers))):
-            self._outbox.send(helper.life, PingFor(self._ref, row.life))
+            self._outbox.send(helper.life, IndirectPing(self._ref, row.life))
         # A new process that knows no members may listen at the address by now, so introduce this node to it.
-        greeting = Sync([self._roster.mine.rumour], wanted=True)
-        self._outbox.want(Knock(row.member.endpoint, Frame(self._swim.me, None, [greeting])))
+        greeting = SyncMembers([self._roster.mine.rumour], wants_reply=True)
+        self._outbox.add_effect(SendToEndpoint(row.member.endpoint, Frame(self._swim.me, None, [greeting])))
         self._try(row, now_ms)
 
-    def _refuse(self, rival: Member, row: Row) -> None:
+    def _refuse(self, rival: MemberInfo, row: Row) -> None:
         """Notify the rival process that it must stop, because the existing member with its node id is alive."""
-        self._outbox.want(Knock(rival.endpoint, Frame(self._swim.me, None, [IdentityInUse(row.member)])))
+        self._outbox.add_effect(SendToEndpoint(rival.endpoint, Frame(self._swim.me, None, [IdentityInUse(row.member)])))
 
-    def _decide(self, row: Row, check: _Check, rival: Member, now_ms: int) -> None:
+    def _decide(self, row: Row, check: _Check, rival: MemberInfo, now_ms: int) -> None:
         """Decide between a member that did not answer a ping and a rival process that claims its node id."""
         if row.heard_at_ms <= check.since_ms:
-            self._swim.die(row, Death.REPLACED, now_ms)
+            self._swim.die(row, DeathCause.REPLACED, now_ms)
         elif check.again:
             self._refuse(rival, row)
         else:
             # The messages that arrived meanwhile may have been sent just before the member died, so ping it again.
             self.contest(row, rival, now_ms, again=True)
 
-    def contest(self, row: Row, rival: Member, now_ms: int, *, again: bool = False) -> None:
+    def contest(self, row: Row, rival: MemberInfo, now_ms: int, *, again: bool = False) -> None:
         """Ping a member whose node id another process claims. The rival replaces it if it does not answer."""
         if row.life not in self._checks:
             self._ref += 1

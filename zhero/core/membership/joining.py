@@ -23,12 +23,12 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from ..limits import NUMBER_MAX, Profile
-from ..schema.effects import Knock, Outbox
+from ..schema.effects import Outbox, SendToEndpoint
 from ..schema.facts import Joined, PeerMisbehaved
-from ..schema.gossip import IdentityInUse, Rumours, Sync
+from ..schema.gossip import IdentityInUse, MemberUpdates, SyncMembers
 from ..schema.messages import Frame, Message
-from ..schema.validation import is_valid_rumour
-from ..schema.values import Life, Member, Rumour, Standing, earliest
+from ..schema.validation import is_valid_member_update
+from ..schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, earliest
 from .detector import FailureDetector
 from .roster import Gone, Roster, Row
 from .swim import Swim
@@ -95,9 +95,9 @@ class Joining:
         self._retry_at_ms: int | None = None
         self._retry_span_ms = FIRST_RETRY_MS
         self._asked_count = FIRST_ASKED_COUNT
-        self._differs_since_ms: dict[Life, int] = {}
+        self._differs_since_ms: dict[Incarnation, int] = {}
         self._sync_again_ms = 0
-        self._told_at_ms: dict[Life, int] = {}
+        self._told_at_ms: dict[Incarnation, int] = {}
 
     @property
     def is_member(self) -> bool:
@@ -139,7 +139,7 @@ class Joining:
         if not self._roster.is_crowd:
             self._swim.spread(mine.rumour)
         if self._roster.others or self._seeds:
-            self._outbox.tell(Joined(number, len(self._roster.others)))
+            self._outbox.emit(Joined(number, len(self._roster.others)))
         self._joined(now_ms)
 
     def _next_retry_ms(self, now_ms: int) -> int:
@@ -154,7 +154,7 @@ class Joining:
         here = {row.member.endpoint for row in self._roster}.difference(lost)
         tried = [seed for seed in self._seeds if seed not in here]
         if self.is_member:
-            lost += [gone.member.endpoint for gone in self._roster.gone.values() if gone.standing is Standing.DEAD]
+            lost += [gone.member.endpoint for gone in self._roster.gone.values() if gone.standing is MemberState.DEAD]
             places = list(dict.fromkeys(lost))
             places = [place for place in places if place not in here and place not in self._seeds]
             tried += self._rng.sample(places, min(RETRY_COUNT, len(places)))
@@ -173,47 +173,47 @@ class Joining:
         known = {row.member.endpoint for row in self._roster.others}
         for endpoint in self._asked:
             if endpoint not in known:
-                self._knock(endpoint, Rumours([self._roster.mine.rumour]))
+                self._knock(endpoint, MemberUpdates([self._roster.mine.rumour]))
         self._asked.clear()
 
     def _knock(self, endpoint: str, message: Message) -> None:
-        self._outbox.want(Knock(endpoint, Frame(self._swim.me, None, [message])))
+        self._outbox.add_effect(SendToEndpoint(endpoint, Frame(self._swim.me, None, [message])))
 
     # --- member list exchange -----------------------------------------------------------------------------------------
 
-    def _sync(self, *, wanted: bool) -> Sync:
+    def _sync(self, *, wanted: bool) -> SyncMembers:
         told = [self._roster.mine.rumour]
         told += [row.rumour for row in self._roster.others]
-        return Sync(told, wanted)
+        return SyncMembers(told, wanted)
 
-    def on_sync(self, sender: Life, message: Sync, now_ms: int) -> None:
+    def on_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:
         """Merge the sender's member list, and admit the sender if it is new. The first entry describes the sender."""
-        if message.told and not is_valid_rumour(message.told[0]):
-            self._outbox.tell(PeerMisbehaved(sender, "sent invalid details about itself"))
+        if message.updates and not is_valid_member_update(message.updates[0]):
+            self._outbox.emit(PeerMisbehaved(sender, "sent invalid details about itself"))
             return
-        if not message.told or message.told[0].member.life != sender or sender.node == self._swim.me.node:
+        if not message.updates or message.updates[0].member.incarnation != sender or sender.node == self._swim.me.node:
             self._hear_a_rival(sender, message)
             return
-        its = message.told[0]
+        its = message.updates[0]
         row = self._roster.get(sender)
         if row is None:
             row = self._let_in(its, now_ms)
         if row is None:
             return
         row.heard_at_ms = max(row.heard_at_ms, now_ms)
-        for told in message.told:
-            if told.member.life == self._swim.me and 0 < told.joined <= NUMBER_MAX and not self.is_member:
-                self._become(told.joined, now_ms)
-        self._swim.hear(sender, message.told, now_ms)
-        if message.wanted and sender in self._roster:
+        for told in message.updates:
+            if told.member.incarnation == self._swim.me and 0 < told.join_number <= NUMBER_MAX and not self.is_member:
+                self._become(told.join_number, now_ms)
+        self._swim.hear(sender, message.updates, now_ms)
+        if message.wants_reply and sender in self._roster:
             self._outbox.send(sender, self._sync(wanted=False))
 
-    def meet(self, member: Member) -> None:
+    def meet(self, member: MemberInfo) -> None:
         """Send this node's member list to an unknown node that already counts this node as a member."""
         if not self._swim.left:
             self._knock(member.endpoint, self._sync(wanted=True))
 
-    def _hear_a_rival(self, sender: Life, message: Sync) -> None:
+    def _hear_a_rival(self, sender: Incarnation, message: SyncMembers) -> None:
         """Handle a member list from another process that uses this node's id.
 
         A process that is still joining is rejected. Of two members, the one that knows fewer members must stop, or in a
@@ -221,19 +221,19 @@ class Joining:
         rejects it.
         """
         is_rival = sender.node == self._swim.me.node and sender.boot != self._swim.me.boot
-        if not (is_rival and message.told and self.is_member):
+        if not (is_rival and message.updates and self.is_member):
             return
-        its = message.told[0]
+        its = message.updates[0]
         known_count = 1 + len(self._roster.others)
-        is_first = (-known_count, self._swim.me.boot) < (-len(message.told), sender.boot)
-        if is_first or not its.joined:
+        is_first = (-known_count, self._swim.me.boot) < (-len(message.updates), sender.boot)
+        if is_first or not its.join_number:
             self._knock(its.member.endpoint, IdentityInUse(self._roster.mine.member))
-        elif message.wanted:
+        elif message.wants_reply:
             self._knock(its.member.endpoint, self._sync(wanted=False))
 
-    def _let_in(self, its: Rumour, now_ms: int) -> Row | None:
+    def _let_in(self, its: MemberUpdate, now_ms: int) -> Row | None:
         """Try to admit a sender that is not a member. Return its entry, or None if it cannot be admitted now."""
-        life = its.member.life
+        life = its.member.incarnation
         earlier = self._roster.of_node(life.node)
         if earlier is not None and earlier.life.boot != life.boot:
             self._detector.contest(earlier, its.member, now_ms)
@@ -242,7 +242,7 @@ class Joining:
             return None
         if earlier is not None:
             self._swim.replace_by(earlier, life, now_ms)
-        if its.joined:
+        if its.join_number:
             return self._admit(its, now_ms) if self.is_member else self._swim.admit(its, now_ms)
         if not self.is_member:
             if its.member.endpoint in self._seeds:
@@ -256,14 +256,14 @@ class Joining:
                 return None  # the other node repeats its request
             self._become(1, now_ms)
         number = min(self._roster.joined_max + 1, NUMBER_MAX)  # two members may get the same number
-        return self._admit(Rumour(its.member, Standing.ALIVE, its.count, number), now_ms)
+        return self._admit(MemberUpdate(its.member, MemberState.ALIVE, its.refute_count, number), now_ms)
 
-    def _is_founder(self, other: Life) -> bool:
+    def _is_founder(self, other: Incarnation) -> bool:
         """Return whether this node started before the other one, according to their clocks, and so should bootstrap."""
         mine = self._swim.me
         return (mine.boot, mine.node) < (other.boot, other.node)
 
-    def _admit(self, told: Rumour, now_ms: int) -> Row | None:
+    def _admit(self, told: MemberUpdate, now_ms: int) -> Row | None:
         row = self._swim.admit(told, now_ms)
         if row is not None:
             self._swim.spread(row.rumour)
@@ -286,17 +286,17 @@ class Joining:
 
     def on_ghost(self, gone: Gone, now_ms: int) -> None:
         """Notify a sender that it was declared dead, at most once per heartbeat interval."""
-        life = gone.member.life
-        if gone.standing is Standing.LEFT:
+        life = gone.member.incarnation
+        if gone.standing is MemberState.LEFT:
             return  # its last messages may arrive after its leave message
         if now_ms - self._told_at_ms.get(life, -self._profile.beat_ms) >= self._profile.beat_ms:
             self._told_at_ms[life] = now_ms
-            self._knock(gone.member.endpoint, Rumours([gone.rumour]))
+            self._knock(gone.member.endpoint, MemberUpdates([gone.rumour]))
 
     def be_reborn(self, now_ms: int) -> None:
         """Announce the new incarnation to all members, which ignore its messages until they know it."""
         for row in self._roster.others:
-            self._outbox.send(row.life, Sync([self._roster.mine.rumour], True))
+            self._outbox.send(row.life, SyncMembers([self._roster.mine.rumour], True))
         self._retry_at_ms = now_ms
 
     # --- time -----------------------------------------------------------------------------------------------------

@@ -23,9 +23,9 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import LINK_FRAME_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_COUNT, MESSAGES_MAX_COUNT, Profile
 from ..schema.effects import Outbox, Send
-from ..schema.gossip import Sync
-from ..schema.messages import Frame, Message, Settled
-from ..schema.values import Life, Standing
+from ..schema.gossip import SyncMembers
+from ..schema.messages import Frame, Message, ReportsAcked
+from ..schema.values import Incarnation, MemberState
 
 ACK_MS = 20
 """Maximum time that an ack waits for an outgoing frame to carry it."""
@@ -119,43 +119,43 @@ class _Session:
 class Link:
     """The reliable sessions between this node and all other members."""
 
-    def __init__(self, me: Life, profile: Profile, outbox: Outbox) -> None:
+    def __init__(self, me: Incarnation, profile: Profile, outbox: Outbox) -> None:
         self._me = me
         self._profile = profile
         self._outbox = outbox
-        self._sessions: dict[Life, _Session] = {}
-        self.awake: dict[Life, None] = {}  # peers with messages in flight or queued, or an ack to send
+        self._sessions: dict[Incarnation, _Session] = {}
+        self.awake: dict[Incarnation, None] = {}  # peers with messages in flight or queued, or an ack to send
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
-    def open(self, peer: Life) -> None:
+    def open(self, peer: Incarnation) -> None:
         """Start a session with a new member."""
         self._sessions.setdefault(peer, _Session())
 
-    def close(self, peer: Life) -> None:
+    def close(self, peer: Incarnation) -> None:
         """End the session with a departed member. Its unacknowledged messages may or may not have arrived."""
         self._sessions.pop(peer, None)
         self.awake.pop(peer, None)
-        self._outbox.posted.pop(peer, None)
+        self._outbox.reliable.pop(peer, None)
 
-    def be_reborn(self, me: Life) -> None:
+    def be_reborn(self, me: Incarnation) -> None:
         """Restart all sessions under this node's new incarnation."""
         self._me = me
         self._sessions = {peer: _Session() for peer in self._sessions}
         self.awake.clear()
-        self._outbox.posted.clear()
+        self._outbox.reliable.clear()
 
-    def backlog(self, peer: Life) -> int:
+    def backlog(self, peer: Incarnation) -> int:
         """Return the number of messages to the peer that do not fit into the window yet."""
         session = self._sessions.get(peer)
         return 0 if session is None else len(session.waiting)
 
-    def oldest_unacked(self, peer: Life) -> int | None:
+    def oldest_unacked(self, peer: Incarnation) -> int | None:
         """Return the number of the oldest message that the member has not acknowledged, if there is one."""
         session = self._sessions.get(peer)
         return session.acked + 1 if session is not None and session.under_way else None
 
-    def has_room(self, peer: Life) -> bool:
+    def has_room(self, peer: Incarnation) -> bool:
         """Return whether bulk data can be sent to the peer without delaying urgent messages."""
         session = self._sessions.get(peer)
         return session is None or (not session.waiting and session.under_way_bytes < ROOMY_BYTES)
@@ -171,10 +171,10 @@ class Link:
         session = self._sessions[frame.sender]
         if session.under_way and frame.to is not None:  # a frame without a receiver carries no ack
             self._take_receipt(session, frame, now_ms)
-        if not frame.numbered or frame.first < 1:
+        if not frame.reliable or frame.first_sequence < 1:
             return []
-        start = session.received + 1 - frame.first
-        fresh = frame.numbered[start:] if start >= 0 else []
+        start = session.received + 1 - frame.first_sequence
+        fresh = frame.reliable[start:] if start >= 0 else []
         session.received += len(fresh)
         self.awake[frame.sender] = None
         if not fresh or session.received - session.receipted >= ACK_COUNT:
@@ -188,7 +188,7 @@ class Link:
         if ack == session.acked:
             # The peer is reachable but has acknowledged nothing new, so skip the backoff. A receiver also replies to a
             # gap in this way, so a link recovers from an outage with its first new message.
-            least_ms = self._profile.resend_ms // (1 if frame.numbered else STALE_SHARE)
+            least_ms = self._profile.resend_ms // (1 if frame.reliable else STALE_SHARE)
             at_ms = max(now_ms, session.said_at_ms + session.patience_ms(least_ms))
             if session.resend_at_ms is None or at_ms < session.resend_at_ms:
                 session.resend_times, session.resend_at_ms = 1, at_ms
@@ -208,8 +208,8 @@ class Link:
         Each peer gets one frame, unless its messages exceed `LINK_FRAME_BYTES`.
         """
         outbox = self._outbox
-        loose, posted = outbox.loose, outbox.posted
-        outbox.loose, outbox.posted = {}, {}
+        loose, posted = outbox.unreliable, outbox.reliable
+        outbox.unreliable, outbox.reliable = {}, {}
         for peer in posted:
             if peer in self._sessions:  # otherwise the peer has departed
                 self.awake[peer] = None
@@ -218,7 +218,7 @@ class Link:
             if peer in posted:
                 new = posted[peer]
                 messages, session.riding = session.riding + new, []
-                if type(new[0][0]) is Settled and len(new) == 1:
+                if type(new[0][0]) is ReportsAcked and len(new) == 1:
                     # This message only lets the peer free memory, so it waits for the next frame as an ack does.
                     session.riding, session.ack_at_ms = messages, session.ack_at_ms or now_ms + ACK_MS
                 elif not loose and self._say_at_once(peer, session, messages, now_ms):
@@ -230,7 +230,9 @@ class Link:
         for peer in loose:
             self._say(peer, loose[peer], [], 0, self._sessions.get(peer))
 
-    def _say_at_once(self, peer: Life, session: _Session, posted: list[tuple[Message, int]], now_ms: int) -> bool:
+    def _say_at_once(
+        self, peer: Incarnation, session: _Session, posted: list[tuple[Message, int]], now_ms: int
+    ) -> bool:
         """Send the messages in one frame if they fit and nothing must go before them. Return whether they were sent."""
         size, before, count = sum(map(_SIZE, posted)), len(session.under_way), len(posted)
         if (
@@ -250,7 +252,7 @@ class Link:
         self._say(peer, [], [*map(_MESSAGE, posted)], session.acked + before + 1, session)
         return True
 
-    def _pack_session(self, peer: Life, session: _Session, loose: list[Message], now_ms: int) -> None:
+    def _pack_session(self, peer: Incarnation, session: _Session, loose: list[Message], now_ms: int) -> None:
         first = session.acked + len(session.under_way) + 1
         fresh = session.fill()
         if session.resend_at_ms is not None and now_ms >= session.resend_at_ms:
@@ -275,13 +277,13 @@ class Link:
             del self.awake[peer]
 
     def _say(
-        self, peer: Life, loose: list[Message], numbered: list[Message], first: int, session: _Session | None
+        self, peer: Incarnation, loose: list[Message], numbered: list[Message], first: int, session: _Session | None
     ) -> None:
         ack = 0
         if session is not None:
             ack = session.receipted = session.received
             session.ack_at_ms = None
-        self._outbox.want(Send(peer, Frame(self._me, peer, loose, numbered, first, ack)))
+        self._outbox.add_effect(Send(peer, Frame(self._me, peer, loose, numbered, first, ack)))
 
     # --- time -----------------------------------------------------------------------------------------------------
 
@@ -319,7 +321,7 @@ class Link:
 
 def _introduces(message: Message) -> bool:
     """Return whether the message introduces its sender as a member, which a sync from a leaving node does not."""
-    return isinstance(message, Sync) and message.told[0].standing is not Standing.LEFT
+    return isinstance(message, SyncMembers) and message.updates[0].state is not MemberState.LEFT
 
 
 def _parts(messages: list[tuple[Message, int]]) -> list[list[Message]]:

@@ -29,9 +29,9 @@ from collections.abc import Collection, Iterable
 from ..lazy_dataclass import dataclass
 from ..limits import Limits, Profile
 from ..schema.effects import Outbox
-from ..schema.facts import MajorityFound, MajorityLost
+from ..schema.facts import MajorityLost, MajorityRegained
 from ..schema.gossip import Ping
-from ..schema.values import Life, NodeId, Standing
+from ..schema.values import Incarnation, MemberState, NodeId
 from .roster import Gone, Roster
 
 FORGET_MS = 10_000
@@ -68,7 +68,7 @@ class Majority:
         self._beat_ms = profile.beat_ms
         self.fence_ms = profile.silence_ms + 2 * profile.ping_ms
         self._grace_ms = max(limits.solo_after_ms, self.fence_ms)
-        self._vouched_ms: dict[Life, int] = {}
+        self._vouched_ms: dict[Incarnation, int] = {}
         self._seats: dict[NodeId, _Seat] = {}
         self._since_ms: int | None = None  # None while this node has no lease
         self._had_one = False
@@ -92,7 +92,7 @@ class Majority:
         # Add a tenth to the lease to allow for clock drift.
         return self.fence_ms * 11 // 10 if self.is_on else 0
 
-    def is_enough(self, lives: Collection[Life]) -> bool:
+    def is_enough(self, lives: Collection[Incarnation]) -> bool:
         """Return whether the given members and this node together form a majority."""
         if not self.is_on:
             return True
@@ -109,7 +109,7 @@ class Majority:
         """Return the voters that already count."""
         return [node for node, it in self._seats.items() if it.counts_at_ms <= self._now_ms]
 
-    def answers_since(self, life: Life, at_ms: int) -> bool:
+    def answers_since(self, life: Incarnation, at_ms: int) -> bool:
         """Return whether the member has answered a ping sent after `at_ms`. Always True if majority mode is off."""
         return not self.is_on or self._vouched_ms.get(life, 0) > at_ms
 
@@ -127,7 +127,7 @@ class Majority:
         for node in nodes:
             self._seats.setdefault(node, _Seat(UNKNOWN))
 
-    def on_vouched(self, sender: Life, asked_ms: int, now_ms: int) -> None:
+    def on_vouched(self, sender: Incarnation, asked_ms: int, now_ms: int) -> None:
         """Record a member's reply to the ping that this node sent at `pinged_at_ms`."""
         if self.is_on and self._vouched_ms.get(sender, 0) < asked_ms <= now_ms:
             self._vouched_ms[sender] = asked_ms
@@ -151,12 +151,12 @@ class Majority:
         if enough and self._since_ms is None:
             self._since_ms, self.holds = now_ms, True
             if self._had_one:
-                self._outbox.tell(MajorityFound())
+                self._outbox.emit(MajorityRegained())
             self._had_one = True
             self._seat(now_ms)
         elif not enough and self._since_ms is not None:
             self._since_ms, self.holds = None, False
-            self._outbox.tell(MajorityLost(self.why_not()))
+            self._outbox.emit(MajorityLost(self.why_not()))
 
     def take_end_of_wait(self) -> bool:
         """Return True once, when the callers that waited for the first lease can continue."""
@@ -164,7 +164,7 @@ class Majority:
         self._is_waited_for = self._is_waited_for and not ended
         return ended
 
-    def _vouching(self) -> list[Life]:
+    def _vouching(self) -> list[Incarnation]:
         since_ms = self._now_ms - self.fence_ms
         return [life for life, asked_ms in self._vouched_ms.items() if asked_ms > since_ms and life in self._roster]
 
@@ -185,8 +185,8 @@ class Majority:
             return
         last: dict[NodeId, Gone] = {}
         for gone in self._roster.gone.values():
-            node = gone.member.life.node
-            if node not in last or last[node].member.life < gone.member.life:
+            node = gone.member.incarnation.node
+            if node not in last or last[node].member.incarnation < gone.member.incarnation:
                 last[node] = gone
         for node, seat in list(self._seats.items()):
             if node in here:
@@ -195,7 +195,7 @@ class Majority:
             if seat.gone_since_ms is None:
                 seat.gone_since_ms = now_ms
             is_over = self._since_ms is not None and now_ms - max(seat.gone_since_ms, self._since_ms) >= FORGET_MS
-            if is_over or (node in last and last[node].standing is Standing.LEFT):
+            if is_over or (node in last and last[node].standing is MemberState.LEFT):
                 del self._seats[node]
 
     # --- time -----------------------------------------------------------------------------------------------------

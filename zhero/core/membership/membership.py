@@ -23,23 +23,23 @@ from ..schema.effects import Outbox
 from ..schema.facts import IdentityTaken, PeerMisbehaved
 from ..schema.gossip import (
     PROTOCOL,
-    AskTasks,
+    GetTaskTable,
     Heartbeat,
     IdentityInUse,
+    IndirectPing,
+    IndirectPong,
+    IndirectProbe,
+    IndirectProbeResult,
+    MemberUpdates,
     Ping,
-    PingFor,
     Pong,
-    PongFor,
-    ProbedFor,
-    ProbeFor,
-    Rumours,
-    Sync,
-    Tasks,
+    SyncMembers,
+    TaskTable,
 )
 from ..schema.messages import Frame, Message
-from ..schema.requests import GiveUp, Hello, MemberStatus, Request
-from ..schema.validation import is_valid, is_valid_heartbeat, is_valid_pause, is_valid_spec, misbehaved
-from ..schema.values import Life, Listener, Rumour, Standing, earliest
+from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
+from ..schema.validation import is_valid_heartbeat, is_valid_member, is_valid_pause, is_valid_spec, misbehavior_event
+from ..schema.values import Incarnation, MemberState, MemberUpdate, ProbeResult, earliest
 from .detector import FailureDetector
 from .joining import Joining
 from .link import Link
@@ -48,7 +48,7 @@ from .responsiveness import Responsiveness
 from .roster import Roster, Row, hash_of
 from .swim import Swim
 
-OF_CLIENTS = (Request, GiveUp, Hello)
+OF_CLIENTS = (ClientRequest, AbandonRequest, Hello)
 DRIFTS_APART_MS = 50
 """The shortest time in which the clocks of two members can drift 1 ms apart, if each is wrong by at most 1 %."""
 ASK_TASKS_MS = 2_000
@@ -75,7 +75,7 @@ class Membership:
         rng: Random,
         now_ms: int,
         on_joined: Callable[[int], None],
-        on_reborn: Callable[[Life, int], None],
+        on_reborn: Callable[[Incarnation, int], None],
         on_tasks_changed: Callable[[int], None],
         busy: Callable[[], int],
         limits: Limits,
@@ -83,7 +83,7 @@ class Membership:
         self._busy = busy
         self._roster = roster
         self._outbox = outbox
-        self._agenda = outbox.agenda
+        self._agenda = outbox.pending_work
         self._on_reborn = on_reborn
         self._on_tasks_changed = on_tasks_changed
         self.link = Link(roster.mine.life, profile, outbox)
@@ -94,20 +94,20 @@ class Membership:
         self._joining = Joining(
             roster, self._swim, self._detector, profile, outbox, rng, on_joined, limits.solo_after_ms
         )
-        self._ask_tasks_at_ms: dict[Life, int] = {}
-        self._farewells: list[tuple[Life, Rumours]] = []
-        self._hear: dict[type[Any], Callable[[Life, Any, int], None]] = {
+        self._ask_tasks_at_ms: dict[Incarnation, int] = {}
+        self._farewells: list[tuple[Incarnation, MemberUpdates]] = []
+        self._hear: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
             Ping: self._detector.on_ping,
             Pong: self._on_pong,
-            PingFor: self._detector.on_ping_for,
-            PongFor: self._detector.on_pong_for,
-            ProbeFor: self._detector.on_probe_for,
-            ProbedFor: self._detector.on_probed_for,
-            Rumours: self._swim.on_rumours,
-            Sync: self._joining.on_sync,
+            IndirectPing: self._detector.on_ping_for,
+            IndirectPong: self._detector.on_pong_for,
+            IndirectProbe: self._detector.on_probe_for,
+            IndirectProbeResult: self._detector.on_probed_for,
+            MemberUpdates: self._swim.on_rumours,
+            SyncMembers: self._joining.on_sync,
             Heartbeat: self._on_beat,
-            AskTasks: self._on_ask_tasks,
-            Tasks: self._on_tasks,
+            GetTaskTable: self._on_ask_tasks,
+            TaskTable: self._on_tasks,
             IdentityInUse: self._on_identity_in_use,
         }
         self._gossip = frozenset(self._hear)
@@ -128,10 +128,10 @@ class Membership:
             self.majority.notice(now_ms)
         return late_ms
 
-    def on_lost(self, life: Life, now_ms: int) -> None:
+    def on_lost(self, life: Incarnation, now_ms: int) -> None:
         self._detector.on_lost(life, now_ms)
 
-    def on_probed(self, life: Life, found: Listener, now_ms: int) -> None:
+    def on_probed(self, life: Incarnation, found: ProbeResult, now_ms: int) -> None:
         self._detector.on_probed(life, found, now_ms)
 
     def receive(self, frame: Frame, now_ms: int) -> list[Message]:
@@ -147,7 +147,7 @@ class Membership:
         if row is self._roster.mine:
             return []
         if row is not None:
-            if frame.to is None and not frame.numbered and len(frame.messages) == 1:
+            if frame.to is None and not frame.reliable and len(frame.messages) == 1:
                 (beat,) = frame.messages
                 if type(beat) is Heartbeat:  # fast path: an idle node receives little else
                     self._hear_beat(row, beat, now_ms)
@@ -178,15 +178,15 @@ class Membership:
             hear = self._hear.get(type(message))
             if hear is None:
                 rest.append(message)
-            elif isinstance(message, Rumours) and any(
-                told.member.life == row.life and told.standing is Standing.LEFT for told in message.told
+            elif isinstance(message, MemberUpdates) and any(
+                told.member.incarnation == row.life and told.state is MemberState.LEFT for told in message.updates
             ):
                 self._farewells.append((row.life, message))  # handled after the sender's other messages
             elif row.life in self._roster:  # an earlier message may have removed it
                 try:
                     hear(row.life, message, now_ms)
                 except Exception as error:  # a bad message must not stop this node
-                    self._outbox.tell(misbehaved(row.life, message, error))
+                    self._outbox.emit(misbehavior_event(row.life, message, error))
         if row.life in self._roster:
             self._detector.heard(row, now_ms)
         contested, self._swim.contested = self._swim.contested, []
@@ -199,7 +199,7 @@ class Membership:
         for place, message in enumerate(frame.messages, 1):
             if isinstance(message, OF_CLIENTS):
                 rest.append(message)
-            elif isinstance(message, Sync):
+            elif isinstance(message, SyncMembers):
                 self._joining.on_sync(frame.sender, message, now_ms)
                 row = self._roster.get(frame.sender)
                 if row is not None:  # the sender has just been admitted
@@ -207,22 +207,25 @@ class Membership:
             elif isinstance(message, IdentityInUse):
                 self._on_identity_in_use(frame.sender, message, now_ms)
             elif type(message) not in self._hear:
-                self._outbox.tell(PeerMisbehaved(frame.sender, f"sent a {type(message).__name__}"))
+                self._outbox.emit(PeerMisbehaved(frame.sender, f"sent a {type(message).__name__}"))
         self._hear_about_me(frame, now_ms)
         return rest
 
     def _hear_about_me(self, frame: Frame, now_ms: int) -> None:
         """Apply the updates about this node from a sender that is not a member, and ignore all its other updates."""
         for message in frame.messages:
-            if isinstance(message, Rumours):
-                about_me = [told for told in message.told if told.member.life == self._roster.mine.life]
+            if isinstance(message, MemberUpdates):
+                about_me = [told for told in message.updates if told.member.incarnation == self._roster.mine.life]
                 self._swim.hear(frame.sender, about_me, now_ms)
                 self._answer_stranger(frame.sender, message, about_me)
 
-    def _answer_stranger(self, sender: Life, message: Rumours, about_me: list[Rumour]) -> None:
+    def _answer_stranger(self, sender: Incarnation, message: MemberUpdates, about_me: list[MemberUpdate]) -> None:
         """Introduce this node to an unknown member that suspects it, so that the suspicion can be refuted."""
-        its = next((told for told in message.told if told.member.life == sender and is_valid(told.member)), None)
-        suspected = any(told.standing is Standing.SUSPECT for told in about_me)
+        its = next(
+            (told for told in message.updates if told.member.incarnation == sender and is_valid_member(told.member)),
+            None,
+        )
+        suspected = any(told.state is MemberState.SUSPECT for told in about_me)
         if its is not None and suspected and sender not in self._roster.gone:
             self._joining.meet(its.member)
 
@@ -246,18 +249,20 @@ class Membership:
     def beat(self, now_ms: int, slots: int, full: int) -> Frame:
         """Return the heartbeat to publish. The heartbeat thread fills in the sequence number and the loop lag."""
         mine = self._roster.mine
-        beat = Heartbeat(0, mine.joined, self._roster.view, mine.tasks, slots, self._busy(), 0, at_ms=now_ms, full=full)
+        beat = Heartbeat(
+            0, mine.joined, self._roster.view, mine.tasks, slots, self._busy(), 0, at_ms=now_ms, full_percent=full
+        )
         beat.protocol = PROTOCOL
         return Frame(mine.life, None, [beat])
 
-    def _on_beat(self, sender: Life, beat: Heartbeat, now_ms: int) -> None:
+    def _on_beat(self, sender: Incarnation, beat: Heartbeat, now_ms: int) -> None:
         row = self._roster.get(sender)
         assert row is not None
         self._hear_beat(row, beat, now_ms)
 
     def _hear_beat(self, row: Row, beat: Heartbeat, now_ms: int) -> None:
         if not is_valid_heartbeat(beat):
-            self._outbox.tell(PeerMisbehaved(row.life, "sent a heartbeat with invalid numbers"))
+            self._outbox.emit(PeerMisbehaved(row.life, "sent a heartbeat with invalid numbers"))
             return
         row.protocol = beat.protocol
         self._detector.on_beat(row, beat, now_ms)
@@ -270,11 +275,11 @@ class Membership:
             row.behind_ms = behind_ms if row.behind_ms is None else min(behind_ms, row.behind_ms + creep_ms)
         self._detector.heard(row, now_ms)
         self._joining.on_view(row, now_ms)
-        if beat.joined != row.joined and beat.joined:
-            self._roster.number(row, row.count, beat.joined)
+        if beat.join_number != row.joined and beat.join_number:
+            self._roster.number(row, row.count, beat.join_number)
             self._agenda.cluster = True
-        if beat.tasks != row.tasks:
-            self._look_up_tasks(row, beat.tasks, now_ms)
+        if beat.tasks_hash != row.tasks:
+            self._look_up_tasks(row, beat.tasks_hash, now_ms)
 
     def _look_up_tasks(self, row: Row, tasks: int, now_ms: int) -> None:
         """Copy a member's task table from another member with the same hash, or else request it."""
@@ -288,26 +293,28 @@ class Membership:
         first_ms = now_ms if self._roster.is_crowd else now_ms + ASK_TASKS_MS
         if now_ms >= self._ask_tasks_at_ms.setdefault(row.life, first_ms):
             self._ask_tasks_at_ms[row.life] = now_ms + ASK_AGAIN_MS
-            self._outbox.post(row.life, AskTasks())
+            self._outbox.send_reliable(row.life, GetTaskTable())
 
-    def _on_ask_tasks(self, sender: Life, message: AskTasks, now_ms: int) -> None:
+    def _on_ask_tasks(self, sender: Incarnation, message: GetTaskTable, now_ms: int) -> None:
         self.show_tasks(sender)
 
-    def show_tasks(self, to: Life) -> None:
+    def show_tasks(self, to: Incarnation) -> None:
         """Send this node's task table and all pauses to a member."""
         mine = self._roster.mine
         specs = list(mine.specs.values())
         pauses = self._roster.pauses.known
-        self._outbox.post(to, Tasks(specs, mine.slots, mine.tasks, pauses), 100 * (len(specs) + len(pauses)))
+        self._outbox.send_reliable(
+            to, TaskTable(specs, mine.slots, mine.tasks, pauses), 100 * (len(specs) + len(pauses))
+        )
 
-    def _on_tasks(self, sender: Life, message: Tasks, now_ms: int) -> None:
+    def _on_tasks(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
         row = self._roster.get(sender)
         assert row is not None
         self._ask_tasks_at_ms[sender] = now_ms + ASK_TASKS_MS
         told = {spec.name: spec for spec in message.specs}
         row.specs = {name: spec for name, spec in islice(told.items(), TASKS_MAX_COUNT) if is_valid_spec(spec)}
         if len(row.specs) < len(told):
-            self._outbox.tell(PeerMisbehaved(sender, f"sent {len(told) - len(row.specs)} invalid task definitions"))
+            self._outbox.emit(PeerMisbehaved(sender, f"sent {len(told) - len(row.specs)} invalid task definitions"))
         row.tasks = message.hash or hash_of(told)  # must match its heartbeats, or we would keep requesting the table
         if not message.hash:  # only the first release omits the hash; its first heartbeat confirms this later
             row.protocol = 0
@@ -318,13 +325,13 @@ class Membership:
         self._roster.pauses.learn(filter(is_valid_pause, message.pauses), now_ms)
         self._on_tasks_changed(now_ms)
 
-    def _on_pong(self, sender: Life, message: Pong, now_ms: int) -> None:
+    def _on_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
         self._detector.on_pong(sender, message, now_ms)
         self.majority.on_vouched(sender, message.ref, now_ms)
 
-    def _on_identity_in_use(self, sender: Life, message: IdentityInUse, now_ms: int) -> None:
-        if message.member.life.node == self._roster.mine.life.node and is_valid(message.member):
-            self._outbox.tell(IdentityTaken(message.member))
+    def _on_identity_in_use(self, sender: Incarnation, message: IdentityInUse, now_ms: int) -> None:
+        if message.member.incarnation.node == self._roster.mine.life.node and is_valid_member(message.member):
+            self._outbox.emit(IdentityTaken(message.member))
 
     # --- this node's membership ---------------------------------------------------------------------------------------
 
@@ -338,7 +345,7 @@ class Membership:
         """Whether this node may have been declared dead during a pause, or has no quorum lease."""
         return self._detector.is_doubtful or not self.majority.holds
 
-    def _be_reborn(self, before: Life, now_ms: int) -> None:
+    def _be_reborn(self, before: Incarnation, now_ms: int) -> None:
         self._detector.be_reborn(now_ms)
         self._joining.be_reborn(now_ms)
         self.majority.be_reborn()
@@ -350,12 +357,12 @@ class Membership:
         self._swim.leave()
         self._joining.withdraw()
 
-    def statuses(self, owner: Life | None, degraded: int, now_ms: int) -> list[MemberStatus]:
+    def statuses(self, owner: Incarnation | None, degraded: int, now_ms: int) -> list[MemberStatus]:
         """Return the status of each member, in the order of joining."""
         rows = sorted(self._roster, key=lambda row: (row.joined or 1 << 62, row.life))
         return [self._status(row, owner, degraded, now_ms) for row in rows]
 
-    def _status(self, row: Row, owner: Life | None, degraded: int, now_ms: int) -> MemberStatus:
+    def _status(self, row: Row, owner: Incarnation | None, degraded: int, now_ms: int) -> MemberStatus:
         mine = row is self._roster.mine
         return MemberStatus(
             member=row.member,
@@ -363,11 +370,11 @@ class Membership:
             slots=row.slots,
             busy=self._busy() if mine else row.busy,
             tasks=sorted(row.specs),
-            standing=row.standing,
-            joined=row.joined,
+            state=row.standing,
+            join_number=row.joined,
             lagging=row.lagging,
             silent_ms=0 if mine else max(0, now_ms - row.heard_at_ms),
-            mine=mine,
+            is_self=mine,
             degraded=degraded if mine else 0,
             fenced=mine and not self.majority.holds,
         )

@@ -48,7 +48,7 @@ class Pauses:
     @property
     def active(self) -> list[Pause]:
         """The pauses that are in effect, sorted by task."""
-        return sorted((it for it in self._known.values() if not it.lifted), key=lambda it: (it.task, it.where))
+        return sorted((it for it in self._known.values() if not it.is_lifted), key=lambda it: (it.task, it.where))
 
     def now(self, now_ms: int) -> int:
         """Convert engine time to wall-clock time."""
@@ -69,11 +69,11 @@ class Pauses:
         now = self.now(now_ms)
         for pause in told:
             before = self._known.get((pause.task, pause.where))
-            is_over = 0 < pause.until_ms <= now or (pause.lifted and pause.at_ms + TOMBSTONE_MS <= now)
+            is_over = 0 < pause.until_ms <= now or (pause.is_lifted and pause.at_ms + TOMBSTONE_MS <= now)
             if is_over or self.is_full(pause) or (before is not None and before.at_ms >= pause.at_ms):
                 continue
             self._known[pause.task, pause.where] = pause
-            if not (pause.lifted and (before is None or before.lifted)):
+            if not (pause.is_lifted and (before is None or before.is_lifted)):
                 self._change()
 
     def tick(self, now_ms: int) -> None:
@@ -81,15 +81,15 @@ class Pauses:
         now = self.now(now_ms)
         for key, pause in list(self._known.items()):
             # A lifted pause is kept for a day. Otherwise a member that was away could bring the pause back.
-            if pause.lifted and pause.at_ms + TOMBSTONE_MS <= now:
+            if pause.is_lifted and pause.at_ms + TOMBSTONE_MS <= now:
                 del self._known[key]
-            elif not pause.lifted and 0 < pause.until_ms <= now:
+            elif not pause.is_lifted and 0 < pause.until_ms <= now:
                 del self._known[key]
                 self._change()
 
     def deadline_ms(self) -> int | None:
         """Return the engine time at which the next pause expires, or None."""
-        ends = [it.until_ms for it in self._known.values() if it.until_ms and not it.lifted]
+        ends = [it.until_ms for it in self._known.values() if it.until_ms and not it.is_lifted]
         return min(ends) - self.ahead_ms if ends else None
 
     def _change(self) -> None:

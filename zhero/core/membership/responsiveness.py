@@ -12,7 +12,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..schema.effects import Outbox
 from ..schema.facts import PeerUnresponsive
-from ..schema.values import Life
+from ..schema.values import Incarnation
 from .link import RESEND_MAX_TIMES, Link
 from .roster import Roster, Row
 
@@ -37,7 +37,7 @@ class Responsiveness:
         self._link = link
         self._limit_ms = UNRESPONSIVE_TIMES * profile.resend_ms
         self._outbox = outbox
-        self._waits: dict[Life, _Wait] = {}
+        self._waits: dict[Incarnation, _Wait] = {}
 
     def on_heartbeat(self, row: Row, interval_ms: int) -> None:
         """Check a member whose heartbeat has just arrived."""
@@ -46,7 +46,7 @@ class Responsiveness:
             if wait is not None:
                 del self._waits[row.life]
                 if wait.is_reported:
-                    self._outbox.tell(PeerUnresponsive(row.member, wait.waited_ms, is_over=True))
+                    self._outbox.emit(PeerUnresponsive(row.member, wait.waited_ms, is_over=True))
             if number is not None:
                 self._waits[row.life] = _Wait(number)
         elif row.lagging:  # a blocked event loop explains the delay, and has its own warning
@@ -56,7 +56,7 @@ class Responsiveness:
             wait.waited_ms += interval_ms
             if wait.waited_ms >= self._limit_ms and not wait.is_reported:
                 wait.is_reported = True
-                self._outbox.tell(PeerUnresponsive(row.member, wait.waited_ms, is_over=False))
+                self._outbox.emit(PeerUnresponsive(row.member, wait.waited_ms, is_over=False))
 
     def forget_departed(self) -> None:
         """Drop the state of members that have left or died."""

@@ -19,7 +19,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
 from ..schema.definitions import Definition, parse_definition
 from ..schema.gossip import PROTOCOL
-from ..schema.values import Life, Member, NodeId, Pause, Rumour, Standing, TaskSpec, Work
+from ..schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, Pause, TaskSpec, WorkKey
 from .pauses import Matches, Pauses, never
 
 CROWD_COUNT = 16
@@ -61,15 +61,15 @@ class Row:
             late but is never early.
     """
 
-    member: Member
-    life: Life
+    member: MemberInfo
+    life: Incarnation
     specs: dict[str, TaskSpec] = field(default_factory=dict[str, TaskSpec])
-    runs: set[Work] = field(default_factory=set[Work])
+    runs: set[WorkKey] = field(default_factory=set[WorkKey])
     capacity: int = 0
     tasks: int = 0
     slots: int = 0
     busy: int = 0
-    standing: Standing = Standing.ALIVE
+    standing: MemberState = MemberState.ALIVE
     count: int = 0
     joined: int = 0
     heard_at_ms: int = 0
@@ -98,17 +98,17 @@ class Row:
         return self.tasks != 0 and task not in self.specs
 
     @property
-    def rumour(self) -> Rumour:
+    def rumour(self) -> MemberUpdate:
         """The update that describes this member to other nodes."""
-        return Rumour(self.member, self.standing, self.count, self.joined)
+        return MemberUpdate(self.member, self.standing, self.count, self.joined)
 
 
 @dataclass(slots=True)
 class Gone:
     """The tombstone of an incarnation that has died or left. See `Member` and `MemberUpdate` for the fields."""
 
-    member: Member
-    standing: Standing
+    member: MemberInfo
+    standing: MemberState
     count: int
     joined: int
     since_ms: int
@@ -116,9 +116,9 @@ class Gone:
     sure: bool = False
 
     @property
-    def rumour(self) -> Rumour:
+    def rumour(self) -> MemberUpdate:
         """The update that describes this departure to other nodes."""
-        return Rumour(self.member, self.standing, self.count, self.joined, self.sure)
+        return MemberUpdate(self.member, self.standing, self.count, self.joined, self.sure)
 
 
 class Roster:
@@ -135,22 +135,22 @@ class Roster:
         matched_work: The kinds of job for which `Member.eligible_work` is up to date.
     """
 
-    def __init__(self, me: Member, matches: Matches = never) -> None:
+    def __init__(self, me: MemberInfo, matches: Matches = never) -> None:
         self.pauses = Pauses(matches)
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
-        self.mine = Row(me, me.life, tasks=hash_of({}), beats_count=1, protocol=PROTOCOL)
-        self.gone: dict[Life, Gone] = {}
+        self.mine = Row(me, me.incarnation, tasks=hash_of({}), beats_count=1, protocol=PROTOCOL)
+        self.gone: dict[Incarnation, Gone] = {}
         self.specs: dict[str, TaskSpec] = {}
         self.mixed: dict[str, int] = {}
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
-        self.matched: set[Work] = set()
-        self.renamed: list[Work] = []  # cleared by the reader
+        self.matched: set[WorkKey] = set()
+        self.renamed: list[WorkKey] = []  # cleared by the reader
         self.arrived: list[Row] = []  # cleared by the engine, like `new_departures`
         self.departed: list[Gone] = []
         self.grown_at_ms: int | None = None
-        self.rows = {me.life: self.mine}
-        self._lives: dict[NodeId, Life] = {me.life.node: me.life}
+        self.rows = {me.incarnation: self.mine}
+        self._lives: dict[NodeId, Incarnation] = {me.incarnation.node: me.incarnation}
         self._view: int | None = None
         self.others: list[Row] = []
         self._peers: list[Row] | None = None
@@ -160,10 +160,10 @@ class Roster:
     def __iter__(self) -> Iterator[Row]:
         return iter(self.rows.values())
 
-    def __contains__(self, life: Life) -> bool:
+    def __contains__(self, life: Incarnation) -> bool:
         return life in self.rows
 
-    def get(self, life: Life) -> Row | None:
+    def get(self, life: Incarnation) -> Row | None:
         """Return the live member with this incarnation, or None."""
         return self.rows.get(life)
 
@@ -172,18 +172,18 @@ class Roster:
         life = self._lives.get(node)
         return None if life is None else self.rows[life]
 
-    def now(self, life: Life) -> Life | None:
+    def now(self, life: Incarnation) -> Incarnation | None:
         """Return the incarnation under which the same process is a member now, or None if it is not a member."""
         row = self.of_node(life.node)
         return row.life if row is not None and row.life.boot == life.boot else None
 
-    def member(self, life: Life) -> Member | None:
+    def member(self, life: Incarnation) -> MemberInfo | None:
         """Return the details of a live or departed incarnation, or None if it is unknown."""
         row = self.rows.get(life)
         if row is not None:
             return row.member
         if life.node == self.mine.life.node:
-            return replace(self.mine.member, life=life)
+            return replace(self.mine.member, incarnation=life)
         gone = self.gone.get(life)
         return None if gone is None else gone.member
 
@@ -272,7 +272,7 @@ class Roster:
                 self.signatures[name] = Definition(optional=tuple(names), has_signature=True)
         return before
 
-    def match(self, wanted: Set[Work]) -> None:
+    def match(self, wanted: Set[WorkKey]) -> None:
         """Work out which members may run each kind of job, and record the result in `Member.eligible_work`.
 
         Three conditions narrow down the members that have the task. A condition that no member meets is skipped, so
@@ -312,11 +312,11 @@ class Roster:
         for row in self.rows.values():
             row.runs.clear()
 
-    def is_outlived(self, life: Life) -> bool:
+    def is_outlived(self, life: Incarnation) -> bool:
         """Return whether a later incarnation of the same node has already departed, which makes this one obsolete."""
         return any(gone.node == life.node and gone > life for gone in self.gone)
 
-    def behind_ms(self, life: Life) -> int | None:
+    def behind_ms(self, life: Incarnation) -> int | None:
         """Return the local clock minus the clock of a live or departed member, or None if it is not known."""
         row = self.rows.get(life)
         if row is not None:
@@ -324,17 +324,17 @@ class Roster:
         gone = self.gone.get(life)
         return None if gone is None else gone.behind_ms
 
-    def name_of(self, life: Life) -> str:
+    def name_of(self, life: Incarnation) -> str:
         """Return the member's display name, or the start of its node id if the member is unknown."""
         member = self.member(life)
         return life.node.hex()[:8] if member is None else member.name
 
-    def add(self, told: Rumour, now_ms: int) -> Row | None:
+    def add(self, told: MemberUpdate, now_ms: int) -> Row | None:
         """Add a new member and return its entry, or return None if the list is full."""
         if len(self.rows) >= MEMBERS_MAX_COUNT:
             return None
-        life = told.member.life
-        row = Row(told.member, life, count=told.count, joined=told.joined, heard_at_ms=now_ms)
+        life = told.member.incarnation
+        row = Row(told.member, life, count=told.refute_count, joined=told.join_number, heard_at_ms=now_ms)
         self.rows[life] = row
         self._lives[life.node] = life
         self._on_changed()
@@ -351,23 +351,23 @@ class Roster:
         row.count, row.joined = count, joined
         self._view = self._peers = None
 
-    def how_ended(self, life: Life) -> Standing | None:
+    def how_ended(self, life: Incarnation) -> MemberState | None:
         """Return DEAD or LEFT for an incarnation that is gone, or None if this node does not know."""
         gone = self.gone.get(life)
         if gone is not None:
             return gone.standing
         # A node requeues its own runs in its journal when it stops gracefully. Any that remain were cut by a crash.
-        return Standing.DEAD if life.node == self.mine.life.node else None
+        return MemberState.DEAD if life.node == self.mine.life.node else None
 
-    def ended_in_sight(self, life: Life) -> bool:
+    def ended_in_sight(self, life: Incarnation) -> bool:
         """Return whether the incarnation left gracefully or was seen to crash, and did not just become unreachable.
 
         If so, it has started no job that its backups do not know about.
         """
         gone = self.gone.get(life)
-        return gone is not None and (gone.sure or gone.standing is Standing.LEFT)
+        return gone is not None and (gone.sure or gone.standing is MemberState.LEFT)
 
-    def remove(self, row: Row, standing: Standing, now_ms: int, *, sure: bool = False) -> None:
+    def remove(self, row: Row, standing: MemberState, now_ms: int, *, sure: bool = False) -> None:
         """Remove a member that has died or left, and keep a tombstone. See `MemberUpdate` for `is_confirmed`."""
         del self.rows[row.life]
         del self._lives[row.life.node]
@@ -378,7 +378,7 @@ class Roster:
 
     def bury(self, gone: Gone) -> None:
         """Record a departed incarnation. If there are too many tombstones, drop the oldest."""
-        self.gone.setdefault(gone.member.life, gone)
+        self.gone.setdefault(gone.member.incarnation, gone)
         if len(self.gone) > MEMBERS_MAX_COUNT:
             del self.gone[next(iter(self.gone))]
 
@@ -392,8 +392,8 @@ class Roster:
         mine = self.mine
         node, boot, life = mine.life
         del self.rows[mine.life]
-        mine.life = Life(node, boot, life + 1)
-        mine.member = replace(mine.member, life=mine.life)
+        mine.life = Incarnation(node, boot, life + 1)
+        mine.member = replace(mine.member, incarnation=mine.life)
         mine.count = 0
         self.rows = {mine.life: mine, **self.rows}
         self._lives[node] = mine.life

@@ -23,18 +23,18 @@ from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX, TOMBSTONE_MS, Profile
 from ..schema.effects import Connect, Disconnect, Outbox
 from ..schema.facts import (
-    Death,
+    DeathCause,
     IdentityTaken,
     PeerDied,
     PeerJoined,
     PeerLeft,
     PeerMisbehaved,
-    PeerRefuted,
     PeerSuspected,
+    SuspicionCleared,
 )
-from ..schema.gossip import Rumours
-from ..schema.validation import is_valid_rumour
-from ..schema.values import Life, Rumour, Standing, earliest
+from ..schema.gossip import MemberUpdates
+from ..schema.validation import is_valid_member_update
+from ..schema.values import Incarnation, MemberState, MemberUpdate, earliest
 from .link import Link
 from .majority import Majority
 from .roster import Gone, Roster, Row
@@ -52,9 +52,9 @@ class _Suspicion:
     """The suspicion of one member: when it began, who reported it first, and who has confirmed it."""
 
     since_ms: int
-    first: Life
+    first: Incarnation
     renewed_at_ms: int = 0  # used only on the minority side of a partition
-    others: dict[Life, None] = field(default_factory=dict[Life, None])
+    others: dict[Incarnation, None] = field(default_factory=dict[Incarnation, None])
 
 
 class Swim:
@@ -71,7 +71,7 @@ class Swim:
         majority: Majority,
         profile: Profile,
         outbox: Outbox,
-        reborn: Callable[[Life, int], None],
+        reborn: Callable[[Incarnation, int], None],
     ) -> None:
         self._roster = roster
         self._link = link
@@ -79,16 +79,16 @@ class Swim:
         self._profile = profile
         self._outbox = outbox
         self._reborn = reborn
-        self._suspicions: dict[Life, _Suspicion] = {}
+        self._suspicions: dict[Incarnation, _Suspicion] = {}
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
-        self._passed_on_ms: dict[Life, int] = {}  # when each member was last notified that others suspect it
+        self._passed_on_ms: dict[Incarnation, int] = {}  # when each member was last notified that others suspect it
         self._forget_at_ms: int | None = None
         self.left = False
-        self.contested: list[Life] = []  # reported dead but seen recently; the failure detector probes them
+        self.contested: list[Incarnation] = []  # reported dead but seen recently; the failure detector probes them
         self.health = 0  # Lifeguard's local health score: higher means that this node itself is slow
 
     @property
-    def me(self) -> Life:
+    def me(self) -> Incarnation:
         return self._roster.mine.life
 
     @property
@@ -127,29 +127,29 @@ class Swim:
 
     # --- gossip -------------------------------------------------------------------------------------------------------
 
-    def spread(self, told: Rumour) -> None:
+    def spread(self, told: MemberUpdate) -> None:
         """Send an update to all other members, including the member that it describes."""
         for row in self._roster.others:
-            self._outbox.send(row.life, Rumours([told]))
+            self._outbox.send(row.life, MemberUpdates([told]))
 
-    def on_rumours(self, sender: Life, message: Rumours, now_ms: int) -> None:
-        self.hear(sender, message.told, now_ms)
+    def on_rumours(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
+        self.hear(sender, message.updates, now_ms)
 
-    def hear(self, sender: Life, told: list[Rumour], now_ms: int) -> None:
+    def hear(self, sender: Incarnation, told: list[MemberUpdate], now_ms: int) -> None:
         """Apply the sender's updates, and reply with corrections for members that are known to have departed."""
-        better: list[Rumour] = []
+        better: list[MemberUpdate] = []
         for rumour in told:
-            if not is_valid_rumour(rumour):
-                self._outbox.tell(PeerMisbehaved(sender, "sent a member update with invalid fields"))
-            elif rumour.member.life.node == self.me.node:
+            if not is_valid_member_update(rumour):
+                self._outbox.emit(PeerMisbehaved(sender, "sent a member update with invalid fields"))
+            elif rumour.member.incarnation.node == self.me.node:
                 self._hear_of_me(sender, rumour, now_ms)
             else:
                 self._hear_of(sender, rumour, better, now_ms)
         if better and sender in self._roster:
-            self._outbox.send(sender, Rumours(better))
+            self._outbox.send(sender, MemberUpdates(better))
 
-    def _hear_of(self, sender: Life, told: Rumour, better: list[Rumour], now_ms: int) -> None:
-        life, over = told.member.life, told.standing in (Standing.DEAD, Standing.LEFT)
+    def _hear_of(self, sender: Incarnation, told: MemberUpdate, better: list[MemberUpdate], now_ms: int) -> None:
+        life, over = told.member.incarnation, told.state in (MemberState.DEAD, MemberState.LEFT)
         gone = self._roster.gone.get(life)
         if gone is not None:
             if not over:
@@ -164,39 +164,39 @@ class Swim:
         if row is None:
             if over:
                 self._bury(told, now_ms)
-            elif told.joined and not self._roster.is_outlived(life):
+            elif told.join_number and not self._roster.is_outlived(life):
                 self.admit(told, now_ms)
-        elif told.standing is Standing.LEFT:
+        elif told.state is MemberState.LEFT:
             self._leave(row, now_ms)
-        elif told.standing is Standing.DEAD:
+        elif told.state is MemberState.DEAD:
             self._hear_dead(row, told, now_ms)
-        elif told.standing is Standing.SUSPECT:
-            if told.count >= row.count:
-                row.count = told.count
+        elif told.state is MemberState.SUSPECT:
+            if told.refute_count >= row.count:
+                row.count = told.refute_count
                 if self._hears(row, now_ms):
                     self._pass_on(row, told, now_ms)
                 else:
                     self.suspect(row, sender, now_ms)
-        elif told.count > row.count or (told.count == row.count and told.joined and not row.joined):
-            self._roster.number(row, told.count, told.joined or row.joined)
+        elif told.refute_count > row.count or (told.refute_count == row.count and told.join_number and not row.joined):
+            self._roster.number(row, told.refute_count, told.join_number or row.joined)
             if row.member != told.member:
                 row.member = told.member
-                self._outbox.want(Connect(told.member))
+                self._outbox.add_effect(Connect(told.member))
             self.relieve(row)
 
-    def _hear_dead(self, row: Row, told: Rumour, now_ms: int) -> None:
+    def _hear_dead(self, row: Row, told: MemberUpdate, now_ms: int) -> None:
         if self._hears(row, now_ms):
             # Direct contact outweighs the report. Forward it, so that the member can rejoin.
-            self._outbox.send(row.life, Rumours([told]))
+            self._outbox.send(row.life, MemberUpdates([told]))
             self.contested.append(row.life)
         else:
-            self.die(row, Death.TOLD, now_ms, sure=told.sure)
+            self.die(row, DeathCause.REPORTED, now_ms, sure=told.is_confirmed)
 
     def _hears(self, row: Row, now_ms: int) -> bool:
         """Return whether the member was seen within the silence timeout."""
         return now_ms - row.heard_at_ms < self.silence_ms
 
-    def _pass_on(self, row: Row, told: Rumour, now_ms: int) -> None:
+    def _pass_on(self, row: Row, told: MemberUpdate, now_ms: int) -> None:
         """Forward a suspicion to the suspect, so that it can refute it even if the reporter cannot reach it.
 
         This node does not adopt the suspicion. Otherwise each member list exchange would spread it again, without end
@@ -204,22 +204,22 @@ class Swim:
         """
         if now_ms - self._passed_on_ms.get(row.life, -self._profile.beat_ms) >= self._profile.beat_ms:
             self._passed_on_ms[row.life] = now_ms
-            self._outbox.send(row.life, Rumours([self._roster.mine.rumour, told]))
+            self._outbox.send(row.life, MemberUpdates([self._roster.mine.rumour, told]))
 
-    def _hear_of_me(self, sender: Life, told: Rumour, now_ms: int) -> None:
-        mine, life = self._roster.mine, told.member.life
+    def _hear_of_me(self, sender: Incarnation, told: MemberUpdate, now_ms: int) -> None:
+        mine, life = self._roster.mine, told.member.incarnation
         if life.boot > mine.life.boot:
-            self._outbox.tell(IdentityTaken(told.member))
+            self._outbox.emit(IdentityTaken(told.member))
         if life != mine.life or self.left:
             return
-        if told.standing is Standing.SUSPECT:
-            if told.count >= mine.count:
-                mine.count = min(told.count + 1, NUMBER_MAX)
+        if told.state is MemberState.SUSPECT:
+            if told.refute_count >= mine.count:
+                mine.count = min(told.refute_count + 1, NUMBER_MAX)
                 self.ail()
                 self.spread(mine.rumour)
             elif sender in self._roster:  # the sender has missed the earlier refutation
-                self._outbox.send(sender, Rumours([mine.rumour]))
-        elif told.standing in (Standing.DEAD, Standing.LEFT):
+                self._outbox.send(sender, MemberUpdates([mine.rumour]))
+        elif told.state in (MemberState.DEAD, MemberState.LEFT):
             self.be_reborn(now_ms)
 
     def be_reborn(self, now_ms: int) -> None:
@@ -231,35 +231,35 @@ class Swim:
 
     # --- adding and removing members ----------------------------------------------------------------------------------
 
-    def admit(self, told: Rumour, now_ms: int) -> Row | None:
+    def admit(self, told: MemberUpdate, now_ms: int) -> Row | None:
         """Add a new member and connect to it. Return None if the update is invalid or outdated, or the list is full."""
         member = told.member
-        if not is_valid_rumour(told):
-            self._outbox.tell(PeerMisbehaved(member.life, "cannot be admitted: its details are invalid"))
+        if not is_valid_member_update(told):
+            self._outbox.emit(PeerMisbehaved(member.incarnation, "cannot be admitted: its details are invalid"))
             return None
         # Two processes cannot listen on one port, so the later process at an address has replaced the earlier one.
         for other in self._roster.others:
-            if other.member.endpoint == member.endpoint and not (other.member.advertised or member.advertised):
-                if other.life.boot > member.life.boot:
+            if other.member.endpoint == member.endpoint and not (other.member.is_advertised or member.is_advertised):
+                if other.life.boot > member.incarnation.boot:
                     return None  # the update describes the earlier process
-                self.replace_by(other, member.life, now_ms)
+                self.replace_by(other, member.incarnation, now_ms)
                 break
         row = self._roster.add(told, now_ms)
         if row is None:
-            self._outbox.tell(PeerMisbehaved(member.life, "cannot be admitted: the member list is full"))
+            self._outbox.emit(PeerMisbehaved(member.incarnation, "cannot be admitted: the member list is full"))
             return None
-        self._outbox.want(Connect(member))
-        self._link.open(member.life)
-        self._outbox.tell(PeerJoined(member, row.joined))
+        self._outbox.add_effect(Connect(member))
+        self._link.open(member.incarnation)
+        self._outbox.emit(PeerJoined(member, row.joined))
         return row
 
-    def suspect(self, row: Row, source: Life, now_ms: int) -> None:
+    def suspect(self, row: Row, source: Incarnation, now_ms: int) -> None:
         """Record that `reporter`, which may be this node, suspects the member of being dead."""
         suspicion = self._suspicions.get(row.life)
         if suspicion is None:
             self._suspicions[row.life] = _Suspicion(now_ms, source)
-            row.standing = Standing.SUSPECT
-            self._outbox.tell(PeerSuspected(row.member, self._dead_at_ms(row.life) - now_ms))
+            row.standing = MemberState.SUSPECT
+            self._outbox.emit(PeerSuspected(row.member, self._dead_at_ms(row.life) - now_ms))
         elif source == suspicion.first or source in suspicion.others:
             return
         else:
@@ -267,18 +267,18 @@ class Swim:
         if source == self.me:
             for other in self._roster.others:
                 if other is not row:
-                    self._outbox.send(other.life, Rumours([row.rumour]))
+                    self._outbox.send(other.life, MemberUpdates([row.rumour]))
         # Only the suspect can refute, and the reporter may be unable to reach it. Include this node's own entry,
         # because the suspect may not know this node yet.
-        self._outbox.send(row.life, Rumours([self._roster.mine.rumour, row.rumour]))
+        self._outbox.send(row.life, MemberUpdates([self._roster.mine.rumour, row.rumour]))
 
     def relieve(self, row: Row) -> None:
         """Mark a suspect as alive again."""
         if self._suspicions.pop(row.life, None) is not None:
-            row.standing = Standing.ALIVE
-            self._outbox.tell(PeerRefuted(row.member))
+            row.standing = MemberState.ALIVE
+            self._outbox.emit(SuspicionCleared(row.member))
 
-    def die(self, row: Row, how: Death, now_ms: int, *, sure: bool | None = None) -> None:
+    def die(self, row: Row, how: DeathCause, now_ms: int, *, sure: bool | None = None) -> None:
         """Remove a member as dead, and broadcast that unless another member reported it.
 
         Args:
@@ -286,33 +286,35 @@ class Swim:
         """
         if sure is None:
             # A member that was silent before it ended may have kept working on the other side of a partition.
-            sure = how in (Death.REFUSED, Death.REPLACED) and self._hears(row, now_ms)
-        self._remove(row, Standing.DEAD, now_ms, sure=sure)
-        self._outbox.tell(PeerDied(row.member, how))
-        if how is not Death.TOLD:
-            self.spread(Rumour(row.member, Standing.DEAD, row.count, row.joined, sure))
+            sure = how in (DeathCause.REFUSED, DeathCause.REPLACED) and self._hears(row, now_ms)
+        self._remove(row, MemberState.DEAD, now_ms, sure=sure)
+        self._outbox.emit(PeerDied(row.member, how))
+        if how is not DeathCause.REPORTED:
+            self.spread(MemberUpdate(row.member, MemberState.DEAD, row.count, row.joined, sure))
 
-    def replace_by(self, row: Row, by: Life, now_ms: int) -> None:
+    def replace_by(self, row: Row, by: Incarnation, now_ms: int) -> None:
         """Declare a member dead because another incarnation has taken its node id or its address."""
         is_same = (by.node, by.boot) == (row.life.node, row.life.boot)
         # If the process has only rejoined, it never stopped, and may have run jobs while it was unreachable.
-        self.die(row, Death.REPLACED, now_ms, sure=False if is_same else None)
+        self.die(row, DeathCause.REPLACED, now_ms, sure=False if is_same else None)
 
     def _leave(self, row: Row, now_ms: int) -> None:
-        self._remove(row, Standing.LEFT, now_ms)
-        self._outbox.tell(PeerLeft(row.member))
+        self._remove(row, MemberState.LEFT, now_ms)
+        self._outbox.emit(PeerLeft(row.member))
 
-    def _remove(self, row: Row, standing: Standing, now_ms: int, *, sure: bool = False) -> None:
+    def _remove(self, row: Row, standing: MemberState, now_ms: int, *, sure: bool = False) -> None:
         self._suspicions.pop(row.life, None)
         self._passed_on_ms.pop(row.life, None)
         self._roster.remove(row, standing, now_ms, sure=sure)
         self._link.close(row.life)
-        self._outbox.want(Disconnect(row.life))
+        self._outbox.add_effect(Disconnect(row.life))
         if self._forget_at_ms is None:
             self._forget_at_ms = now_ms + FORGET_EVERY_MS
 
-    def _bury(self, told: Rumour, now_ms: int) -> None:
-        self._roster.bury(Gone(told.member, told.standing, told.count, told.joined, now_ms, sure=told.sure))
+    def _bury(self, told: MemberUpdate, now_ms: int) -> None:
+        self._roster.bury(
+            Gone(told.member, told.state, told.refute_count, told.join_number, now_ms, sure=told.is_confirmed)
+        )
         if self._forget_at_ms is None:
             self._forget_at_ms = now_ms + FORGET_EVERY_MS
 
@@ -320,12 +322,12 @@ class Swim:
         """Broadcast the leave message. Later updates about this incarnation are ignored."""
         if not self.left:
             self.left = True
-            self._roster.mine.standing = Standing.LEFT
+            self._roster.mine.standing = MemberState.LEFT
             self.spread(self._roster.mine.rumour)
 
     # --- time -----------------------------------------------------------------------------------------------------
 
-    def _dead_at_ms(self, life: Life) -> int:
+    def _dead_at_ms(self, life: Incarnation) -> int:
         """Return the time at which a suspect will be declared dead.
 
         The formula is from memberlist's `suspicion.go`: max - (max - min) * log(c + 1) / log(k + 1).
@@ -350,33 +352,33 @@ class Swim:
         while (life := self._over(now_ms)) is not None:
             row = self._roster.get(life)
             assert row is not None
-            self.die(row, Death.SILENT, now_ms)
+            self.die(row, DeathCause.SILENT, now_ms)
         for life in self._stale(now_ms):
             self._renew(life, now_ms)
         if self._forget_at_ms is not None and self._forget_at_ms <= now_ms:
             self._roster.forget(now_ms - TOMBSTONE_MS)
             self._forget_at_ms = now_ms + FORGET_EVERY_MS if self._roster.gone else None
 
-    def _over(self, now_ms: int) -> Life | None:
+    def _over(self, now_ms: int) -> Incarnation | None:
         """Return a suspect whose timeout has passed. A node without a quorum lease declares no member dead."""
         if not self._majority.holds:
             return None
         return next((it for it in self._suspicions if self._dead_at_ms(it) <= now_ms), None)
 
-    def _stale(self, now_ms: int) -> list[Life]:
+    def _stale(self, now_ms: int) -> list[Incarnation]:
         """Return the expired suspects that are due for a reconnect while this node has no quorum lease."""
         return [life for life in self._suspicions if self._renew_at_ms(life) <= now_ms and not self._majority.holds]
 
-    def _renew_at_ms(self, life: Life) -> int:
+    def _renew_at_ms(self, life: Incarnation) -> int:
         return max(self._dead_at_ms(life), self._suspicions[life].renewed_at_ms + RENEW_MS)
 
-    def _renew(self, life: Life, now_ms: int) -> None:
+    def _renew(self, life: Incarnation, now_ms: int) -> None:
         """Replace the connection to a suspect, because TCP retries a long-broken connection less and less often."""
         row = self._roster.get(life)
         assert row is not None
         self._suspicions[life].renewed_at_ms = now_ms
-        self._outbox.want(Disconnect(life))
-        self._outbox.want(Connect(row.member))
+        self._outbox.add_effect(Disconnect(life))
+        self._outbox.add_effect(Connect(row.member))
 
     def deadline_ms(self) -> int | None:
         at_ms = self._dead_at_ms if self._majority.holds else self._renew_at_ms

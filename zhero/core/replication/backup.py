@@ -22,10 +22,19 @@ from ..limits import Limits
 from ..membership.roster import Roster
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, Put
-from ..schema.messages import NO_COPY, Copied, Entries, Follow, Followers, Received, ReplicaReach, Unfollow
+from ..schema.messages import (
+    NO_REPLICA,
+    AppendEntries,
+    BackupList,
+    DropReplica,
+    ReplicaAck,
+    ReplicaPosition,
+    SnapshotChunk,
+    StartReplica,
+)
 from ..schema.records import Chunk
-from ..schema.validation import is_number, is_valid_chunk, is_valid_entry, misbehaved
-from ..schema.values import Header, Life, ShardId
+from ..schema.validation import are_valid_numbers, is_valid_chunk, is_valid_entry, misbehavior_event
+from ..schema.values import Header, Incarnation, ShardId
 from .log import Shards
 
 COPIES_MAX_COUNT = 8
@@ -62,7 +71,7 @@ class Replica:
     is_complete: bool = True
     is_still: bool = False
     is_spare: bool = False
-    followers: list[Life] = field(default_factory=list[Life])
+    followers: list[Incarnation] = field(default_factory=list[Incarnation])
     written: int = -1
     pieces: list[Chunk] = field(default_factory=list[Chunk])
     kept_entries: list[Entry] = field(default_factory=list[Entry])
@@ -90,7 +99,7 @@ class Replicas:
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
-        self._agenda = outbox.agenda
+        self._agenda = outbox.pending_work
         self._copies: dict[ShardId, Replica] = {}
         self._owed: dict[ShardId, None] = {}  # the shards whose primary must get an ack
         self._misfits: dict[ShardId, _Misfit] = {}
@@ -118,7 +127,7 @@ class Replicas:
     def _owe(self, shard_id: ShardId) -> None:
         """Mark a shard as needing an ack, which `process_pending` will send."""
         self._owed[shard_id] = None
-        self._agenda.receipts = True
+        self._agenda.acks = True
 
     def _owe_all(self) -> None:
         for shard_id, replica in self._copies.items():
@@ -127,7 +136,7 @@ class Replicas:
 
     def are_needed(self, roster: Roster) -> bool:
         """Return whether a primary that is still a member depends on a replica on this node."""
-        return any(not replica.is_spare and shard_id.home in roster for shard_id, replica in self._copies.items())
+        return any(not replica.is_spare and shard_id.primary in roster for shard_id, replica in self._copies.items())
 
     @property
     def disk_is_full(self) -> bool:
@@ -175,20 +184,20 @@ class Replicas:
         replica = self._copies.get(shard_id)
         return None if replica is None or replica.is_still else replica
 
-    def of(self, home: Life) -> list[ShardId]:
+    def of(self, home: Incarnation) -> list[ShardId]:
         """Return the shards of `primary` for which this node has a replica."""
-        return [shard_id for shard_id in self._copies if shard_id.home == home]
+        return [shard_id for shard_id in self._copies if shard_id.primary == home]
 
     def drop(self, shard_id: ShardId) -> None:
         """Delete the replica of a shard, if there is one."""
         self._copies.pop(shard_id, None)
         self._owed.pop(shard_id, None)
 
-    def on_follow(self, sender: Life, message: Follow, now_ms: int) -> None:
+    def on_follow(self, sender: Incarnation, message: StartReplica, now_ms: int) -> None:
         shard_id = message.shard_id
-        if shard_id.home != sender:
+        if shard_id.primary != sender:
             return
-        if not is_number(message.number, message.at_ms, shard_id.term):
+        if not are_valid_numbers(message.last_index, message.at_ms, shard_id.term):
             raise ValueError("invalid index, timestamp or term for a replica")
         others = [it for it in self.of(sender) if it != shard_id]
         if len(others) >= COPIES_MAX_COUNT:
@@ -197,30 +206,32 @@ class Replicas:
             self._misfits[shard_id].is_open = False
         self._owed.pop(shard_id, None)  # a pending ack would report that there is no replica
         shard = Shard(shard_id.name, sender, 0, self._limits, is_claimed=False)
-        self._copies[shard_id] = Replica(shard, message.number, now_ms - message.at_ms)
+        self._copies[shard_id] = Replica(shard, message.last_index, now_ms - message.at_ms)
 
-    def on_copied(self, sender: Life, message: Copied, now_ms: int) -> None:
+    def on_copied(self, sender: Incarnation, message: SnapshotChunk, now_ms: int) -> None:
         replica = self._changing(message.shard_id)
-        if replica is None or message.shard_id.home != sender:
+        if replica is None or message.shard_id.primary != sender:
             return
         try:
             self._take_in(replica, message)
         except Exception as error:  # no message from a primary may crash this node
             self._drop_misfit(sender, message, error, now_ms)
 
-    def _drop_misfit(self, sender: Life, message: Copied | Entries, error: Exception, now_ms: int) -> None:
+    def _drop_misfit(
+        self, sender: Incarnation, message: SnapshotChunk | AppendEntries, error: Exception, now_ms: int
+    ) -> None:
         self.drop(message.shard_id)
         self._agenda.cluster = True
-        self._outbox.tell(misbehaved(sender, message, error))
+        self._outbox.emit(misbehavior_event(sender, message, error))
         misfit = self._misfits.setdefault(message.shard_id, _Misfit())
         misfit.tell_at_ms = now_ms + min(MISFIT_MAX_MS, MISFIT_MS << min(misfit.times, 20))
         misfit.times, misfit.is_open = misfit.times + 1, True
 
-    def _take_in(self, replica: Replica, message: Copied) -> None:
+    def _take_in(self, replica: Replica, message: SnapshotChunk) -> None:
         if not is_valid_chunk(message.chunk):
             raise ValueError("invalid snapshot chunk")
         if replica.is_whole:
-            replica.shard.memory.take_in(message.chunk.ended, message.chunk.ids, message.chunk.tombs)
+            replica.shard.memory.take_in(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
         else:
             replica.shard.epoch = max(replica.shard.epoch, message.chunk.epoch)
             replica.shard.take_in(message.chunk)
@@ -233,8 +244,8 @@ class Replicas:
         if replica.is_whole and (self._journal_is_late or not self.keeps_entries):
             self._owe(message.shard_id)
 
-    def on_entries(self, sender: Life, message: Entries, now_ms: int) -> None:
-        if message.shard_id.home != sender:
+    def on_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:
+        if message.shard_id.primary != sender:
             return
         replica = self._changing(message.shard_id)
         if replica is None and ((misfit := self._misfits.get(message.shard_id)) is None or not misfit.is_open):
@@ -246,9 +257,9 @@ class Replicas:
         except Exception as error:  # no message from a primary may crash this node
             self._drop_misfit(sender, message, error, now_ms)
 
-    def _apply(self, replica: Replica, message: Entries) -> None:
-        if message.first != replica.number + 1:
-            raise ValueError(f"entries start at index {message.first}, but the last index is {replica.number}")
+    def _apply(self, replica: Replica, message: AppendEntries) -> None:
+        if message.first_index != replica.number + 1:
+            raise ValueError(f"entries start at index {message.first_index}, but the last index is {replica.number}")
         for entry in message.entries:
             is_seen = type(entry) is Put and entry.header is self._valid_header
             if not (is_seen or is_valid_entry(entry)):
@@ -286,13 +297,13 @@ class Replicas:
             return True
         return replica.written >= min(number, replica.number)
 
-    def on_followers(self, sender: Life, message: Followers) -> None:
+    def on_followers(self, sender: Incarnation, message: BackupList) -> None:
         replica = self._copies.get(message.shard_id)
-        if replica is not None and message.shard_id.home == sender:
-            replica.followers, replica.is_spare = message.followers, message.is_spare
+        if replica is not None and message.shard_id.primary == sender:
+            replica.followers, replica.is_spare = message.backups, message.is_spare
 
-    def on_unfollow(self, sender: Life, message: Unfollow) -> None:
-        if message.shard_id.home == sender:
+    def on_unfollow(self, sender: Incarnation, message: DropReplica) -> None:
+        if message.shard_id.primary == sender:
             self.drop(message.shard_id)
 
     def settle(self) -> None:
@@ -300,16 +311,16 @@ class Replicas:
         for shard_id in self._owed:
             replica = self._changing(shard_id)
             if replica is None:
-                number = NO_COPY
+                number = NO_REPLICA
             elif self._says_memory:
                 number = replica.number
             elif replica.written >= 0:
                 number = replica.written
             else:
                 continue
-            self._outbox.post(shard_id.home, Received(shard_id, number, self._leaves))
+            self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, number, self._leaves))
         self._owed = {}
-        self._agenda.receipts = False
+        self._agenda.acks = False
 
     def check(self) -> None:
         """Check that pending acks are flagged as pending work.
@@ -317,28 +328,28 @@ class Replicas:
         Raises:
             Bug: An ack is pending but would never be sent.
         """
-        if self._owed and not self._agenda.receipts:
+        if self._owed and not self._agenda.acks:
             raise Bug("acks are pending but not flagged as pending work")
 
     def forget(self, roster: Roster, now_ms: int) -> None:
         """Expire the stored results of each replica by its primary's clock, and report diverged replicas."""
         for shard_id, misfit in list(self._misfits.items()):
-            if shard_id.home not in roster:
+            if shard_id.primary not in roster:
                 del self._misfits[shard_id]
             elif misfit.tell_at_ms is not None and now_ms >= misfit.tell_at_ms:
                 misfit.tell_at_ms = None
-                self._outbox.post(shard_id.home, Received(shard_id, NO_COPY, self._leaves))
+                self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, NO_REPLICA, self._leaves))
         for shard_id, replica in self._copies.items():
             if replica.is_still:
                 continue
-            behind_ms = roster.behind_ms(shard_id.home)
+            behind_ms = roster.behind_ms(shard_id.primary)
             replica.shard.memory.forget(now_ms - (replica.behind_ms if behind_ms is None else behind_ms))
 
-    def reach(self, shard_id: ShardId) -> ReplicaReach:
+    def reach(self, shard_id: ShardId) -> ReplicaPosition:
         """Return how far this node's replica of a shard reaches, as the message used to choose a new primary."""
         replica = self.get(shard_id)
         return (
-            ReplicaReach(shard_id, 0)
+            ReplicaPosition(shard_id, 0)
             if replica is None
-            else ReplicaReach(shard_id, replica.number + 1, replica.is_complete)
+            else ReplicaPosition(shard_id, replica.number + 1, replica.is_complete)
         )

@@ -23,11 +23,19 @@ from ..limits import FULL, LINK_FRAME_BYTES, ROOMY, Limits
 from ..membership.majority import Majority
 from ..membership.roster import Roster, Row
 from ..schema.effects import Outbox
-from ..schema.entries import Done, Entry, Imported, Lent, Put
+from ..schema.entries import Assigned, Done, Entry, Imported, Put
 from ..schema.facts import Degraded
-from ..schema.messages import NO_COPY, Copied, Entries, Follow, Followers, Received, Unfollow
+from ..schema.messages import (
+    NO_REPLICA,
+    AppendEntries,
+    BackupList,
+    DropReplica,
+    ReplicaAck,
+    SnapshotChunk,
+    StartReplica,
+)
 from ..schema.records import Chunk
-from ..schema.values import Life, earliest, params_bytes
+from ..schema.values import Incarnation, earliest, params_bytes
 from .log import Follower, Loading, ShardLog, Shards
 
 TELL_MS = 30_000
@@ -58,7 +66,7 @@ class Replication:
         majority: Majority,
         limits: Limits,
         outbox: Outbox,
-        has_room: Callable[[Life], bool],
+        has_room: Callable[[Incarnation], bool],
         homeless: Callable[[], int] = lambda: 0,
     ) -> None:
         self._roster = roster
@@ -73,32 +81,32 @@ class Replication:
         self._chosen_at_ms = 0
         self.closed = False  # if true, this node has left the cluster
 
-    def on_received(self, sender: Life, message: Received, now_ms: int) -> None:
+    def on_received(self, sender: Incarnation, message: ReplicaAck, now_ms: int) -> None:
         """Record how far a backup has replicated a shard, or that it has dropped its replica."""
-        if message.leaves and (row := self._roster.get(sender)) is not None:
-            row.leaves = self._outbox.agenda.cluster = True
+        if message.is_leaving and (row := self._roster.get(sender)) is not None:
+            row.leaves = self._outbox.pending_work.cluster = True
         log = self._shards.get(message.shard_id)
         follower = None if log is None else log.followers.get(sender)
-        if log is not None and follower is not None and message.number == NO_COPY:
+        if log is not None and follower is not None and message.last_index == NO_REPLICA:
             # the backup has dropped its replica, for example while it considered this node dead
             del log.followers[sender]
-            self._outbox.agenda.cluster = True
+            self._outbox.pending_work.cluster = True
             self._tell_followers(log)
             return
         if follower is not None:
             follower.owes_piece = False
-        if log is None or follower is None or not follower.receipt < message.number <= log.shard.last:
+        if log is None or follower is None or not follower.receipt < message.last_index <= log.shard.last:
             return
         was_whole = follower.receipt >= 0
-        follower.receipt = message.number
-        follower.waits_since_ms = 0 if message.number == log.shard.last else now_ms
+        follower.receipt = message.last_index
+        follower.waits_since_ms = 0 if message.last_index == log.shard.last else now_ms
         if not was_whole:
             self._tell_followers(log)
 
     def _tell_followers(self, log: ShardLog) -> None:
         whole = [life for life, it in log.followers.items() if it.receipt >= 0]
         for life in whole:
-            self._outbox.post(life, Followers(log.id, whole, log.followers[life].is_spare))
+            self._outbox.send_reliable(life, BackupList(log.id, whole, log.followers[life].is_spare))
 
     # --- choosing backups ---------------------------------------------------------------------------------------------
 
@@ -163,9 +171,9 @@ class Replication:
                 return True
         return False
 
-    def _followers_with(self, log: ShardLog, what: Callable[[Row], bool]) -> list[Life]:
+    def _followers_with(self, log: ShardLog, what: Callable[[Row], bool]) -> list[Incarnation]:
         """Return the backups of a shard whose member satisfies `predicate`."""
-        found: list[Life] = []
+        found: list[Incarnation] = []
         for life in log.followers:  # a plain loop, because this runs for every enqueue
             row = self._roster.get(life)
             if row is not None and what(row):
@@ -219,10 +227,10 @@ class Replication:
         is_spare = self._is_spare(log, last) if last in leaving else up_to_date >= wanted
         if is_spare and self._is_there(last, followers[last], now_ms):
             del followers[last]
-            self._outbox.post(last, Unfollow(log.id))
+            self._outbox.send_reliable(last, DropReplica(log.id))
             self._tell_followers(log)
 
-    def _is_spare(self, log: ShardLog, leaver: Life) -> bool:
+    def _is_spare(self, log: ShardLog, leaver: Incarnation) -> bool:
         """Return whether enough of the backups that are staying have everything that `leaving_member` has."""
         receipt = max(0, log.followers[leaver].receipt)
         staying = [row.life for row in self._roster.peers if not row.leaves]
@@ -230,14 +238,14 @@ class Replication:
         enough = sum(1 for it in here if it.receipt >= receipt and it.remembered is None and not it.owes_piece)
         return enough >= min(self._wanted(log), len(staying))
 
-    def _release(self, log: ShardLog, leaver: Life) -> None:
+    def _release(self, log: ShardLog, leaver: Incarnation) -> None:
         """Notify a leaving backup once it is no longer needed. It keeps receiving entries until it has left."""
         follower = log.followers.get(leaver)
         if follower is not None and not follower.is_spare and self._is_spare(log, leaver):
             follower.is_spare = True
             self._tell_followers(log)
 
-    def _is_there(self, life: Life, follower: Follower, now_ms: int) -> bool:
+    def _is_there(self, life: Incarnation, follower: Follower, now_ms: int) -> bool:
         """Return whether a backup is merely slow, and not possibly behind a network partition.
 
         An unreachable backup must not be removed, because it could take over the shard from its replica.
@@ -268,10 +276,10 @@ class Replication:
 
         return sorted(rows, key=rank)
 
-    def _begin(self, log: ShardLog, to: Life, now_ms: int) -> None:
+    def _begin(self, log: ShardLog, to: Incarnation, now_ms: int) -> None:
         self.flush(log, now_ms)
         follower = log.followers[to] = Follower(waits_since_ms=now_ms)
-        self._outbox.post(to, Follow(log.id, log.last, now_ms))
+        self._outbox.send_reliable(to, StartReplica(log.id, log.last, now_ms))
         shard, piece_bytes = log.shard, self._limits.piece_bytes
         remembered = shard.memory.jobs()
         # New jobs wait until the snapshot is complete. If there are many stored results, leave them out of it and send
@@ -294,17 +302,17 @@ class Replication:
                 self._load_one(log, life, log.followers[life], it, now_ms)
         log.snapshots = [it.loading.snapshot for it in log.followers.values() if it.loading is not None]
 
-    def _load_one(self, log: ShardLog, life: Life, follower: Follower, it: Loading, now_ms: int) -> None:
-        post, piece_bytes = self._outbox.post, PIECE_FACTOR * self._limits.piece_bytes
+    def _load_one(self, log: ShardLog, life: Incarnation, follower: Follower, it: Loading, now_ms: int) -> None:
+        post, piece_bytes = self._outbox.send_reliable, PIECE_FACTOR * self._limits.piece_bytes
         if not self._has_room(life):
             it.at_ms = now_ms + ROOM_MS
             return
         for chunk in it.pieces:
-            post(life, Copied(log.id, chunk, False), piece_bytes)
+            post(life, SnapshotChunk(log.id, chunk, False), piece_bytes)
             if len(log.shard) > self._limits.at_once_count:
                 it.at_ms, follower.waits_since_ms = now_ms + 1, now_ms
                 return
-        post(life, Copied(log.id, it.snapshot.plans, True, follower.remembered is not None))
+        post(life, SnapshotChunk(log.id, it.snapshot.plans, True, follower.remembered is not None))
         for message, size in it.entries:
             post(life, message, size)
         follower.loading = None
@@ -317,7 +325,9 @@ class Replication:
                 if chunk is None:
                     follower.remembered, chunk = None, Chunk()
                 follower.owes_piece = follower.remembered is not None
-                self._outbox.post(life, Copied(log.id, chunk, False, follower.owes_piece), self._limits.piece_bytes)
+                self._outbox.send_reliable(
+                    life, SnapshotChunk(log.id, chunk, False, follower.owes_piece), self._limits.piece_bytes
+                )
 
     # --- sending entries ----------------------------------------------------------------------------------------------
 
@@ -335,21 +345,21 @@ class Replication:
         for entry in entries:  # split the entries into messages that fit into a frame
             its_size = _about_bytes(entry)
             if part and size + its_size > LINK_FRAME_BYTES:
-                self._hand_on(log, Entries(log.id, first, part), size, now_ms)
+                self._hand_on(log, AppendEntries(log.id, first, part), size, now_ms)
                 first, part, size = first + len(part), [], 0
             part.append(entry)
             size += its_size
-        self._hand_on(log, Entries(log.id, first, part), size, now_ms)
+        self._hand_on(log, AppendEntries(log.id, first, part), size, now_ms)
 
-    def _hand_on(self, log: ShardLog, message: Entries, size: int, now_ms: int) -> None:
+    def _hand_on(self, log: ShardLog, message: AppendEntries, size: int, now_ms: int) -> None:
         for life, follower in log.followers.items():
             if follower.loading is None:
-                self._outbox.post(life, message, size)
+                self._outbox.send_reliable(life, message, size)
             else:
                 follower.loading.entries.append((message, size))
             follower.waits_since_ms = follower.waits_since_ms or now_ms
 
-    def has_all(self, log: ShardLog, life: Life) -> bool:
+    def has_all(self, log: ShardLog, life: Incarnation) -> bool:
         """Return whether a member is an in-sync backup of the shard and has all its stored results."""
         it = log.followers.get(life)
         return it is not None and it.receipt >= 0 and it.remembered is None and not it.owes_piece
@@ -357,7 +367,7 @@ class Replication:
     def retire(self, log: ShardLog) -> None:
         """Stop replicating a shard that has moved to another primary, and ask its backups to drop their replicas."""
         for life in log.followers:
-            self._outbox.post(life, Unfollow(log.id))
+            self._outbox.send_reliable(life, DropReplica(log.id))
         log.followers.clear()
         log.snapshots.clear()
         log.seal()
@@ -390,7 +400,7 @@ class Replication:
         if bool(degraded) is bool(self._told_degraded):
             self._degraded_since_ms = None
         elif not degraded or (self._degraded_since_ms is not None and now_ms - self._degraded_since_ms >= TELL_MS):
-            self._outbox.tell(Degraded(degraded))
+            self._outbox.emit(Degraded(degraded))
             self._told_degraded, self._degraded_since_ms = degraded, None
         elif self._degraded_since_ms is None:
             self._degraded_since_ms = now_ms
@@ -452,7 +462,7 @@ def _host(row: Row) -> str:
 def _about_bytes(entry: Entry) -> int:
     if type(entry) is Put:
         return 150 + entry.header.carried_bytes + 25 * len(entry.jobs) + params_bytes(entry.jobs)
-    if type(entry) is Lent:
+    if type(entry) is Assigned:
         return 100 + 20 * len(entry.jobs)
     if type(entry) is Done:
         outcomes = entry.outcomes

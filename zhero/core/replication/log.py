@@ -17,9 +17,9 @@ from ..jobs.queue import Holds
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..schema.entries import Entry, Put
-from ..schema.messages import Entries
+from ..schema.messages import AppendEntries
 from ..schema.records import Chunk
-from ..schema.values import Finished, JobId, Life, Limit, ShardId, ShardName, params_bytes
+from ..schema.values import Incarnation, JobId, LimitSpec, RunReport, ShardId, ShardName, params_bytes
 
 JOINED_MAX_COUNT = 1_000
 """Maximum number of jobs in an entry that is merged from several `Put` entries."""
@@ -40,7 +40,7 @@ class Loading:
     snapshot: Snapshot
     pieces: Iterator[Chunk]
     at_ms: int
-    entries: list[tuple[Entries, int]] = field(default_factory=list[tuple[Entries, int]])
+    entries: list[tuple[AppendEntries, int]] = field(default_factory=list[tuple[AppendEntries, int]])
 
 
 @dataclass(slots=True)
@@ -85,11 +85,11 @@ class ShardLog:
         self.shard = shard
         self.name: ShardName = shard.name
         self.id = ShardId(self.name, shard.home, term)
-        self.followers: dict[Life, Follower] = {}
+        self.followers: dict[Incarnation, Follower] = {}
         self.others_count = 0  # number of members that could be backups
         self.copies_chosen: set[int] = set()  # the replica counts requested when backups were last chosen
         self.frozen = False
-        self.held_back: dict[JobId, tuple[Life, Finished | None]] = {}
+        self.held_back: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
         self.is_strict = shard.limits.majority
         self.pending: list[Entry] = []  # not yet sent to the backups
         self.snapshots: list[Snapshot] = []  # the snapshots that are being sent to backups
@@ -103,12 +103,12 @@ class ShardLog:
         shard.withholds = True
 
     @property
-    def home(self) -> Life:
+    def home(self) -> Incarnation:
         """The primary's incarnation in the shard's id. After a rejoin, `shard.primary` changes before this does."""
-        return self.id.home
+        return self.id.primary
 
     @home.setter
-    def home(self, home: Life) -> None:
+    def home(self, home: Incarnation) -> None:
         self.id = self.id._replace(home=home)
 
     @property
@@ -195,7 +195,7 @@ class ShardLog:
                 held = min([held, *(receipt for receipt in receipts if receipt >= 0)])
         return held if written is None or held < written else written
 
-    def only_backup(self, copies: int) -> Life | None:
+    def only_backup(self, copies: int) -> Incarnation | None:
         """Return the backup if a commit with `replica_count` replicas depends on exactly one, and None otherwise.
 
         Work that is sent to that backup need not wait for the commit, because the backup has the entries first.
@@ -259,7 +259,7 @@ class Shards:
         self.on_new: Callable[[ShardLog], None] | None = None
         self._keeps = self._journal_is_late = False
         self._holds: tuple[Holds | None, Collection[str]] = (None, ())
-        self._limits: Mapping[str, Limit] = {}
+        self._limits: Mapping[str, LimitSpec] = {}
 
     def hold(self, holds: Holds | None, tasks: Collection[str]) -> None:
         """Set the rule that pauses individual jobs of `tasks`, for current and future shards."""
@@ -267,7 +267,7 @@ class Shards:
         for log in self:
             log.shard.hold(holds, {*before[1], *tasks})
 
-    def follow_limits(self, limits: Mapping[str, Limit]) -> None:
+    def follow_limits(self, limits: Mapping[str, LimitSpec]) -> None:
         """Set the current definitions of the limits, by name, for current and future shards."""
         self._limits = limits
         for log in self:

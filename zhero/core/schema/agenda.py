@@ -12,7 +12,7 @@ detects in every simulation. Work that depends only on time has a deadline and n
 from __future__ import annotations
 
 
-class Agenda:
+class PendingWork:
     """The dirty flags that the next call of `Engine.process_pending` acts on.
 
     Attributes:
@@ -25,8 +25,8 @@ class Agenda:
         journal: There is data to write to the journal.
     """
 
-    __slots__ = ("cluster", "journal", "lending", "loans", "receipts")
+    __slots__ = ("acks", "assignments", "cluster", "dispatch", "journal")
 
     def __init__(self) -> None:
         self.cluster = True
-        self.receipts = self.lending = self.loans = self.journal = False
+        self.acks = self.dispatch = self.assignments = self.journal = False

@@ -9,24 +9,24 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
-from .agenda import Agenda
-from .facts import Fact
-from .journal import Step
+from .agenda import PendingWork
+from .facts import EngineEvent
+from .journal import JournalOp
 from .messages import Frame, Message
-from .requests import Answer, Answered, Response, about_bytes
-from .values import JobId, Life, Member, Run
+from .requests import Answer, ClientResponse, PeerResponse, estimate_answer_bytes
+from .values import Incarnation, JobId, MemberInfo, Run
 
 
 @dataclass(slots=True)
 class Send:
     """Send a frame to a connected member, or to a client that has contacted this node. The frame may be lost."""
 
-    to: Life
+    to: Incarnation
     frame: Frame
 
 
 @dataclass(slots=True)
-class Knock:
+class SendToEndpoint:
     """Send a frame to an address whose member is not known yet, in order to join it. The frame may be lost."""
 
     endpoint: str
@@ -37,21 +37,21 @@ class Knock:
 class Connect:
     """Connect to a member and subscribe to its heartbeats. This is repeated if the member's endpoints change."""
 
-    member: Member
+    member: MemberInfo
 
 
 @dataclass(slots=True)
 class Disconnect:
     """Close the connection to a member, after a short time in which queued frames can still be sent."""
 
-    life: Life
+    incarnation: Incarnation
 
 
 @dataclass(slots=True)
 class Probe:
     """Test whether a member's address accepts TCP connections. The runtime must report the result within a second."""
 
-    member: Member
+    member: MemberInfo
 
 
 @dataclass(slots=True)
@@ -89,27 +89,27 @@ class Persist:
     """
 
     ticket: int
-    steps: list[Step]
+    ops: list[JournalOp]
 
 
 @dataclass(slots=True)
-class Tell:
+class Emit:
     """Publish an event to the log and to subscribers."""
 
-    fact: Fact
+    event: EngineEvent
 
 
-Effect = Send | Knock | Connect | Disconnect | Probe | Start | Stop | Reply | Persist | Tell
+Effect = Send | SendToEndpoint | Connect | Disconnect | Probe | Start | Stop | Reply | Persist | Emit
 
 
-class Peer(NamedTuple):
+class PeerCaller(NamedTuple):
     """A member that has forwarded a call, for itself or for one of its callers."""
 
-    life: Life
+    incarnation: Incarnation
     ref: int
 
 
-Asker = int | tuple[Life, int] | Peer
+Caller = int | tuple[Incarnation, int] | PeerCaller
 """The origin of a call: a ref of the node's own process, a client with its ref, or a member with its ref."""
 
 
@@ -125,26 +125,26 @@ class Outbox:
         reliable: Messages by receiver that must arrive, each with its estimated size in bytes.
     """
 
-    __slots__ = ("_effects", "_starts", "agenda", "listening", "loose", "posted")
+    __slots__ = ("_effects", "_starts", "listening", "pending_work", "reliable", "unreliable")
 
     def __init__(self) -> None:
-        self.agenda = Agenda()
+        self.pending_work = PendingWork()
         self.listening = True
-        self.loose: dict[Life, list[Message]] = {}
-        self.posted: dict[Life, list[tuple[Message, int]]] = {}
+        self.unreliable: dict[Incarnation, list[Message]] = {}
+        self.reliable: dict[Incarnation, list[tuple[Message, int]]] = {}
         self._effects: list[Effect] = []
         self._starts: list[Run] = []
 
-    def send(self, to: Life, message: Message) -> None:
+    def send(self, to: Incarnation, message: Message) -> None:
         """Send a message to a member or a client. The message may be lost."""
-        self.loose.setdefault(to, []).append(message)
+        self.unreliable.setdefault(to, []).append(message)
 
-    def post(self, to: Life, message: Message, about_bytes: int = 64) -> None:
+    def send_reliable(self, to: Incarnation, message: Message, estimated_bytes: int = 64) -> None:
         """Send a message to a member exactly once and in order, provided that this incarnation remains a member."""
-        if to in self.posted:
-            self.posted[to].append((message, about_bytes))
+        if to in self.reliable:
+            self.reliable[to].append((message, estimated_bytes))
         else:
-            self.posted[to] = [(message, about_bytes)]
+            self.reliable[to] = [(message, estimated_bytes)]
 
     def start(self, runs: list[Run]) -> None:
         """Ask the executor to start these runs, in this order."""
@@ -156,26 +156,28 @@ class Outbox:
             self._starts = []
         self._effects.append(Stop(job, requeue))
 
-    def answer(self, asker: Asker, answer: Answer, *, more: bool = False) -> None:
+    def reply(self, caller: Caller, answer: Answer, *, more: bool = False) -> None:
         """Send an answer to a caller. `more` means that another part of the answer follows."""
-        if isinstance(asker, int):
-            self._effects.append(Reply(asker, answer))
-        elif isinstance(asker, Peer):
-            self.post(asker.life, Answered(asker.ref, answer, more), about_bytes(answer))
+        if isinstance(caller, int):
+            self._effects.append(Reply(caller, answer))
+        elif isinstance(caller, PeerCaller):
+            self.send_reliable(
+                caller.incarnation, PeerResponse(caller.ref, answer, more), estimate_answer_bytes(answer)
+            )
         else:
-            self.send(asker[0], Response(asker[1], answer, more))
+            self.send(caller[0], ClientResponse(caller[1], answer, more))
 
-    def tell(self, fact: Fact) -> None:
-        self._effects.append(Tell(fact))
+    def emit(self, event: EngineEvent) -> None:
+        self._effects.append(Emit(event))
 
-    def want(self, effect: Send | Knock | Connect | Disconnect | Probe | Persist) -> None:
+    def add_effect(self, effect: Send | SendToEndpoint | Connect | Disconnect | Probe | Persist) -> None:
         """Add a network or journal effect."""
         self._effects.append(effect)
 
     @property
     def is_empty(self) -> bool:
         """Whether there are no effects and no unsent messages."""
-        return not (self._effects or self._starts or self.loose or self.posted)
+        return not (self._effects or self._starts or self.unreliable or self.reliable)
 
     def drain(self) -> list[Effect]:
         """Remove and return all effects in the order in which they were added, followed by the pending starts."""

@@ -13,7 +13,7 @@ from dataclasses import field
 
 from ..lazy_dataclass import dataclass
 from .records import Chunk
-from .values import Header, JobId, Life, Outcome, Pace, ShardId
+from .values import Header, Incarnation, JobId, Outcome, RateLimiterState, ShardId
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Due:
 
 
 @dataclass(slots=True)
-class Lent:
+class Assigned:
     """Jobs were assigned to a worker, each for its next attempt.
 
     Attributes:
@@ -50,19 +50,19 @@ class Lent:
     """
 
     jobs: list[JobId]
-    to: Life
-    paces: list[Pace] = field(default_factory=list[Pace])
+    worker: Incarnation
+    limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
 
 
 @dataclass(slots=True)
-class Returned:
+class Unassigned:
     """A worker returned these jobs without starting them. The attempt is not counted."""
 
     jobs: list[JobId]
 
 
 @dataclass(slots=True)
-class Cleared:
+class DoubtCleared:
     """The former primary or an operator confirmed that these doubtful jobs never started, so they may run."""
 
     jobs: list[JobId]
@@ -86,7 +86,7 @@ class Adopted:
 
     jobs: list[JobId]
     attempts: list[int]
-    to: Life
+    worker: Incarnation
 
 
 @dataclass(slots=True)
@@ -110,8 +110,8 @@ class RetryAt:
     job: JobId
     outcome: Outcome
     due_at_ms: int
-    counted: bool
-    paces: list[Pace] = field(default_factory=list[Pace])
+    uses_retry: bool
+    limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
 
 
 @dataclass(slots=True)
@@ -124,7 +124,7 @@ class DeadLettered:
 
 
 @dataclass(slots=True)
-class CancelAsked:
+class CancelRequested:
     """A caller asked to cancel an assigned job. The worker's report decides how the job finishes."""
 
     job: JobId
@@ -139,11 +139,11 @@ class Revived:
     """
 
     job: JobId
-    target: Life | None = None
+    target: Incarnation | None = None
 
 
 @dataclass(slots=True)
-class LetterDropped:
+class DeadLetterRemoved:
     """A dead letter was deleted."""
 
     job: JobId
@@ -159,7 +159,7 @@ class Replaced:
 
 
 @dataclass(slots=True)
-class Saved:
+class CheckpointSaved:
     """A run saved a checkpoint for the job's next run. It replaces any earlier checkpoint."""
 
     job: JobId
@@ -167,17 +167,17 @@ class Saved:
 
 
 @dataclass(slots=True)
-class Spread:
+class BroadcastStarted:
     """A broadcast job was split into one child job per member. The `skipped` members cannot run the task."""
 
     job: JobId
-    members: list[Life]
-    skipped: list[Life]
+    members: list[Incarnation]
+    skipped: list[Incarnation]
     at_ms: int
 
 
 @dataclass(slots=True)
-class Planned:
+class ScheduleSet:
     """The schedule of a periodic task was created or changed. `ScheduleState` describes the fields."""
 
     task: str
@@ -190,14 +190,14 @@ class Planned:
 
 
 @dataclass(slots=True)
-class PlanStopped:
+class ScheduleStopped:
     """A schedule was stopped. It creates no occurrences until it is set again."""
 
     task: str
 
 
 @dataclass(slots=True)
-class Advanced:
+class ScheduleAdvanced:
     """A schedule advanced to occurrence `number`, and the job for that occurrence was enqueued.
 
     One entry does both, so the death of the primary can neither skip nor repeat an occurrence.
@@ -233,47 +233,47 @@ class Moved:
 
 
 @dataclass(slots=True)
-class Rehomed:
+class PrimaryRejoined:
     """The primary continues under a new incarnation. Its own runs continue, unless it has restarted.
 
     Attributes:
         restarted: The primary is a new process. The runs of the old process are lost, and fencing tokens increase.
     """
 
-    home: Life
+    primary: Incarnation
     restarted: bool = False
 
 
 @dataclass(slots=True)
-class Rejoined:
+class WorkerRejoined:
     """A worker that was declared dead has rejoined under a new incarnation, and keeps its assignments."""
 
-    before: Life
-    now: Life
+    old: Incarnation
+    new: Incarnation
 
 
 Entry = (
     Put
     | Due
-    | Lent
-    | Returned
+    | Assigned
+    | Unassigned
     | Orphaned
     | Adopted
     | Done
     | RetryAt
     | DeadLettered
-    | CancelAsked
+    | CancelRequested
     | Revived
-    | LetterDropped
-    | Spread
-    | Planned
-    | PlanStopped
-    | Advanced
+    | DeadLetterRemoved
+    | BroadcastStarted
+    | ScheduleSet
+    | ScheduleStopped
+    | ScheduleAdvanced
     | Imported
     | Moved
-    | Rehomed
-    | Rejoined
-    | Cleared
+    | PrimaryRejoined
+    | WorkerRejoined
+    | DoubtCleared
     | Replaced
-    | Saved
+    | CheckpointSaved
 )

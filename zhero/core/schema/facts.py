@@ -11,7 +11,7 @@ from __future__ import annotations
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
-from .values import Failure, JobId, Life, Member, Status
+from .values import Failure, Incarnation, JobId, MemberInfo, Status
 
 
 @dataclass(slots=True)
@@ -60,7 +60,7 @@ class JobRetried:
 
 
 @dataclass(slots=True)
-class JobEnded:
+class JobFinished:
     job: JobId
     task: str
     announce: bool
@@ -83,7 +83,7 @@ class TaskScheduled:
     task: str
     run_in_ms: int
     cron: str = ""
-    instant: int = 0
+    next_at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -101,16 +101,16 @@ class TaskPaused:
     where: bytes
     since_ms: int
     ends_in_ms: int
-    lifted: bool = False
+    is_lifted: bool = False
 
 
 @dataclass(slots=True)
-class RoundLeftOut:
+class OccurrenceSkipped:
     """A cron task skipped the occurrence that was scheduled for `scheduled_at_ms`, in ms since the epoch."""
 
     task: str
-    instant: int
-    why: str
+    scheduled_at_ms: int
+    reason: str
 
 
 @dataclass(slots=True)
@@ -118,7 +118,7 @@ class TaskUnscheduled:
     """A schedule stopped: on request, after a failed occurrence, or because the task is no longer defined."""
 
     task: str
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
@@ -135,7 +135,7 @@ class FunctionMissing:
 
     task: str
     function: str
-    instead: str
+    replacement: str
 
 
 @dataclass(slots=True)
@@ -161,7 +161,7 @@ class DeadLetterDropped:
 
 
 @dataclass(slots=True)
-class VerdictIgnored:
+class ReportIgnored:
     """A run report was ignored, because it belongs to an older attempt or the job has already finished."""
 
     job: JobId
@@ -172,34 +172,34 @@ class VerdictIgnored:
 class PeerMisbehaved:
     """A peer sent an invalid message, which was dropped."""
 
-    peer: Life
-    what: str
+    peer: Incarnation
+    detail: str
 
 
 @dataclass(slots=True)
 class PeerJoined:
     """A new member joined the cluster."""
 
-    member: Member
-    joined: int
+    member: MemberInfo
+    join_number: int
 
 
 @dataclass(slots=True)
 class PeerSuspected:
     """A member is unreachable. It will be declared dead in `dead_in_ms` unless it responds."""
 
-    member: Member
+    member: MemberInfo
     dead_in_ms: int
 
 
 @dataclass(slots=True)
-class PeerRefuted:
+class SuspicionCleared:
     """A member that was suspected of being dead is alive."""
 
-    member: Member
+    member: MemberInfo
 
 
-class Death(Enum):
+class DeathCause(Enum):
     """The way in which a member's death was detected.
 
     Attributes:
@@ -211,7 +211,7 @@ class Death(Enum):
 
     REFUSED = "refused"
     SILENT = "silent"
-    TOLD = "told"
+    REPORTED = "told"
     REPLACED = "replaced"
 
 
@@ -219,22 +219,22 @@ class Death(Enum):
 class PeerDied:
     """A member was declared dead."""
 
-    member: Member
-    how: Death
+    member: MemberInfo
+    cause: DeathCause
 
 
 @dataclass(slots=True)
 class PeerLeft:
     """A member left the cluster gracefully."""
 
-    member: Member
+    member: MemberInfo
 
 
 @dataclass(slots=True)
 class PeerUnresponsive:
     """A member sends heartbeats but has acknowledged no message for `waited_ms`, or responds again (`is_over`)."""
 
-    member: Member
+    member: MemberInfo
     waited_ms: int
     is_over: bool
 
@@ -243,7 +243,7 @@ class PeerUnresponsive:
 class PeerLagging:
     """A member's event loop has been blocked for `age_ms`. If `lagging` is false, the loop is running again."""
 
-    member: Member
+    member: MemberInfo
     age_ms: int
     lagging: bool
 
@@ -252,47 +252,47 @@ class PeerLagging:
 class Joined:
     """This node joined the cluster. `others` is the number of other members that it knows."""
 
-    joined: int
+    join_number: int
     others: int
 
 
 @dataclass(slots=True)
-class Paused:
+class ProcessPaused:
     """This process did not run for `duration_ms`. It confirms its membership with its peers before it starts jobs."""
 
-    span_ms: int
+    duration_ms: int
 
 
 @dataclass(slots=True)
-class Confirmed:
+class MembershipConfirmed:
     """After a `ProcessPaused` event, a peer confirmed that this node is still a member, or no peer is left."""
 
 
 @dataclass(slots=True)
-class Reborn:
+class Rejoined:
     """This node rejoined under a new incarnation, because its peers had declared it dead."""
 
-    life: Life
+    incarnation: Incarnation
 
 
 @dataclass(slots=True)
 class IdentityTaken:
     """Another live process has this node's id, so this node must stop."""
 
-    other: Member
+    other: MemberInfo
 
 
 @dataclass(slots=True)
 class OwnerChanged:
     """The delayed shard has a new owner. `is_self` is true if the owner is this node."""
 
-    owner: Member
+    owner: MemberInfo
     epoch: int
-    mine: bool
+    is_self: bool
 
 
 @dataclass(slots=True)
-class TookOver:
+class TakeoverCompleted:
     """This node took over the shard of the member `name`, with `jobs` unfinished jobs."""
 
     name: str
@@ -300,7 +300,7 @@ class TookOver:
 
 
 @dataclass(slots=True)
-class Doubted:
+class JobsInDoubt:
     """This node took over `jobs` at-most-once jobs that the unreachable member `name` may have started."""
 
     name: str
@@ -312,18 +312,18 @@ class Recovered:
     """This node restored `jobs` jobs of its own and `replicas` replicas of other shards from its journal."""
 
     jobs: int
-    copies: int
+    replicas: int
 
 
 @dataclass(slots=True)
 class MajorityLost:
     """This node cannot reach a majority of the members. In majority mode, it now starts no jobs."""
 
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
-class MajorityFound:
+class MajorityRegained:
     """This node can reach a majority of the members again, and resumes work."""
 
 
@@ -341,7 +341,7 @@ class DiskFull:
 class DiskFailed:
     """A journal write or sync failed. The contents of the disk are unknown, so this node must stop."""
 
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
@@ -358,7 +358,7 @@ class JournalLate:
 class JournalLost:
     """A journal write or sync failed, and this node continues without a journal."""
 
-    why: str
+    reason: str
 
 
 @dataclass(slots=True)
@@ -368,25 +368,25 @@ class Degraded:
     jobs: int
 
 
-Fact = (
+EngineEvent = (
     PeerJoined
     | PeerSuspected
-    | PeerRefuted
+    | SuspicionCleared
     | PeerDied
     | PeerLeft
     | PeerLagging
     | PeerUnresponsive
     | Joined
-    | Paused
-    | Confirmed
-    | Reborn
+    | ProcessPaused
+    | MembershipConfirmed
+    | Rejoined
     | IdentityTaken
     | OwnerChanged
-    | TookOver
-    | Doubted
+    | TakeoverCompleted
+    | JobsInDoubt
     | Degraded
     | MajorityLost
-    | MajorityFound
+    | MajorityRegained
     | Recovered
     | DiskFull
     | DiskFailed
@@ -396,15 +396,15 @@ Fact = (
     | JobMerged
     | JobStarted
     | JobRetried
-    | JobEnded
+    | JobFinished
     | TaskScheduled
-    | RoundLeftOut
+    | OccurrenceSkipped
     | TaskPaused
     | TaskUnscheduled
     | TaskMissing
     | TaskMixed
     | FunctionMissing
     | DeadLetterDropped
-    | VerdictIgnored
+    | ReportIgnored
     | PeerMisbehaved
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
-from .values import Life, Member, Pause, Rumour, TaskSpec
+from .values import Incarnation, MemberInfo, MemberUpdate, Pause, TaskSpec
 
 PROTOCOL = 2
 """The feature level of this version. Each level adds fields and entries that earlier versions do not understand.
@@ -39,15 +39,15 @@ class Heartbeat:
     """
 
     number: int
-    joined: int
-    view: int
-    tasks: int
+    join_number: int
+    view_hash: int
+    tasks_hash: int
     slots: int
-    held: int
+    busy: int
     age_ms: int
     paused: bool = False
     at_ms: int = 0
-    full: int = 0
+    full_percent: int = 0
     protocol: int = 0
 
 
@@ -64,68 +64,68 @@ class Pong:
 
 
 @dataclass(slots=True)
-class PingFor:
+class IndirectPing:
     """Ask another member to check `target`, which the sender cannot reach."""
 
     ref: int
-    target: Life
+    target: Incarnation
 
 
 @dataclass(slots=True)
-class PongFor:
+class IndirectPong:
     """Reply to `IndirectPing`. `is_reachable` is true if the sender has just received a message from `target`."""
 
     ref: int
-    target: Life
-    heard: bool
+    target: Incarnation
+    is_reachable: bool
 
 
 @dataclass(slots=True)
-class ProbeFor:
+class IndirectProbe:
     """Ask another member whether the address of `target` refuses its connections too."""
 
     ref: int
-    target: Life
+    target: Incarnation
 
 
 @dataclass(slots=True)
-class ProbedFor:
+class IndirectProbeResult:
     """Reply to `IndirectProbe`. `refused` is true if the connection was refused and `target` has sent nothing since."""
 
     ref: int
-    target: Life
+    target: Incarnation
     refused: bool
 
 
 @dataclass(slots=True)
-class Rumours:
+class MemberUpdates:
     """Gossip about members whose state has changed."""
 
-    told: list[Rumour]
+    updates: list[MemberUpdate]
 
 
 @dataclass(slots=True)
-class Sync:
+class SyncMembers:
     """The sender's whole member list, starting with the sender. If `wants_reply` is set, the receiver sends its own."""
 
-    told: list[Rumour]
-    wanted: bool
+    updates: list[MemberUpdate]
+    wants_reply: bool
 
 
 @dataclass(slots=True)
 class IdentityInUse:
     """Reply to a join request: `member` is alive and already has the node id of the joining process."""
 
-    member: Member
+    member: MemberInfo
 
 
 @dataclass(slots=True)
-class AskTasks:
+class GetTaskTable:
     """Ask a member for its `TaskTable`."""
 
 
 @dataclass(slots=True)
-class Tasks:
+class TaskTable:
     """The tasks that the sender can run.
 
     Attributes:
@@ -145,13 +145,13 @@ Gossip = (
     Heartbeat
     | Ping
     | Pong
-    | PingFor
-    | PongFor
-    | ProbeFor
-    | ProbedFor
-    | Rumours
-    | Sync
+    | IndirectPing
+    | IndirectPong
+    | IndirectProbe
+    | IndirectProbeResult
+    | MemberUpdates
+    | SyncMembers
     | IdentityInUse
-    | AskTasks
-    | Tasks
+    | GetTaskTable
+    | TaskTable
 )

@@ -18,8 +18,8 @@ from operator import attrgetter, itemgetter
 
 from ..lazy_dataclass import dataclass
 from .entries import Entry
-from .records import HEAD, Chunk
-from .values import Header, JobId, Life, NodeId, Pause, ShardId, State
+from .records import PREFIX_BYTES, Chunk
+from .values import Header, Incarnation, JobId, JobState, NodeId, Pause, ShardId
 
 
 class DiskFault(Enum):
@@ -30,7 +30,7 @@ class DiskFault(Enum):
 
 
 @dataclass(slots=True)
-class Portion:
+class JournalChunk:
     """The state of some jobs at a compaction.
 
     Attributes:
@@ -38,38 +38,38 @@ class Portion:
         removed: The jobs that are no longer in the shard.
     """
 
-    chunk: Chunk
-    gone: list[JobId]
+    contents: Chunk
+    removed: list[JobId]
 
 
 @dataclass(slots=True)
-class Shelved:
+class CreateSegment:
     """Create an empty segment for a shard. For a replica, `behind_ms` is how far the primary's clock is behind."""
 
-    shelf: int
+    segment: int
     shard_id: ShardId
-    is_copy: bool
+    is_replica: bool
     behind_ms: int
 
 
 @dataclass(slots=True)
-class Renamed:
+class RenameSegment:
     """Change the shard id under which a segment is stored."""
 
-    shelf: int
+    segment: int
     shard_id: ShardId
 
 
 @dataclass(slots=True)
-class Added:
+class AppendToSegment:
     """Append the next entries of a shard to its segment."""
 
-    shelf: int
+    segment: int
     entries: list[Entry]
 
 
 @dataclass(slots=True)
-class Checkpoint:
+class CompactSegment:
     """Store the state of everything that changed since the last compaction, and delete all earlier entries.
 
     Attributes:
@@ -85,33 +85,33 @@ class Checkpoint:
         forget_at_ms: When all of `results` has expired.
     """
 
-    shelf: int
-    home: Life
+    segment: int
+    primary: Incarnation
     epoch: int
-    number: int
-    copies: list[int]
-    taken: list[ShardId]
+    last_index: int
+    backup_counts: list[int]
+    imported: list[ShardId]
     first_header: int
     headers: list[Header]
-    first_portion: int
-    portions: list[Portion]
-    needed: int
-    plans: Chunk
+    first_chunk: int
+    chunks: list[JournalChunk]
+    first_needed_chunk: int
+    schedules: Chunk
     dead: list[JobId]
-    ended: Chunk | None
+    results: Chunk | None
     forget_at_ms: int
     now_ms: int
 
 
 @dataclass(slots=True)
-class Cleared:
+class DeleteSegment:
     """Delete a segment and its contents."""
 
-    shelf: int
+    segment: int
 
 
 @dataclass(slots=True)
-class Noted:
+class ClusterMetadata:
     """The state of the cluster that a node needs after a restart.
 
     Attributes:
@@ -125,11 +125,11 @@ class Noted:
     pauses: list[Pause] = field(default_factory=list[Pause])
 
 
-Step = Shelved | Renamed | Added | Checkpoint | Cleared | Noted
+JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata
 
 
 @dataclass(slots=True)
-class Shelf:
+class StoredSegment:
     """A segment as read from the journal: the state at the last compaction, and the entries after it.
 
     Attributes:
@@ -138,77 +138,83 @@ class Shelf:
         chunks_bytes: The approximate total size of the existing chunks.
     """
 
-    shelf: int
+    segment: int
     shard_id: ShardId
-    is_copy: bool
+    is_replica: bool
     behind_ms: int
-    home: Life
+    primary: Incarnation
     epoch: int
-    number: int
-    copies: list[int] = field(default_factory=list[int])
-    taken: list[ShardId] = field(default_factory=list[ShardId])
+    last_index: int
+    backup_counts: list[int] = field(default_factory=list[int])
+    imported: list[ShardId] = field(default_factory=list[ShardId])
     is_damaged: bool = False
-    portion: int = 1
-    portions_bytes: int = 0
-    chunk: Chunk = field(default_factory=Chunk)
+    next_chunk: int = 1
+    chunks_bytes: int = 0
+    contents: Chunk = field(default_factory=Chunk)
     entries: list[Entry] = field(default_factory=list[Entry])
 
 
 @dataclass(slots=True)
-class Found:
+class JournalContents:
     """Everything that was read from a journal at startup. It is empty for a new node."""
 
-    shelves: list[Shelf] = field(default_factory=list[Shelf])
-    noted: Noted = field(default_factory=lambda: Noted([], None))
+    segments: list[StoredSegment] = field(default_factory=list[StoredSegment])
+    metadata: ClusterMetadata = field(default_factory=lambda: ClusterMetadata([], None))
 
 
-def latest(portions: Iterable[Portion], dead: Iterable[JobId]) -> Chunk:
+def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -> Chunk:
     """Merge journal chunks, given newest first, into one chunk with the latest state of each job.
 
     Ready jobs are sorted by enqueue time, and dead letters follow the order of `dead`. If no job appears in more than
     one chunk, the merge needs only a few steps per chunk and none per job.
     """
-    told: set[JobId] = set()
+    seen: set[JobId] = set()
     chunks: list[Chunk] = []
-    for portion in portions:
-        chunk = portion.chunk
+    for stored in stored_chunks:
+        chunk = stored.contents
         jobs = [*chunk.jobs, *[record.job for record in chunk.dead]]
-        if not told.isdisjoint(jobs):
-            chunk = chunk.only(lambda job: job not in told, ())
+        if not seen.isdisjoint(jobs):
+            chunk = chunk.filtered(lambda job: job not in seen, ())
         chunks.append(chunk)
-        told.update(jobs, portion.gone)
-    whole = Chunk()
+        seen.update(jobs, stored.removed)
+    merged = Chunk()
     for chunk in reversed(chunks):
-        whole.ready += chunk.ready
-        whole.delayed += chunk.delayed
-        whole.records += chunk.records
-        whole.parts += chunk.parts
-        whole.keyed += chunk.keyed
-    whole.ready.sort(key=itemgetter(0))  # Jobs enqueued within the same millisecond have increasing ids.
-    whole.ready.sort(key=lambda it: it[1][4:10])
-    whole.records.sort(key=attrgetter("enqueued_at_ms"))
-    letters = {record.job: record for chunk in chunks for record in chunk.dead}
-    whole.dead = [letters[job] for job in dead if job in letters]
-    return whole
+        merged.ready += chunk.ready
+        merged.delayed += chunk.delayed
+        merged.records += chunk.records
+        merged.broadcasts += chunk.broadcasts
+        merged.keyed += chunk.keyed
+    merged.ready.sort(key=itemgetter(0))  # Jobs enqueued within the same millisecond have increasing ids.
+    merged.ready.sort(key=lambda item: item[1][4:10])
+    merged.records.sort(key=attrgetter("enqueued_at_ms"))
+    dead_letters = {record.job: record for chunk in chunks for record in chunk.dead}
+    merged.dead = [dead_letters[job] for job in dead if job in dead_letters]
+    return merged
 
 
-def consistent(chunk: Chunk) -> Chunk:
+def consistent_subset(chunk: Chunk) -> Chunk:
     """Return the self-consistent part of a damaged shard, without broadcasts and without jobs that lack a header."""
-    known = len(chunk.headers)
-    kept = Chunk(
+    header_count = len(chunk.headers)
+    subset = Chunk(
         headers=chunk.headers,
-        ready=[it for it in chunk.ready if int.from_bytes(it[1][:4]) < known and len(it[1]) >= HEAD],
-        delayed=[it for it in chunk.delayed if int.from_bytes(it[1][:4]) < known and len(it[1]) >= HEAD],
-        records=[it for it in chunk.records if not it.parent and it.state is not State.SPREAD],
+        ready=[
+            item for item in chunk.ready if int.from_bytes(item[1][:4]) < header_count and len(item[1]) >= PREFIX_BYTES
+        ],
+        delayed=[
+            item
+            for item in chunk.delayed
+            if int.from_bytes(item[1][:4]) < header_count and len(item[1]) >= PREFIX_BYTES
+        ],
+        records=[item for item in chunk.records if not item.parent and item.state is not JobState.BROADCAST],
         dead=chunk.dead,
-        plans=chunk.plans,
-        paces=chunk.paces,
+        schedules=chunk.schedules,
+        limiter_states=chunk.limiter_states,
     )
-    live = set(kept.jobs)
-    tasks = {plan.task for plan in kept.plans}
-    kept.rounds = [it for it in chunk.rounds if it[0] in live and it[1] in tasks]
-    rounds = {it[0] for it in kept.rounds}
-    for plan in kept.plans:
-        if plan.running not in rounds:
-            plan.running = JobId(0)
-    return kept
+    live = set(subset.jobs)
+    tasks = {schedule.task for schedule in subset.schedules}
+    subset.occurrences = [item for item in chunk.occurrences if item[0] in live and item[1] in tasks]
+    occurrences = {item[0] for item in subset.occurrences}
+    for schedule in subset.schedules:
+        if schedule.running not in occurrences:
+            schedule.running = JobId(0)
+    return subset

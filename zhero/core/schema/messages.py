@@ -15,14 +15,14 @@ from ..lazy_dataclass import dataclass
 from .entries import Entry
 from .gossip import Gossip
 from .records import Chunk
-from .requests import Exchange
-from .values import Finished, Header, JobId, Life, Progress, Run, ShardId
+from .requests import RequestMessage
+from .values import Header, Incarnation, JobId, Progress, Run, RunReport, ShardId
 
 # --- replication ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class Follow:
+class StartReplica:
     """Ask a backup to create a replica. `SnapshotChunk` messages follow, then the entries after `last_index`.
 
     Attributes:
@@ -30,12 +30,12 @@ class Follow:
     """
 
     shard_id: ShardId
-    number: int
+    last_index: int
     at_ms: int = 0
 
 
 @dataclass(slots=True)
-class Copied:
+class SnapshotChunk:
     """One chunk of the snapshot that initializes a replica.
 
     Attributes:
@@ -50,20 +50,20 @@ class Copied:
 
 
 @dataclass(slots=True)
-class Entries:
+class AppendEntries:
     """The next log entries of a shard, sent by the primary to a backup. The first one has the index `first_index`."""
 
     shard_id: ShardId
-    first: int
+    first_index: int
     entries: list[Entry]
 
 
-NO_COPY = -1
+NO_REPLICA = -1
 """The `ReplicaAck.last_index` of a member that no longer has a replica of the shard."""
 
 
 @dataclass(slots=True)
-class Received:
+class ReplicaAck:
     """A backup's acknowledgement that its replica has all entries up to `last_index`, or `NO_REPLICA`.
 
     Attributes:
@@ -71,12 +71,12 @@ class Received:
     """
 
     shard_id: ShardId
-    number: int
-    leaves: bool = False
+    last_index: int
+    is_leaving: bool = False
 
 
 @dataclass(slots=True)
-class Followers:
+class BackupList:
     """The members that have an in-sync replica of the shard. If the primary dies, they agree on who takes over.
 
     Attributes:
@@ -85,19 +85,19 @@ class Followers:
     """
 
     shard_id: ShardId
-    followers: list[Life]
+    backups: list[Incarnation]
     is_spare: bool = False
 
 
 @dataclass(slots=True)
-class Unfollow:
+class DropReplica:
     """Ask a backup to drop its replica of the shard."""
 
     shard_id: ShardId
 
 
 @dataclass(slots=True)
-class ReplicaReach:
+class ReplicaPosition:
     """The position of the sender's replica, which backups compare after the primary has died.
 
     Attributes:
@@ -106,7 +106,7 @@ class ReplicaReach:
     """
 
     shard_id: ShardId
-    number: int
+    next_index: int
     complete: bool = True
 
 
@@ -114,7 +114,7 @@ class ReplicaReach:
 
 
 @dataclass(slots=True)
-class GrantedLot:
+class AssignmentBatch:
     """The compact form of runs that differ only in job id and arguments. `Run` describes the fields."""
 
     jobs: list[tuple[JobId, bytes]]
@@ -124,19 +124,19 @@ class GrantedLot:
     epoch: int
     enqueued_at_ms: int
     number: int = 0
-    saved: bytes = b""
+    checkpoint: bytes = b""
 
     def runs(self) -> list[Run]:
         """Return one `Run` for each job in the batch."""
-        if self.saved:
-            return [replace(run, saved=self.saved) for run in replace(self, saved=b"").runs()]
+        if self.checkpoint:
+            return [replace(run, checkpoint=self.checkpoint) for run in replace(self, checkpoint=b"").runs()]
         header, attempt, tries, epoch = self.header, self.attempt, self.tries, self.epoch
         at_ms, number = self.enqueued_at_ms, self.number
         return [Run(job, header, params, attempt, tries, epoch, at_ms, number) for job, params in self.jobs]
 
 
 @dataclass(slots=True)
-class Grant:
+class AssignJobs:
     """Assign jobs to the receiving worker.
 
     Attributes:
@@ -146,21 +146,21 @@ class Grant:
     """
 
     shard_id: ShardId
-    lots: list[GrantedLot]
+    batches: list[AssignmentBatch]
     more: bool
-    after: int = 0
+    after_index: int = 0
 
     @property
     def runs(self) -> list[Run]:
         """The assigned runs, in the order in which to start them."""
         runs: list[Run] = []
-        for lot in self.lots:
-            runs += lot.runs()
+        for batch in self.batches:
+            runs += batch.runs()
         return runs
 
 
 @dataclass(slots=True)
-class Began:
+class RunsStarted:
     """A worker's notice that jobs have started or made progress. It is used only for display.
 
     Attributes:
@@ -173,7 +173,7 @@ class Began:
 
 
 @dataclass(slots=True)
-class Reported:
+class RunsFinished:
     """A worker's reports of finished runs. The worker keeps them until it receives `ReportsAcked`.
 
     Attributes:
@@ -181,12 +181,12 @@ class Reported:
     """
 
     shard_id: ShardId
-    reports: list[Finished]
+    reports: list[RunReport]
     window: int | None
 
 
 @dataclass(slots=True)
-class GiveBack:
+class ReturnJobs:
     """Return unstarted jobs to the primary, because the worker has no free slot or no longer has the task.
 
     Attributes:
@@ -199,7 +199,7 @@ class GiveBack:
 
 
 @dataclass(slots=True)
-class Settled:
+class ReportsAcked:
     """Reply to `RunsFinished`: the primary and its backups have recorded the reports of these jobs."""
 
     shard_id: ShardId
@@ -207,7 +207,7 @@ class Settled:
 
 
 @dataclass(slots=True)
-class Recall:
+class RecallJobs:
     """Ask a worker to stop these jobs, or not to start them, because they were cancelled or reassigned."""
 
     shard_id: ShardId
@@ -215,7 +215,7 @@ class Recall:
 
 
 @dataclass(slots=True)
-class NotYours:
+class RunsObsolete:
     """Notify a worker that these runs no longer count, because their jobs were reassigned or have finished."""
 
     shard_id: ShardId
@@ -251,7 +251,7 @@ class WorkAvailable:
 
 
 @dataclass(slots=True)
-class CheckLoans:
+class CheckAssignments:
     """Ask a worker whether it still has these jobs. The primary sends this after a long time without a report."""
 
     shard_id: ShardId
@@ -259,7 +259,7 @@ class CheckLoans:
 
 
 @dataclass(slots=True)
-class NotHeld:
+class AssignmentsMissing:
     """Reply to `CheckAssignments`: the worker does not have these jobs."""
 
     shard_id: ShardId
@@ -270,7 +270,7 @@ class NotHeld:
 
 
 @dataclass(slots=True)
-class AskLoans:
+class QueryAssignments:
     """A recovery query: ask a member which jobs of the shard it holds, and whether the shard has a new primary.
 
     It is sent when the shard's primary has died, has come back, or has a blocked event loop.
@@ -282,20 +282,20 @@ class AskLoans:
 
     ref: int
     shard_id: ShardId
-    number: int = 0
+    next_index: int = 0
 
 
 @dataclass(slots=True)
-class LoanHeld:
+class ActiveAssignment:
     """A job that a worker holds for another primary. `report` is set if the run has already finished."""
 
     run: Run
     started: bool
-    report: Finished | None = None
+    report: RunReport | None = None
 
 
 @dataclass(slots=True)
-class LoansHeld:
+class ActiveAssignments:
     """Reply to `QueryAssignments`: the jobs of the shard that the sender holds.
 
     Attributes:
@@ -309,10 +309,10 @@ class LoansHeld:
     """
 
     ref: int
-    loans: list[LoanHeld]
+    assignments: list[ActiveAssignment]
     into: ShardId | None
     more: bool
-    kept: bool = False
+    has_replica: bool = False
 
 
 @dataclass(slots=True)
@@ -331,7 +331,7 @@ class ShardMoved:
 
 
 @dataclass(slots=True)
-class Offer:
+class HandoffChunk:
     """One chunk of a shard that the sender hands off to the receiver.
 
     Attributes:
@@ -347,12 +347,12 @@ class Offer:
     chunk: Chunk
     last: bool
     at_ms: int = 0
-    number: int = 0
-    copy: int = 0
+    last_index: int = 0
+    replica_index: int = 0
 
 
 @dataclass(slots=True)
-class OfferTaken:
+class HandoffAccepted:
     """Reply to a handoff: the successor has merged the shard into `into` and has replicated all of it."""
 
     shard_id: ShardId
@@ -360,7 +360,7 @@ class OfferTaken:
 
 
 @dataclass(slots=True)
-class OfferRefused:
+class HandoffRefused:
     """Reply to a handoff: the receiver cannot take the shard, because it has left or is not the owner.
 
     Attributes:
@@ -368,11 +368,11 @@ class OfferRefused:
     """
 
     shard_id: ShardId
-    lacks: bool = False
+    lacks_replica: bool = False
 
 
 @dataclass(slots=True)
-class Owns:
+class OwnerAnnouncement:
     """An announcement that `shard_id` is now the delayed shard, so that its primary is the owner."""
 
     shard_id: ShardId
@@ -385,40 +385,40 @@ class Owns:
 class Rejected:
     """The only reply to a frame from another cluster or from an incompatible version."""
 
-    why: str
+    reason: str
 
 
 Message = (
-    Exchange
+    RequestMessage
     | Gossip
     | Rejected
-    | Follow
-    | Copied
-    | Entries
-    | Received
-    | Followers
-    | Unfollow
-    | ReplicaReach
-    | Grant
-    | Began
-    | Reported
-    | GiveBack
-    | Settled
-    | Recall
-    | NotYours
+    | StartReplica
+    | SnapshotChunk
+    | AppendEntries
+    | ReplicaAck
+    | BackupList
+    | DropReplica
+    | ReplicaPosition
+    | AssignJobs
+    | RunsStarted
+    | RunsFinished
+    | ReturnJobs
+    | ReportsAcked
+    | RecallJobs
+    | RunsObsolete
     | CannotStop
     | WindowUpdate
     | NoWork
     | WorkAvailable
-    | CheckLoans
-    | NotHeld
-    | AskLoans
-    | LoansHeld
+    | CheckAssignments
+    | AssignmentsMissing
+    | QueryAssignments
+    | ActiveAssignments
     | ShardMoved
-    | Offer
-    | OfferTaken
-    | OfferRefused
-    | Owns
+    | HandoffChunk
+    | HandoffAccepted
+    | HandoffRefused
+    | OwnerAnnouncement
 )
 
 
@@ -434,9 +434,9 @@ class Frame:
         ack: The sequence number up to which the sender has received the other side's reliable messages; 0 if none.
     """
 
-    sender: Life
-    to: Life | None
+    sender: Incarnation
+    to: Incarnation | None
     messages: list[Message]
-    numbered: list[Message] = field(default_factory=list["Message"])
-    first: int = 0
+    reliable: list[Message] = field(default_factory=list["Message"])
+    first_sequence: int = 0
     ack: int = 0

@@ -14,14 +14,26 @@ from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX
-from .values import BY_CALENDAR_MS, NO_JOB, NOTHING, SOMEDAY_MS, Header, JobId, Life, Outcome, Pace, State, Status
+from .values import (
+    CRON_FREQUENCY_MS,
+    ENCODED_NONE,
+    FAR_FUTURE_MS,
+    NO_JOB,
+    Header,
+    Incarnation,
+    JobId,
+    JobState,
+    Outcome,
+    RateLimiterState,
+    Status,
+)
 
-HEAD = 16
+PREFIX_BYTES = 16
 """The size of a packed job's prefix: header number (4 bytes), enqueue time (6), due time (6; 0 if never delayed)."""
 
 
 @dataclass(slots=True)
-class Record:
+class JobRecord:
     """The mutable state that the primary keeps for a job once it has been assigned.
 
     Attributes:
@@ -38,47 +50,47 @@ class Record:
     header: Header
     params: bytes
     enqueued_at_ms: int
-    state: State
+    state: JobState
     attempt: int = 0
     tries: int = 0
-    executor: Life | None = None
+    worker: Incarnation | None = None
     due_at_ms: int = 0
     started_at_ms: int = 0
-    cancel_asked: bool = False
+    cancel_requested: bool = False
     parent: JobId = NO_JOB
-    target: Life | None = None
+    target: Incarnation | None = None
     outcome: Outcome | None = None
     keyed: bool = False
-    kills: int = 0
+    crash_count: int = 0
     ended_at_ms: int = 0
-    saved: bytes = b""
+    checkpoint: bytes = b""
 
     @property
-    def is_kept(self) -> bool:
+    def is_completed_step(self) -> bool:
         """Whether the job is a workflow step that has succeeded, and is parked to hold its result for later steps."""
         return (
             self.header.step is not None
-            and self.state is State.DELAYED
+            and self.state is JobState.DELAYED
             and self.outcome is not None
             and self.outcome.status is Status.SUCCEEDED
         )
 
     @property
-    def waits(self) -> bool:
+    def is_waiting_step(self) -> bool:
         """Whether the job is a workflow step that waits for other steps."""
         # Half of the delay leaves a margin for clock differences between primaries.
-        is_someday = self.state is State.DELAYED and self.due_at_ms >= SOMEDAY_MS // 2
-        return is_someday and self.header.step is not None and not self.is_kept
+        is_parked = self.state is JobState.DELAYED and self.due_at_ms >= FAR_FUTURE_MS // 2
+        return is_parked and self.header.step is not None and not self.is_completed_step
 
     @property
     def size(self) -> int:
         """The total size of the arguments, carried headers, checkpoint and stored result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
-        return len(self.params) + self.header.carried_bytes + len(self.saved) + result
+        return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + result
 
 
 @dataclass(slots=True)
-class Claim:
+class InFlightBatch:
     """The shared state of jobs that have one header and were assigned together for the first time.
 
     It saves one `JobRecord` per job for as long as nothing else happens to them. The primary does not know whether they
@@ -88,11 +100,11 @@ class Claim:
     header: Header
     enqueued_at_ms: int
     due_at_ms: int
-    to: Life
+    worker: Incarnation
 
 
 @dataclass(slots=True)
-class Parts:
+class BroadcastState:
     """The progress of a broadcast job.
 
     Attributes:
@@ -100,12 +112,12 @@ class Parts:
         finished: The outcome on each member whose child job has finished.
     """
 
-    open: dict[JobId, Life]
-    ended: dict[Life, Outcome]
+    pending: dict[JobId, Incarnation]
+    finished: dict[Incarnation, Outcome]
 
 
 @dataclass(slots=True)
-class Plan:
+class ScheduleState:
     """The schedule of a periodic task.
 
     Attributes:
@@ -127,17 +139,17 @@ class Plan:
     is_new: bool = False
 
     @property
-    def by_calendar(self) -> bool:
+    def is_cron(self) -> bool:
         """Whether this is a cron schedule, whose occurrence numbers are timestamps."""
-        return self.frequency_ms == BY_CALENDAR_MS
+        return self.frequency_ms == CRON_FREQUENCY_MS
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         return not self.stopped and self.running == NO_JOB
 
 
 @dataclass(slots=True)
-class Ending:
+class FinishedJob:
     """A shard's notification to the engine that a job has just finished.
 
     Attributes:
@@ -147,16 +159,16 @@ class Ending:
         evicted: The dead letter that was dropped to make space for this one.
     """
 
-    record: Record
+    record: JobRecord
     outcome: Outcome
     at_ms: int
-    parts: dict[Life, Outcome] | None
+    child_outcomes: dict[Incarnation, Outcome] | None
     number: int
-    displaced: Record | None = None
+    evicted: JobRecord | None = None
 
 
 @dataclass(slots=True)
-class EndedAlike:
+class FinishedBatch:
     """A shard's notification that consecutive jobs with the same header, worker and status have finished.
 
     This is the common case, and it needs no object per job. Child jobs and occurrences use `FinishedJob`.
@@ -170,14 +182,14 @@ class EndedAlike:
 
     jobs: list[JobId]
     header: Header | None
-    executor: Life | None
+    worker: Incarnation | None
     outcomes: list[Outcome]
     at_ms: int
-    records: list[Record] = field(default_factory=list[Record])
+    records: list[JobRecord] = field(default_factory=list[JobRecord])
 
 
 @dataclass(frozen=True, slots=True)
-class UniqueSpan:
+class UniqueWindow:
     """The time until which a finished job still blocks duplicates with this `key` (see `UniqueKey`)."""
 
     key: bytes
@@ -185,7 +197,7 @@ class UniqueSpan:
 
 
 @dataclass(slots=True)
-class Remembered:
+class StoredResult:
     """The stored outcome of a finished job.
 
     Attributes:
@@ -197,22 +209,26 @@ class Remembered:
     outcome: Outcome
     at_ms: int
     ttl_ms: int
-    parts: list[tuple[Life, Outcome]] | None = None
-    span: UniqueSpan | None = None
+    child_outcomes: list[tuple[Incarnation, Outcome]] | None = None
+    unique_window: UniqueWindow | None = None
 
-    def shifted(self, span_ms: int) -> Remembered:
+    def shifted(self, offset_ms: int) -> StoredResult:
         """Return a copy with `offset_ms` added to all timestamps."""
-        span = None if self.span is None else UniqueSpan(self.span.key, self.span.until_ms + span_ms)
-        return replace(self, at_ms=self.at_ms + span_ms, span=span)
+        unique_window = (
+            None
+            if self.unique_window is None
+            else UniqueWindow(self.unique_window.key, self.unique_window.until_ms + offset_ms)
+        )
+        return replace(self, at_ms=self.at_ms + offset_ms, unique_window=unique_window)
 
 
 @dataclass(slots=True)
-class SpreadOut:
+class BroadcastRecord:
     """The `BroadcastState` of one broadcast job, in the form that is sent and stored."""
 
     job: JobId
-    open: list[tuple[JobId, Life]]
-    ended: list[tuple[Life, Outcome]]
+    pending: list[tuple[JobId, Incarnation]]
+    finished: list[tuple[Incarnation, Outcome]]
 
 
 @dataclass(slots=True)
@@ -239,141 +255,155 @@ class Chunk:
     headers: list[Header] = field(default_factory=list[Header])
     ready: list[tuple[JobId, bytes]] = field(default_factory=list[tuple[JobId, bytes]])
     delayed: list[tuple[JobId, bytes]] = field(default_factory=list[tuple[JobId, bytes]])
-    records: list[Record] = field(default_factory=list[Record])
-    dead: list[Record] = field(default_factory=list[Record])
-    parts: list[SpreadOut] = field(default_factory=list[SpreadOut])
-    plans: list[Plan] = field(default_factory=list[Plan])
-    rounds: list[tuple[JobId, str, int]] = field(default_factory=list[tuple[JobId, str, int]])
+    records: list[JobRecord] = field(default_factory=list[JobRecord])
+    dead: list[JobRecord] = field(default_factory=list[JobRecord])
+    broadcasts: list[BroadcastRecord] = field(default_factory=list[BroadcastRecord])
+    schedules: list[ScheduleState] = field(default_factory=list[ScheduleState])
+    occurrences: list[tuple[JobId, str, int]] = field(default_factory=list[tuple[JobId, str, int]])
     keyed: list[JobId] = field(default_factory=list[JobId])
-    ended: list[Remembered] = field(default_factory=list[Remembered])
-    ids: list[tuple[JobId, int]] = field(default_factory=list[tuple[JobId, int]])
-    tombs: list[tuple[JobId, int]] = field(default_factory=list[tuple[JobId, int]])
+    results: list[StoredResult] = field(default_factory=list[StoredResult])
+    keyed_ids: list[tuple[JobId, int]] = field(default_factory=list[tuple[JobId, int]])
+    tombstones: list[tuple[JobId, int]] = field(default_factory=list[tuple[JobId, int]])
     epoch: int = 0
-    paces: list[Pace] = field(default_factory=list[Pace])
+    limiter_states: list[RateLimiterState] = field(default_factory=list[RateLimiterState])
 
     @property
     def jobs(self) -> list[JobId]:
         """The ids of the live jobs."""
         return [job for job, _ in (*self.ready, *self.delayed)] + [record.job for record in self.records]
 
-    def take_plans(self, of: Chunk) -> None:
+    def copy_schedules_from(self, other: Chunk) -> None:
         """Copy the shard-wide state from `other`: schedules, occurrences and rate limiter states."""
-        self.plans, self.rounds, self.paces = of.plans, of.rounds, of.paces
+        self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
 
-    def ids_of_all(self) -> list[JobId]:
+    def all_job_ids(self) -> list[JobId]:
         """Return the id of every job in the chunk, except tombstones. The list may contain duplicates."""
-        others = [*[it.job for it in self.dead], *[it.job for it in self.ended]]
-        return [*self.jobs, *others, *[job for job, *_ in self.rounds], *[job for job, _ in self.ids]]
+        others = [*[item.job for item in self.dead], *[item.job for item in self.results]]
+        return [*self.jobs, *others, *[job for job, *_ in self.occurrences], *[job for job, _ in self.keyed_ids]]
 
-    def knows(self, job: JobId) -> bool:
+    def mentions(self, job: JobId) -> bool:
         """Return whether the chunk has the job as a live job, dead letter, broadcast, result or occurrence."""
-        others = [*[it.job for it in self.dead], *[it.job for it in self.parts], *[it.job for it in self.ended]]
-        return job in self.jobs or job in others or any(it == job for it, *_ in self.rounds)
+        others = [
+            *[item.job for item in self.dead],
+            *[item.job for item in self.broadcasts],
+            *[item.job for item in self.results],
+        ]
+        return job in self.jobs or job in others or any(item == job for item, *_ in self.occurrences)
 
-    def shifted(self, span_ms: int) -> Chunk:
+    def shifted(self, offset_ms: int) -> Chunk:
         """Return a copy with `offset_ms` added to all timestamps."""
         return replace(
             self,
-            ready=_shift_all(self.ready, span_ms),
-            delayed=_shift_all(self.delayed, span_ms),
-            records=[_shift_record(record, span_ms) for record in self.records],
-            dead=[_shift_record(record, span_ms) for record in self.dead],
-            plans=[replace(plan, due_at_ms=max(1, plan.due_at_ms + span_ms)) for plan in self.plans],
-            ended=[it.shifted(span_ms) for it in self.ended],
-            ids=[(job, at_ms + span_ms) for job, at_ms in self.ids],
-            tombs=[(job, at_ms + span_ms) for job, at_ms in self.tombs],
-            paces=[it._replace(until_ms=it.until_ms + span_ms) for it in self.paces],
+            ready=_shift_queued(self.ready, offset_ms),
+            delayed=_shift_queued(self.delayed, offset_ms),
+            records=[_shift_record(record, offset_ms) for record in self.records],
+            dead=[_shift_record(record, offset_ms) for record in self.dead],
+            schedules=[
+                replace(schedule, due_at_ms=max(1, schedule.due_at_ms + offset_ms)) for schedule in self.schedules
+            ],
+            results=[item.shifted(offset_ms) for item in self.results],
+            keyed_ids=[(job, at_ms + offset_ms) for job, at_ms in self.keyed_ids],
+            tombstones=[(job, at_ms + offset_ms) for job, at_ms in self.tombstones],
+            limiter_states=[item._replace(until_ms=item.until_ms + offset_ms) for item in self.limiter_states],
         )
 
-    def doubting(self, home: Life) -> Chunk:
+    def with_doubtful_jobs(self, primary: Incarnation) -> Chunk:
         """Return the chunk with its at-most-once jobs marked as doubtful, because `primary` may have started them.
 
         Use this when the primary became unreachable and may still be running. Occurrences of periodic tasks are not
         marked: each side of a network partition creates its own.
         """
-        rounds = {job for job, _, _ in self.rounds}
-        doubted: list[Record] = []
+        occurrences = {job for job, _, _ in self.occurrences}
+        doubtful: list[JobRecord] = []
 
         def is_doubtful(job: JobId, header: Header) -> bool:
-            return header.once and header.scope == "any" and job not in rounds
+            return header.once and header.scope == "any" and job not in occurrences
 
-        def keep(queue: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
-            kept: list[tuple[JobId, bytes]] = []
-            for job, held in queue:
-                header = self.headers[int.from_bytes(held[:4])]
+        def remove_doubtful(queue: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
+            remaining: list[tuple[JobId, bytes]] = []
+            for job, packed in queue:
+                header = self.headers[int.from_bytes(packed[:4])]
                 if is_doubtful(job, header):
-                    enqueued, due = int.from_bytes(held[4:10]), int.from_bytes(held[10:HEAD])
-                    doubted.append(
-                        Record(job, header, held[HEAD:], enqueued, State.DOUBTFUL, due_at_ms=due, target=home)
+                    enqueued, due = int.from_bytes(packed[4:10]), int.from_bytes(packed[10:PREFIX_BYTES])
+                    doubtful.append(
+                        JobRecord(
+                            job,
+                            header,
+                            packed[PREFIX_BYTES:],
+                            enqueued,
+                            JobState.DOUBTFUL,
+                            due_at_ms=due,
+                            target=primary,
+                        )
                     )
                 else:
-                    kept.append((job, held))
-            return kept
+                    remaining.append((job, packed))
+            return remaining
 
-        if not any(header.once for header in (*self.headers, *[it.header for it in self.records])):
+        if not any(header.once for header in (*self.headers, *[item.header for item in self.records])):
             return self
-        ready, delayed = keep(self.ready), keep(self.delayed)
+        ready, delayed = remove_doubtful(self.ready), remove_doubtful(self.delayed)
         records = [
-            replace(it, target=home, state=it.state if it.executor is not None else State.DOUBTFUL)
-            if is_doubtful(it.job, it.header) and it.state is not State.DOUBTFUL and not it.is_kept
-            else it
-            for it in self.records
+            replace(item, target=primary, state=item.state if item.worker is not None else JobState.DOUBTFUL)
+            if is_doubtful(item.job, item.header) and item.state is not JobState.DOUBTFUL and not item.is_completed_step
+            else item
+            for item in self.records
         ]
-        return replace(self, ready=ready, delayed=delayed, records=records + doubted)
+        return replace(self, ready=ready, delayed=delayed, records=records + doubtful)
 
-    def only(self, takes: Callable[[JobId], bool], plans: Container[str]) -> Chunk:
+    def filtered(self, includes: Callable[[JobId], bool], tasks: Container[str]) -> Chunk:
         """Return a copy with only the jobs for which `includes` is true, and only the schedules of `tasks`."""
         return replace(
             self,
-            ready=[it for it in self.ready if takes(it[0])],
-            delayed=[it for it in self.delayed if takes(it[0])],
-            records=[it for it in self.records if takes(it.job)],
-            dead=[it for it in self.dead if takes(it.job)],
-            parts=[it for it in self.parts if takes(it.job)],
-            plans=[it for it in self.plans if it.task in plans],
-            rounds=[it for it in self.rounds if takes(it[0])],
-            keyed=[job for job in self.keyed if takes(job)],
-            ended=[it for it in self.ended if takes(it.job)],
-            ids=[it for it in self.ids if takes(it[0])],
+            ready=[item for item in self.ready if includes(item[0])],
+            delayed=[item for item in self.delayed if includes(item[0])],
+            records=[item for item in self.records if includes(item.job)],
+            dead=[item for item in self.dead if includes(item.job)],
+            broadcasts=[item for item in self.broadcasts if includes(item.job)],
+            schedules=[item for item in self.schedules if item.task in tasks],
+            occurrences=[item for item in self.occurrences if includes(item[0])],
+            keyed=[job for job in self.keyed if includes(job)],
+            results=[item for item in self.results if includes(item.job)],
+            keyed_ids=[item for item in self.keyed_ids if includes(item[0])],
         )
 
 
-def _shift_all(queue: list[tuple[JobId, bytes]], span_ms: int) -> list[tuple[JobId, bytes]]:
+def _shift_queued(queue: list[tuple[JobId, bytes]], offset_ms: int) -> list[tuple[JobId, bytes]]:
     """Add `offset_ms` to the timestamps of packed jobs. Jobs that were enqueued together reuse one shifted prefix."""
     shifted: list[tuple[JobId, bytes]] = []
-    before = after = b""
-    for job, held in queue:
-        if held[:HEAD] != before:
-            before = held[:HEAD]
-            after = _shift(before, span_ms)
-        shifted.append((job, after + held[HEAD:]))
+    old_prefix = new_prefix = b""
+    for job, packed in queue:
+        if packed[:PREFIX_BYTES] != old_prefix:
+            old_prefix = packed[:PREFIX_BYTES]
+            new_prefix = _shift_prefix(old_prefix, offset_ms)
+        shifted.append((job, new_prefix + packed[PREFIX_BYTES:]))
     return shifted
 
 
-def _shift(head: bytes, span_ms: int) -> bytes:
-    enqueued, due = int.from_bytes(head[4:10]), int.from_bytes(head[10:HEAD])
-    due = min(max(1, due + span_ms), NUMBER_MAX) if due else 0
-    return head[:4] + min(max(0, enqueued + span_ms), NUMBER_MAX).to_bytes(6) + due.to_bytes(6)
+def _shift_prefix(prefix: bytes, offset_ms: int) -> bytes:
+    enqueued, due = int.from_bytes(prefix[4:10]), int.from_bytes(prefix[10:PREFIX_BYTES])
+    due = min(max(1, due + offset_ms), NUMBER_MAX) if due else 0
+    return prefix[:4] + min(max(0, enqueued + offset_ms), NUMBER_MAX).to_bytes(6) + due.to_bytes(6)
 
 
-def _shift_record(record: Record, span_ms: int) -> Record:
+def _shift_record(record: JobRecord, offset_ms: int) -> JobRecord:
     due = record.due_at_ms
     return replace(
         record,
-        enqueued_at_ms=max(0, record.enqueued_at_ms + span_ms),
-        due_at_ms=max(1, due + span_ms) if due else 0,
+        enqueued_at_ms=max(0, record.enqueued_at_ms + offset_ms),
+        due_at_ms=max(1, due + offset_ms) if due else 0,
         started_at_ms=0,
-        ended_at_ms=max(1, record.ended_at_ms + span_ms) if record.ended_at_ms else 0,
-        state=State.LENT if record.state is State.RUNNING else record.state,
+        ended_at_ms=max(1, record.ended_at_ms + offset_ms) if record.ended_at_ms else 0,
+        state=JobState.ASSIGNED if record.state is JobState.RUNNING else record.state,
     )
 
 
-def whole_of(parts: list[Outcome]) -> Outcome:
+def broadcast_outcome(children: list[Outcome]) -> Outcome:
     """Combine the outcomes of a broadcast's child jobs. The broadcast succeeds if every child that ran succeeded."""
-    ran = [part for part in parts if part.status is not Status.SKIPPED]
+    ran = [child for child in children if child.status is not Status.SKIPPED]
     if not ran:
         return Outcome(Status.SKIPPED)
-    if all(part.status is Status.CANCELLED for part in ran):
+    if all(child.status is Status.CANCELLED for child in ran):
         return Outcome(Status.CANCELLED)
-    bad = next((part for part in ran if part.status is not Status.SUCCEEDED), None)
-    return Outcome(Status.SUCCEEDED, NOTHING) if bad is None else Outcome(Status.FAILED, b"", bad.failure)
+    failed = next((child for child in ran if child.status is not Status.SUCCEEDED), None)
+    return Outcome(Status.SUCCEEDED, ENCODED_NONE) if failed is None else Outcome(Status.FAILED, b"", failed.failure)

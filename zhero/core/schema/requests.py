@@ -13,7 +13,19 @@ from dataclasses import field
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
-from .values import NO_JOB, NO_PARAMS, Carried, JobId, JobInfo, Member, Outcome, Pause, Standing, Step, UniqueRule
+from .values import (
+    NO_JOB,
+    NO_PARAMS,
+    CarriedHeaders,
+    JobId,
+    JobInfo,
+    MemberInfo,
+    MemberState,
+    Outcome,
+    Pause,
+    StepSpec,
+    UniqueRule,
+)
 
 # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -28,7 +40,7 @@ class NewStep:
 
     task: str
     params: bytes
-    step: Step
+    step: StepSpec
     priority: int | None = None
     announce: bool | None = None
     function: str = ""
@@ -67,31 +79,31 @@ class Enqueue:
     key: str = ""
     function: str = ""
     typed: dict[str, str] | None = None
-    only: bool = False
+    replaces: bool = False
     follows: JobId = NO_JOB
-    carried: Carried = ()
+    carried: CarriedHeaders = ()
     unique: UniqueRule | None = None
     steps: list[NewStep] = field(default_factory=list[NewStep])
-    gives: int = 0
+    result_step: int = 0
     definition: str = ""
 
 
 @dataclass(slots=True)
-class Cancel:
+class CancelJob:
     """Cancel a job. The answer is `ActionResult(False)` if the job has already finished or cannot be stopped."""
 
     job: JobId
 
 
 @dataclass(slots=True)
-class Retry:
+class RetryDeadLetter:
     """Run a dead letter again, with its retry count reset."""
 
     job: JobId
 
 
 @dataclass(slots=True)
-class Discard:
+class DiscardDeadLetter:
     """Delete a dead letter."""
 
     job: JobId
@@ -105,7 +117,7 @@ class AwaitResult:
 
 
 @dataclass(slots=True)
-class Save:
+class SaveCheckpoint:
     """Store a checkpoint for the job's next run. Only the job's worker makes this call.
 
     The answer is `ActionResult(False)` if the job is no longer assigned to that worker.
@@ -143,7 +155,7 @@ class PauseJobs:
     task: str
     where: bytes = NO_PARAMS
     for_ms: int = 0
-    lifted: bool = False
+    is_lifted: bool = False
     typed: dict[str, str] | None = None
 
 
@@ -189,7 +201,7 @@ class CountJobs:
 
 
 @dataclass(slots=True)
-class AskStats:
+class GetStats:
     """Get the counters of the work done since the members started.
 
     Attributes:
@@ -198,12 +210,12 @@ class AskStats:
             together.
     """
 
-    each: bool = False
+    per_member: bool = False
     task: str | None = None
 
 
 @dataclass(slots=True)
-class AskStatus:
+class GetStatus:
     """Get the status of the cluster: its members, the owner, the schedules and the queue lengths."""
 
 
@@ -216,19 +228,19 @@ class Leave:
 
 Call = (
     Enqueue
-    | Cancel
-    | Retry
-    | Discard
+    | CancelJob
+    | RetryDeadLetter
+    | DiscardDeadLetter
     | AwaitResult
-    | Save
+    | SaveCheckpoint
     | StopTask
     | StartTask
     | PauseJobs
     | ListJobs
     | FindJob
     | CountJobs
-    | AskStats
-    | AskStatus
+    | GetStats
+    | GetStatus
     | Leave
 )
 
@@ -247,7 +259,7 @@ class Refusal(Enum):
     NOT_PERIODIC = "not_periodic"
     LEAVING = "leaving"
     DISK_FULL = "disk_full"
-    NOT_HOME = "not_home"
+    NOT_PRIMARY = "not_home"
     """Used between members: another member answers this call, or will be able to shortly."""
     NOT_ACCEPTED = "not_accepted"
     """The job was not replicated in time. It is still stored, and may run."""
@@ -256,7 +268,7 @@ class Refusal(Enum):
 
 @dataclass(slots=True)
 class Refused:
-    why: Refusal
+    reason: Refusal
     detail: str
 
 
@@ -274,7 +286,7 @@ class Accepted:
 
 
 @dataclass(slots=True)
-class Did:
+class ActionResult:
     """The answer to a call that changes a job, a schedule or a pause.
 
     Attributes:
@@ -283,28 +295,28 @@ class Did:
     """
 
     done: bool
-    silent: list[str] = field(default_factory=list[str])
+    unreachable: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)
-class PartEnded:
+class ChildResult:
     """The outcome of a broadcast job on one member."""
 
-    member: Member
+    member: MemberInfo
     outcome: Outcome
 
 
 @dataclass(slots=True)
-class Ended:
+class JobResult:
     """The answer to `AwaitResult`. `children` has the outcome on each member for a broadcast, and is otherwise None."""
 
     job: JobId
     outcome: Outcome
-    parts: list[PartEnded] | None = None
+    children: list[ChildResult] | None = None
 
 
 @dataclass(slots=True)
-class Listed:
+class JobList:
     """The answer to `ListJobs` and `FindJob`.
 
     Attributes:
@@ -314,16 +326,16 @@ class Listed:
 
     jobs: list[JobInfo]
     total: int
-    silent: list[str] = field(default_factory=list[str])
+    unreachable: list[str] = field(default_factory=list[str])
     stack: str = ""
 
 
 @dataclass(slots=True)
-class Counted:
+class JobCounts:
     """The answer to `CountJobs`: the number of jobs by queue name."""
 
     queues: dict[str, int]
-    silent: list[str] = field(default_factory=list[str])
+    unreachable: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)
@@ -338,15 +350,15 @@ class MemberStats:
         waits: A histogram like `durations`, of the time from a job's due time to its assignment.
     """
 
-    member: Member
+    member: MemberInfo
     tasks: dict[str, dict[str, int]]
-    spans: dict[str, list[int]]
+    durations: dict[str, list[int]]
     backlog: dict[str, list[int]] | None = None
     waits: dict[str, list[int]] | None = None
     loop_lag_ms: int | None = None
 
 
-SPANS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)
+DURATION_BUCKETS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)
 """The upper bounds of the histogram buckets in `MemberStats`.
 
 A histogram is a list: the sum of all durations in ms, one count per bucket, and the count of longer durations.
@@ -370,14 +382,14 @@ class Stats:
 
     totals: dict[str, int]
     tasks: dict[str, dict[str, int]]
-    silent: list[str] = field(default_factory=list[str])
+    unreachable: list[str] = field(default_factory=list[str])
     dropped: dict[str, int] = field(default_factory=dict[str, int])
     members: list[MemberStats] = field(default_factory=list[MemberStats])
     minutes: list[int] = field(default_factory=list[int])
 
 
 @dataclass(slots=True)
-class PlanInfo:
+class ScheduleInfo:
     """A snapshot of a periodic task's schedule, for listings.
 
     Attributes:
@@ -393,7 +405,7 @@ class PlanInfo:
     due_in_ms: int | None
     stopped: bool
     cron: str = ""
-    instant: int = 0
+    next_at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -411,16 +423,16 @@ class MemberStatus:
         fenced: The member cannot reach a majority, and starts no jobs.
     """
 
-    member: Member
+    member: MemberInfo
     owner: bool
     slots: int
     busy: int
     tasks: list[str]
-    standing: Standing = Standing.ALIVE
-    joined: int = 1
+    state: MemberState = MemberState.ALIVE
+    join_number: int = 1
     lagging: bool = False
     silent_ms: int = 0
-    mine: bool = False
+    is_self: bool = False
     degraded: int = 0
     fenced: bool = False
 
@@ -440,10 +452,10 @@ class ClusterStatus:
     members: list[MemberStatus]
     queues: dict[str, int]
     dead: int
-    plans: list[PlanInfo]
+    schedules: list[ScheduleInfo]
     missing: list[str]
     uptime_ms: int
-    silent: list[str] = field(default_factory=list[str])
+    unreachable: list[str] = field(default_factory=list[str])
     mixed: list[str] = field(default_factory=list[str])
     pauses: list[Pause] = field(default_factory=list[Pause])
     waits_ms: int = 0
@@ -451,31 +463,31 @@ class ClusterStatus:
 
 
 @dataclass(slots=True)
-class Left:
+class LeaveResult:
     """The answer to `Leave`: the node has drained or reached its deadline. `lost` counts the jobs that will not run."""
 
     lost: int
 
 
-Answer = Refused | Accepted | Did | Ended | Listed | Counted | Stats | ClusterStatus | Left
+Answer = Refused | Accepted | ActionResult | JobResult | JobList | JobCounts | Stats | ClusterStatus | LeaveResult
 
 # --- messages that carry calls and answers ----------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class Request:
+class ClientRequest:
     """A call from a client. The response repeats `ref`."""
 
     ref: int
     call: Call
 
 
-TO_ALL = 0
+NOTIFICATION_REF = 0
 """The `ref` of a response that answers no request. Clients never use this value for a request."""
 
 
 @dataclass(slots=True)
-class Response:
+class ClientResponse:
     """The answer to the client request `ref`. `more` means that another part of the answer follows.
 
     A node sends a response with `NOTIFICATION_REF` to notify its clients that it is shutting down.
@@ -487,7 +499,7 @@ class Response:
 
 
 @dataclass(slots=True)
-class GiveUp:
+class AbandonRequest:
     """A notice that the caller no longer waits for the answer to `ref`. The requested work continues."""
 
     ref: int
@@ -507,13 +519,13 @@ class Welcome:
         now_ms: The current time on the node's clock; 0 if it is not given.
     """
 
-    member: Member
+    member: MemberInfo
     payload_max_bytes: int
     now_ms: int = 0
 
 
 @dataclass(slots=True)
-class Ask:
+class PeerRequest:
     """A call that a member forwards to one or all of its peers. Each `PeerResponse` repeats `ref`."""
 
     ref: int
@@ -521,7 +533,7 @@ class Ask:
 
 
 @dataclass(slots=True)
-class Answered:
+class PeerResponse:
     """A member's answer to the peer request `ref`. `more` means that another part of the answer follows."""
 
     ref: int
@@ -529,22 +541,22 @@ class Answered:
     more: bool = False
 
 
-Exchange = Request | Response | GiveUp | Hello | Welcome | Ask | Answered
+RequestMessage = ClientRequest | ClientResponse | AbandonRequest | Hello | Welcome | PeerRequest | PeerResponse
 
 
-def about_bytes(answer: Answer) -> int:
+def estimate_answer_bytes(answer: Answer) -> int:
     """Estimate the encoded size of an answer, in bytes."""
-    if isinstance(answer, Listed):
-        return sum(map(about_bytes_of, answer.jobs)) + len(answer.stack) + 64
+    if isinstance(answer, JobList):
+        return sum(map(estimate_job_bytes, answer.jobs)) + len(answer.stack) + 64
     if isinstance(answer, Stats):
-        return 100 * len(answer.tasks) + 200 + sum(250 * len(it.tasks) + 200 for it in answer.members)
-    if isinstance(answer, Ended):
+        return 100 * len(answer.tasks) + 200 + sum(250 * len(member.tasks) + 200 for member in answer.members)
+    if isinstance(answer, JobResult):
         return len(answer.outcome.result) + 500
     return 1_000
 
 
-def about_bytes_of(info: JobInfo) -> int:
+def estimate_job_bytes(info: JobInfo) -> int:
     """Estimate the encoded size of one job in a listing, in bytes."""
     failure = info.outcome.failure if info.outcome is not None else None
-    told = 0 if failure is None else len(failure.message) + len(failure.traceback)
-    return len(info.params) + told + 512
+    failure_bytes = 0 if failure is None else len(failure.message) + len(failure.traceback)
+    return len(info.params) + failure_bytes + 512

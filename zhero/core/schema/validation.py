@@ -36,21 +36,34 @@ from ..limits import (
     VERSION_MAX,
 )
 from .definitions import DEFINITION_MAX_LENGTH
-from .entries import Advanced, DeadLettered, Done, Entry, Imported, Lent, Planned, Put, Replaced, RetryAt, Saved, Spread
+from .entries import (
+    Assigned,
+    BroadcastStarted,
+    CheckpointSaved,
+    DeadLettered,
+    Done,
+    Entry,
+    Imported,
+    Put,
+    Replaced,
+    RetryAt,
+    ScheduleAdvanced,
+    ScheduleSet,
+)
 from .facts import PeerMisbehaved
 from .gossip import Heartbeat
-from .records import HEAD, Chunk, Plan, Record
+from .records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
 from .values import (
     Header,
-    Life,
-    Limit,
-    Member,
-    Pace,
+    Incarnation,
+    JobState,
+    LimitSpec,
+    MemberInfo,
+    MemberUpdate,
     Pause,
     Progress,
-    Rumour,
-    State,
-    Step,
+    RateLimiterState,
+    StepSpec,
     TaskSpec,
     UniqueKey,
     UniqueRule,
@@ -60,28 +73,28 @@ SENSITIVE_MAX_LENGTH = 40_000
 """The maximum total length of the names of a task's sensitive parameters, and of its `unique` parameters."""
 LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
 """The maximum length of a limit's name. A limit on a parameter is named `task(param)`."""
-_HELD = (State.LENT, State.RUNNING)
-_LIVE = (State.READY, State.DELAYED, State.SPREAD, State.DOUBTFUL, *_HELD)
-TOLD_MAX_LENGTH = 200
+_IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
+_LIVE = (JobState.READY, JobState.DELAYED, JobState.BROADCAST, JobState.DOUBTFUL, *_IN_FLIGHT)
+ERROR_TEXT_MAX_LENGTH = 200
 """The maximum length of the exception text in a `PeerMisbehaved` event."""
 
 
-def misbehaved(sender: Life, message: object, error: Exception) -> PeerMisbehaved:
+def misbehavior_event(sender: Incarnation, message: object, error: Exception) -> PeerMisbehaved:
     """Return the event for a message whose handler raised. It names the message type, the error and its location."""
-    trace, place = error.__traceback__, ""
+    trace, location = error.__traceback__, ""
     while trace is not None:
-        place = f"{trace.tb_frame.f_code.co_name}:{trace.tb_lineno}"
+        location = f"{trace.tb_frame.f_code.co_name}:{trace.tb_lineno}"
         trace = trace.tb_next
-    why = repr(error)[:TOLD_MAX_LENGTH]
-    return PeerMisbehaved(sender, f"sent an invalid {type(message).__name__}: {why} in {place}")
+    reason = repr(error)[:ERROR_TEXT_MAX_LENGTH]
+    return PeerMisbehaved(sender, f"sent an invalid {type(message).__name__}: {reason} in {location}")
 
 
-def is_number(*numbers: int) -> bool:
+def are_valid_numbers(*numbers: int) -> bool:
     """Return whether every number is between 0 and `NUMBER_MAX`, the range of counts and recent timestamps."""
     return min(numbers) >= 0 and max(numbers) <= NUMBER_MAX
 
 
-def _is_instant(at_ms: int) -> bool:
+def _is_timestamp(at_ms: int) -> bool:
     """Return whether the value is in the range of timestamps, which can be negative after conversion between clocks."""
     return -NUMBER_MAX <= at_ms <= NUMBER_MAX
 
@@ -89,22 +102,31 @@ def _is_instant(at_ms: int) -> bool:
 # --- members ------------------------------------------------------------------------------------------------------
 
 
-def is_valid(member: Member) -> bool:
+def is_valid_member(member: MemberInfo) -> bool:
     """Return whether the member's text fields are short and printable, and its numbers are in range."""
-    texts = member.name, member.endpoint, member.version, member.beats, member.key
+    texts = member.name, member.endpoint, member.version, member.heartbeat_endpoint, member.secret_id
     if not all(len(text) <= MEMBER_TEXT_MAX_LENGTH and text.isprintable() for text in texts):
         return False
-    return is_number(member.life.boot, member.life.life, member.pid)
+    return are_valid_numbers(member.incarnation.boot, member.incarnation.rejoin_count, member.pid)
 
 
-def is_valid_rumour(told: Rumour) -> bool:
+def is_valid_member_update(update: MemberUpdate) -> bool:
     """Return whether the update's counters are in range and the member that it describes is valid."""
-    return is_number(told.count, told.joined) and is_valid(told.member)
+    return are_valid_numbers(update.refute_count, update.join_number) and is_valid_member(update.member)
 
 
-def is_valid_heartbeat(beat: Heartbeat) -> bool:
+def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
     """Return whether all numbers in the heartbeat are in range."""
-    return is_number(beat.number, beat.joined, beat.slots, beat.held, beat.age_ms, beat.at_ms, beat.full, beat.protocol)
+    return are_valid_numbers(
+        heartbeat.number,
+        heartbeat.join_number,
+        heartbeat.slots,
+        heartbeat.busy,
+        heartbeat.age_ms,
+        heartbeat.at_ms,
+        heartbeat.full_percent,
+        heartbeat.protocol,
+    )
 
 
 # --- tasks --------------------------------------------------------------------------------------------------------
@@ -137,7 +159,7 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
     )
 
 
-def _is_valid_limit(limit: Limit) -> bool:
+def _is_valid_limit(limit: LimitSpec) -> bool:
     """Return whether the limit is of bounded size and allows at least one job to run."""
     return (
         len(limit.name) <= LIMIT_NAME_MAX
@@ -150,17 +172,17 @@ def _is_valid_limit(limit: Limit) -> bool:
     )
 
 
-def is_valid_step(step: Step) -> bool:
+def is_valid_step(step: StepSpec) -> bool:
     """Return whether the step depends only on earlier steps, and takes inputs only from its dependencies."""
     needs = frozenset(step.needs)
     before = range(1, step.number) if step.number else range(1, STEPS_MAX_COUNT + 1)
     return (
         0 <= step.number <= STEPS_MAX_COUNT
         and len(needs) == len(step.needs)
-        and all(it in before for it in needs)
-        and all(it.steps or it.is_list for it in step.given)
-        and all(needs.issuperset(it.steps) for it in step.given)
-        and (not step.each or step.each in [it.name for it in step.given])
+        and all(item in before for item in needs)
+        and all(item.steps or item.is_list for item in step.inputs)
+        and all(needs.issuperset(item.steps) for item in step.inputs)
+        and (not step.each or step.each in [item.name for item in step.inputs])
         and 0 <= step.delay_ms <= SPAN_MAX_MS
         and (step.retries is None or 0 <= step.retries <= NUMBER_MAX)
     )
@@ -198,13 +220,15 @@ def is_valid_spec(spec: TaskSpec) -> bool:
 def is_valid_pause(pause: Pause) -> bool:
     """Return whether the pause has a valid task name, valid timestamps and a filter of bounded size."""
     return (
-        _is_name(pause.task) and is_number(pause.at_ms, pause.until_ms) and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
+        _is_name(pause.task)
+        and are_valid_numbers(pause.at_ms, pause.until_ms)
+        and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
     )
 
 
 def is_valid_progress(progress: Progress) -> bool:
     """Return whether the progress has numbers in range and a text of bounded length."""
-    return is_number(progress.done, progress.total) and len(progress.text) <= PROGRESS_TEXT_MAX_LENGTH
+    return are_valid_numbers(progress.done, progress.total) and len(progress.text) <= PROGRESS_TEXT_MAX_LENGTH
 
 
 # --- shards -------------------------------------------------------------------------------------------------------
@@ -215,20 +239,20 @@ def is_valid_entry(entry: Entry) -> bool:
     match entry:
         case Put():
             return is_valid_header(entry.header) and _is_name(entry.header.task)
-        case Lent():
-            return not entry.paces or _are_sound_paces(entry.paces)
-        case Done() | DeadLettered() | Spread():
-            return _is_instant(entry.at_ms)
-        case Saved():
+        case Assigned():
+            return not entry.limiter_states or _are_valid_limiter_states(entry.limiter_states)
+        case Done() | DeadLettered() | BroadcastStarted():
+            return _is_timestamp(entry.at_ms)
+        case CheckpointSaved():
             return len(entry.state) <= SAVED_MAX_BYTES
         case Replaced():
             return 0 <= entry.due_at_ms <= NUMBER_MAX
         case RetryAt():
-            return 0 < entry.due_at_ms <= NUMBER_MAX and _are_sound_paces(entry.paces)
-        case Advanced():
-            return is_number(entry.number, entry.at_ms, entry.due_at_ms) and is_valid_header(entry.header)
-        case Planned():
-            return _is_sound_plan(entry)
+            return 0 < entry.due_at_ms <= NUMBER_MAX and _are_valid_limiter_states(entry.limiter_states)
+        case ScheduleAdvanced():
+            return are_valid_numbers(entry.number, entry.at_ms, entry.due_at_ms) and is_valid_header(entry.header)
+        case ScheduleSet():
+            return _is_valid_schedule(entry)
         case Imported():
             return is_valid_chunk(entry.chunk)
         case _:
@@ -238,41 +262,51 @@ def is_valid_entry(entry: Entry) -> bool:
 def is_valid_chunk(chunk: Chunk) -> bool:
     """Return whether the chunk is internally consistent and its values are in range."""
     count, jobs = len(chunk.headers), chunk.jobs
-    queued = (held for queue in (chunk.ready, chunk.delayed) for _, held in queue)
-    spread = {it.job: dict(it.open) for it in chunk.parts}
+    queued = (packed for queue in (chunk.ready, chunk.delayed) for _, packed in queue)
+    children_by_parent = {item.job: dict(item.pending) for item in chunk.broadcasts}
     return (
         len(set(jobs)) == len(jobs)
-        and spread.keys() == {it.job for it in chunk.records if it.state is State.SPREAD}
-        and {part for parts in spread.values() for part in parts} == {it.job for it in chunk.records if it.parent}
-        and all(it.job in spread.get(it.parent, ()) for it in chunk.records if it.parent)
-        and all((it.state in _HELD) == (it.executor is not None) for it in chunk.records)
-        and all(it.state in _LIVE for it in chunk.records)
-        and all(it.target is not None for it in chunk.records if it.state is State.DOUBTFUL)
-        and is_number(chunk.epoch)
+        and children_by_parent.keys() == {item.job for item in chunk.records if item.state is JobState.BROADCAST}
+        and {child for children in children_by_parent.values() for child in children}
+        == {item.job for item in chunk.records if item.parent}
+        and all(item.job in children_by_parent.get(item.parent, ()) for item in chunk.records if item.parent)
+        and all((item.state in _IN_FLIGHT) == (item.worker is not None) for item in chunk.records)
+        and all(item.state in _LIVE for item in chunk.records)
+        and all(item.target is not None for item in chunk.records if item.state is JobState.DOUBTFUL)
+        and are_valid_numbers(chunk.epoch)
         and all(map(is_valid_header, chunk.headers))
-        and all(len(held) >= HEAD and int.from_bytes(held[:4]) < count for held in queued)
-        and all(map(_is_sound_record, chunk.records))
-        and all(map(_is_sound_record, chunk.dead))
-        and all(map(_is_sound_plan, chunk.plans))
-        and _are_sound_paces(chunk.paces)
-        and all(is_number(number) for _, _, number in chunk.rounds)
-        and all(_is_instant(it.at_ms) and 0 <= it.ttl_ms <= SPAN_MAX_MS for it in chunk.ended)
-        and all(_is_instant(at_ms) for table in (chunk.ids, chunk.tombs) for _, at_ms in table)
+        and all(len(packed) >= PREFIX_BYTES and int.from_bytes(packed[:4]) < count for packed in queued)
+        and all(map(_is_valid_record, chunk.records))
+        and all(map(_is_valid_record, chunk.dead))
+        and all(map(_is_valid_schedule, chunk.schedules))
+        and _are_valid_limiter_states(chunk.limiter_states)
+        and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
+        and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= SPAN_MAX_MS for item in chunk.results)
+        and all(_is_timestamp(at_ms) for table in (chunk.keyed_ids, chunk.tombstones) for _, at_ms in table)
     )
 
 
-def _are_sound_paces(paces: list[Pace]) -> bool:
-    return all(_is_instant(it.until_ms) and len(it.name) <= LIMIT_NAME_MAX and len(it.value) <= 64 for it in paces)
+def _are_valid_limiter_states(states: list[RateLimiterState]) -> bool:
+    return all(
+        _is_timestamp(item.until_ms) and len(item.name) <= LIMIT_NAME_MAX and len(item.value) <= 64 for item in states
+    )
 
 
-def _is_sound_plan(plan: Plan | Planned) -> bool:
+def _is_valid_schedule(schedule: ScheduleState | ScheduleSet) -> bool:
     return (
-        is_number(plan.number, plan.due_at_ms)
-        and 0 < plan.frequency_ms <= SPAN_MAX_MS
-        and len(plan.cron) <= CRON_MAX_LENGTH
+        are_valid_numbers(schedule.number, schedule.due_at_ms)
+        and 0 < schedule.frequency_ms <= SPAN_MAX_MS
+        and len(schedule.cron) <= CRON_MAX_LENGTH
     )
 
 
-def _is_sound_record(record: Record) -> bool:
-    numbers = record.enqueued_at_ms, record.due_at_ms, record.started_at_ms, record.attempt, record.tries, record.kills
-    return is_number(*numbers) and is_valid_header(record.header)
+def _is_valid_record(record: JobRecord) -> bool:
+    numbers = (
+        record.enqueued_at_ms,
+        record.due_at_ms,
+        record.started_at_ms,
+        record.attempt,
+        record.tries,
+        record.crash_count,
+    )
+    return are_valid_numbers(*numbers) and is_valid_header(record.header)

@@ -25,20 +25,20 @@ Scope = Literal["any", "all"]
 ShardName = Literal["own", "delayed"]
 """The kind of a shard. The codec rejects other values, because members remember shard ids for a long time."""
 
-Carried = tuple[tuple[str, str], ...]
+CarriedHeaders = tuple[tuple[str, str], ...]
 """Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
 
-Work = tuple[str, str]
+WorkKey = tuple[str, str]
 """A task name and the definition that its jobs were enqueued for (see `definitions.py`); "" means any definition."""
 
 NO_JOB = JobId(0)
-NOTHING = b"\xc0"
+ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"
 """The encoded form of an empty set of arguments."""
 
 
-class Life(NamedTuple):
+class Incarnation(NamedTuple):
     """One period of a node's membership in the cluster. Members always address each other by incarnation.
 
     A node gets a new incarnation when it restarts, and when it rejoins after its peers declared it dead.
@@ -51,11 +51,11 @@ class Life(NamedTuple):
 
     node: NodeId
     boot: int
-    life: int
+    rejoin_count: int
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberInfo:
     """The identity and addresses of a member, as its peers see them.
 
     Attributes:
@@ -66,17 +66,17 @@ class Member:
         secret_id: Identifies which of the cluster's secrets the member listens with; empty if it uses none.
     """
 
-    life: Life
+    incarnation: Incarnation
     name: str
     endpoint: str
     pid: int
     version: str
-    beats: str = ""
-    advertised: bool = False
-    key: str = ""
+    heartbeat_endpoint: str = ""
+    is_advertised: bool = False
+    secret_id: str = ""
 
 
-class Standing(Enum):
+class MemberState(Enum):
     """The state of a member according to the failure detector. DEAD and LEFT are final for an incarnation."""
 
     ALIVE = "alive"
@@ -85,7 +85,7 @@ class Standing(Enum):
     LEFT = "left"
 
 
-class Listener(Enum):
+class ProbeResult(Enum):
     """The result of opening a plain TCP connection to a member's address.
 
     Attributes:
@@ -100,7 +100,7 @@ class Listener(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Rumour:
+class MemberUpdate:
     """A gossip statement about the state of one member, which may be the sender itself.
 
     Attributes:
@@ -111,11 +111,11 @@ class Rumour:
             that its peers do not know of.
     """
 
-    member: Member
-    standing: Standing
-    count: int
-    joined: int
-    sure: bool = False
+    member: MemberInfo
+    state: MemberState
+    refute_count: int
+    join_number: int
+    is_confirmed: bool = False
 
 
 class ShardId(NamedTuple):
@@ -129,7 +129,7 @@ class ShardId(NamedTuple):
     """
 
     name: ShardName
-    home: Life
+    primary: Incarnation
     term: int
 
 
@@ -151,16 +151,16 @@ class IdSource:
         return cast("list[JobId]", list(range(first, first + count)))
 
 
-Place = tuple[int, JobId]
+SortKey = tuple[int, JobId]
 """The position of a job in listings; see `JobInfo.sort_key`."""
 
 
-def job_text(job: JobId) -> str:
+def format_job_id(job: JobId) -> str:
     """Format a job id as 32 hexadecimal digits."""
     return f"{job:032x}"
 
 
-def job_from_text(text: str) -> JobId | None:
+def parse_job_id(text: str) -> JobId | None:
     """Parse the output of `format_job_id`. Return None if the text is not a job id."""
     if len(text) != 32 or any(c not in "0123456789abcdef" for c in text):
         return None
@@ -175,35 +175,35 @@ def _digest(kind: bytes, *parts: bytes) -> JobId:
     return JobId(int.from_bytes(hashed.digest()))
 
 
-def round_id(task: str, number: int) -> JobId:
+def occurrence_id(task: str, number: int) -> JobId:
     """Return the job id of a periodic task's occurrence `number`. Every node computes the same id."""
     return _digest(b"round", task.encode(), number.to_bytes(8))
 
 
-PLANS = "runPlan"
+SCHEDULE_TASK = "runPlan"
 """The built-in task that implements schedules created at runtime.
 
 Each such schedule is one live job whose `key` is the schedule's name. The job runs at the scheduled time and enqueues
 its own successor.
 """
 
-INSTANTS_FROM = 1 << 40
+TIMESTAMP_NUMBER_MIN = 1 << 40
 """Occurrence numbers from this value up are timestamps, in ms since the epoch. Interval counts stay far below it."""
-BY_CALENDAR_MS = 1
+CRON_FREQUENCY_MS = 1
 """The `frequency_ms` that marks a cron schedule.
 
 No real interval is this short. A member whose version has no cron support keeps such a schedule but never runs it.
 """
 
 
-def planned_at_ms(number: int) -> int:
+def scheduled_at_ms(number: int) -> int:
     """Return the scheduled time of a cron occurrence, in ms since the epoch, or 0 for an interval occurrence."""
-    return number if number >= INSTANTS_FROM else 0
+    return number if number >= TIMESTAMP_NUMBER_MIN else 0
 
 
-def shown_id(job: JobId, key: str) -> str:
+def display_id(job: JobId, key: str) -> str:
     """Return the id to show to users: the custom id if the job has one, or else its 32 hexadecimal digits."""
-    return key or job_text(job)
+    return key or format_job_id(job)
 
 
 def keyed_id(task: str, key: str) -> JobId:
@@ -211,18 +211,18 @@ def keyed_id(task: str, key: str) -> JobId:
     return _digest(b"keyed", task.encode(), key.encode())
 
 
-def part_id(parent: JobId, node: NodeId) -> JobId:
+def child_job_id(parent: JobId, node: NodeId) -> JobId:
     """Return the id of the child job that `node` runs for the broadcast job `parent`."""
     return _digest(b"part", parent.to_bytes(16), node)
 
 
-FLOWS = "runFlow"
+WORKFLOW_TASK = "runFlow"
 """The built-in task that represents workflows.
 
 Each workflow is one delayed job of this task. The job finishes when none of the workflow's steps can run any more.
 """
 
-SOMEDAY_MS = 1 << 47
+FAR_FUTURE_MS = 1 << 47
 """The delay that parks a step indefinitely, while it waits for other steps or holds its result for them."""
 
 
@@ -231,24 +231,24 @@ def step_id(flow: JobId, number: int, element: int = -1) -> JobId:
     return _digest(b"step", flow.to_bytes(16), number.to_bytes(4), (element + 1).to_bytes(4))
 
 
-def after(now_ms: int, span_ms: int) -> int:
+def deadline_after(now_ms: int, duration_ms: int) -> int:
     """Return the first timestamp at which `duration_ms` has certainly passed.
 
     The clock is rounded down to whole milliseconds, so the result includes one extra millisecond.
     """
-    return now_ms + span_ms + 1
+    return now_ms + duration_ms + 1
 
 
-def earliest(*instants: int | None) -> int | None:
+def earliest(*timestamps: int | None) -> int | None:
     """Return the earliest timestamp, ignoring None. Return None if there is no timestamp."""
     least: int | None = None
-    for at_ms in instants:
+    for at_ms in timestamps:
         if at_ms is not None and (least is None or at_ms < least):
             least = at_ms
     return least
 
 
-def span_until(now_ms: int, at_ms: int) -> int:
+def time_until(now_ms: int, at_ms: int) -> int:
     """Return the time left until a deadline made by `deadline_after`, without its extra millisecond."""
     return max(0, at_ms - now_ms - 1)
 
@@ -261,13 +261,13 @@ def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
     return sum(map(len, map(_PARAMS, jobs)))
 
 
-def size_of(carried: Carried) -> int:
+def carried_size(carried: CarriedHeaders) -> int:
     """Return the total size of the names and values of the carried headers, in bytes."""
     return sum([len(text.encode(errors="replace")) for header in carried for text in header])
 
 
 @dataclass(frozen=True, slots=True)
-class Limit:
+class LimitSpec:
     """A cluster-wide concurrency limit or rate limit. All jobs with a limit of the same name share it.
 
     Do not rename the fields: they are part of the task table hash that members exchange.
@@ -298,7 +298,7 @@ class Limit:
         return f"Limit({fields})"
 
 
-Then = Literal["keep", "replace", "again", "raise"]
+DuplicatePolicy = Literal["keep", "replace", "again", "raise"]
 """The action to take when a new job duplicates an existing one; see `UniqueRule.then`."""
 
 
@@ -319,7 +319,7 @@ class UniqueRule:
     """
 
     by: tuple[str, ...] = ()
-    then: Then = "keep"
+    then: DuplicatePolicy = "keep"
     per_ms: int = 0
     max_wait_ms: int = 0
     defaults: bytes = NO_PARAMS
@@ -337,10 +337,10 @@ class UniqueKey:
 
     key: bytes
     per_ms: int = 0
-    in_turn: bool = False
+    is_sequential: bool = False
 
 
-class Pace(NamedTuple):
+class RateLimiterState(NamedTuple):
     """The time up to which a rate limit's starts are used up, or its jobs are snoozed.
 
     Attributes:
@@ -355,7 +355,7 @@ class Pace(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
+class StepInput:
     """An argument of a workflow step whose value is the result of other steps.
 
     Attributes:
@@ -370,7 +370,7 @@ class Given:
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class StepSpec:
     """The role of a job in its workflow.
 
     Attributes:
@@ -388,9 +388,9 @@ class Step:
     flow: JobId
     number: int
     needs: tuple[int, ...] = ()
-    given: tuple[Given, ...] = ()
+    inputs: tuple[StepInput, ...] = ()
     each: str = ""
-    element: bool = False
+    is_element: bool = False
     always: bool = False
     retries: int | None = None
     delay_ms: int = 0
@@ -430,24 +430,24 @@ class Header:
     sensitive: tuple[str, ...] = ()
     key: str = ""
     function: str = ""
-    carried: Carried = ()
-    limits: tuple[Limit, ...] = ()
+    carried: CarriedHeaders = ()
+    limits: tuple[LimitSpec, ...] = ()
     unique: UniqueKey | None = None
-    step: Step | None = None
+    step: StepSpec | None = None
     definition: str = ""
 
     @property
-    def is_own(self) -> bool:
+    def is_unshared(self) -> bool:
         """Whether this header belongs to a single enqueue call and cannot be reused for other calls."""
         return bool(self.key or self.carried or self.unique or self.step)
 
     @property
     def carried_bytes(self) -> int:
         """The size of the carried headers, which counts towards the size of each job."""
-        return size_of(self.carried) if self.carried else 0
+        return carried_size(self.carried) if self.carried else 0
 
     @property
-    def work(self) -> Work:
+    def work_key(self) -> WorkKey:
         """The task and the definition that a worker needs in order to run these jobs."""
         return self.task, self.definition or self.function
 
@@ -492,7 +492,7 @@ class TaskSpec:
     cron: str = ""
     jitter_ms: int = 0
     max_late_ms: int = 0
-    limits: tuple[Limit, ...] = ()
+    limits: tuple[LimitSpec, ...] = ()
     unique: UniqueRule | None = None
     definition: str = ""
 
@@ -566,14 +566,14 @@ class Pause:
     where: bytes = NO_PARAMS
     at_ms: int = 0
     until_ms: int = 0
-    lifted: bool = False
+    is_lifted: bool = False
 
 
-SUCCEEDED = Outcome(Status.SUCCEEDED, NOTHING)
+SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)
 """The outcome of a run that returns None. All such runs share this instance, to avoid an allocation."""
 
 
-class Verdict(Enum):
+class Disposition(Enum):
     """The worker's decision on what happens to a job after a run. The primary can apply it without the task's code."""
 
     DONE = "done"
@@ -602,11 +602,11 @@ class Run:
     epoch: int
     enqueued_at_ms: int
     number: int = 0
-    saved: bytes = b""
+    checkpoint: bytes = b""
 
 
 @dataclass(slots=True)
-class Finished:
+class RunReport:
     """The executor's report of a finished run.
 
     Attributes:
@@ -616,20 +616,20 @@ class Finished:
 
     job: JobId
     attempt: int
-    verdict: Verdict
+    disposition: Disposition
     outcome: Outcome
     delay_ms: int = 0
-    rests: bool = False
+    pauses_limits: bool = False
 
 
-def interrupted(run: Run, *, has_started: bool) -> Finished:
+def interrupted_report(run: Run, *, has_started: bool) -> RunReport:
     """Return the report of a run that was cut short because its node is stopping.
 
     The job is requeued without using a retry. An at-most-once job that has started cannot run again, and is lost.
     """
     if has_started and run.header.once:
-        return Finished(run.job, run.attempt, Verdict.CANCELLED, Outcome(Status.LOST))
-    return Finished(run.job, run.attempt, Verdict.SNOOZE, Outcome(Status.CANCELLED))
+        return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.LOST))
+    return RunReport(run.job, run.attempt, Disposition.SNOOZE, Outcome(Status.CANCELLED))
 
 
 @dataclass(frozen=True, slots=True)
@@ -647,7 +647,7 @@ class Progress:
     text: str = ""
 
 
-class State(Enum):
+class JobState(Enum):
     """The state of a job. `jobs/transitions.py` lists the allowed transitions.
 
     A job is DOUBTFUL if it may run at most once and its primary became unreachable, so that no member knows whether the
@@ -656,9 +656,9 @@ class State(Enum):
 
     DELAYED = "delayed"
     READY = "ready"
-    LENT = "lent"
+    ASSIGNED = "lent"
     RUNNING = "running"
-    SPREAD = "spread"
+    BROADCAST = "spread"
     DEAD = "dead"
     ABSENT = "absent"
     DOUBTFUL = "doubtful"
@@ -683,12 +683,12 @@ class Queue(Enum):
     PROCESSING = "processing"
 
 
-QUEUE_OF: dict[State, Queue] = {
-    State.READY: Queue.GLOBAL,
-    State.LENT: Queue.LOCAL,
-    State.DELAYED: Queue.DELAYED,
-    State.DOUBTFUL: Queue.DELAYED,
-    State.RUNNING: Queue.PROCESSING,
+QUEUE_BY_STATE: dict[JobState, Queue] = {
+    JobState.READY: Queue.GLOBAL,
+    JobState.ASSIGNED: Queue.LOCAL,
+    JobState.DELAYED: Queue.DELAYED,
+    JobState.DOUBTFUL: Queue.DELAYED,
+    JobState.RUNNING: Queue.PROCESSING,
 }
 
 
@@ -712,7 +712,7 @@ class JobInfo:
     job: JobId
     task: str
     scope: Scope
-    state: State
+    state: JobState
     priority: int
     params: bytes
     attempt: int
@@ -720,8 +720,8 @@ class JobInfo:
     enqueued_at_ms: int
     run_at_ms: int
     started_at_ms: int
-    home: Life
-    node: Life | None
+    primary: Incarnation
+    node: Incarnation | None
     parent: JobId
     number: int
     outcome: Outcome | None
@@ -730,11 +730,11 @@ class JobInfo:
     ended_at_ms: int = 0
     progress: Progress | None = None
     waits_for: tuple[str, ...] = ()
-    carried: Carried = ()
+    carried: CarriedHeaders = ()
 
     @property
-    def place(self) -> Place:
+    def sort_key(self) -> SortKey:
         """The key that orders listings: live jobs by due time, and dead letters newest first."""
-        if self.state is State.DEAD:
+        if self.state is JobState.DEAD:
             return -self.ended_at_ms, self.job
         return self.run_at_ms or self.enqueued_at_ms, self.job

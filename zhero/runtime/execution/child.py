@@ -86,7 +86,7 @@ def pack_welcome() -> bytes:
 
 def pack_request(running: Running, source: Source, result_max_bytes: int) -> bytes:
     run = running.run
-    where = (run.saved, running.zone, running.sensitive, source.module, source.path, source.attribute)
+    where = (run.checkpoint, running.zone, running.sensitive, source.module, source.path, source.attribute)
     counted = (run.attempt, run.tries, run.epoch, run.number, run.enqueued_at_ms)
     return framed(
         [
@@ -224,7 +224,7 @@ class _Voice:
         """Resolve a save request with the node's reply."""
         running, state, kept = self._kept.pop(number)
         if not why_not:
-            running.run.saved = state
+            running.run.checkpoint = state
         kept.set_result(why_not)
 
     def report(self, running: Running, progress: Progress) -> None:

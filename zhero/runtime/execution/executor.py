@@ -38,18 +38,18 @@ from functools import partial
 from typing import Any
 
 from ...core.limits import MIB
-from ...core.schema.requests import SPANS_MS, Answer, Did, Refused, Save
+from ...core.schema.requests import DURATION_BUCKETS_MS, ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import (
+    Disposition,
     Failure,
-    Finished,
     JobId,
     Outcome,
     Progress,
     Run,
+    RunReport,
     Status,
-    Verdict,
-    interrupted,
-    shown_id,
+    display_id,
+    interrupted_report,
 )
 from ...views.failure_reports import report_run
 from ...views.log import printable
@@ -99,7 +99,7 @@ _UNKNOWN_S = 10 * SHORT_S
 """The mean run time that is assumed before the first job has run."""
 
 _CANCELLED = Outcome(Status.CANCELLED)
-_SPANS_S = [span_ms / 1000 for span_ms in SPANS_MS]
+_SPANS_S = [span_ms / 1000 for span_ms in DURATION_BUCKETS_MS]
 
 
 class _Active(Holder):
@@ -163,7 +163,7 @@ class Executor:
         self._take_turn = take_turn or wake
         self._is_turning = False  # a worker is inside `step_driver`, and will take the first run that it submits
         self.started: list[JobId] = []
-        self.finished: list[Finished] = []
+        self.finished: list[RunReport] = []
         self.spans: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
         self._workers = workers
         self._handlers = handlers
@@ -274,7 +274,7 @@ class Executor:
                 fitting.append(run)
             else:
                 delay_ms = math.ceil(1000 * remaining_s)
-                self.finished.append(replace(interrupted(run, has_started=False), delay_ms=delay_ms))
+                self.finished.append(replace(interrupted_report(run, has_started=False), delay_ms=delay_ms))
                 self._tell()
         return fitting
 
@@ -304,7 +304,7 @@ class Executor:
             for place, run in enumerate(self._queue):
                 if run.job == job:
                     del self._queue[place]
-                    self.finished.append(Finished(job, run.attempt, Verdict.CANCELLED, _CANCELLED))
+                    self.finished.append(RunReport(job, run.attempt, Disposition.CANCELLED, _CANCELLED))
                     self._tell()
                     break
             return True
@@ -325,7 +325,7 @@ class Executor:
         if active is None:
             for run in [run for run in self._queue if run.job == job]:
                 self._queue.remove(run)
-                self.finished.append(interrupted(run, has_started=False))
+                self.finished.append(interrupted_report(run, has_started=False))
                 self._tell()
             return True
         if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
@@ -355,7 +355,7 @@ class Executor:
         self._told = False
         return taken
 
-    def take_finished(self) -> list[Finished]:
+    def take_finished(self) -> list[RunReport]:
         taken, self.finished = self.finished, []
         self._told = False
         return taken
@@ -386,15 +386,15 @@ class Executor:
             error = concurrent.futures.CancelledError() if asked.cancelled() else asked.exception()
             if error is not None:
                 kept.set_exception(error)
-            elif (answer := asked.result()) == Did(True):
-                running.run.saved = state
+            elif (answer := asked.result()) == ActionResult(True):
+                running.run.checkpoint = state
                 kept.set_result("")
             else:
                 kept.set_result(
                     f"{COUNTS_NO_MORE} ({answer.detail})" if isinstance(answer, Refused) else COUNTS_NO_MORE
                 )
 
-        self._node.ask_soon(Save(running.run.job, state)).add_done_callback(answered)
+        self._node.ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(answered)
         return kept
 
     def _on_progress(self, running: Running, progress: Progress) -> None:
@@ -477,7 +477,7 @@ class Executor:
         queue, slots, monotonic = self._queue, self._slots, time.monotonic
         counted: Handler | None = None  # the handler whose histogram is cached below
         spans: list[float] = []
-        shortest_s, done = _SPANS_S[0], Verdict.DONE
+        shortest_s, done = _SPANS_S[0], Disposition.DONE
         begin, go_on = self._coroutines.begin, self._coroutines.go_on
         slot = True
         worker.begin()
@@ -553,7 +553,7 @@ class Executor:
                 if not (queue or self._told or self._active):
                     self._told = self.owes_turn = True
                 if type(ending) is Outcome and ending.failure is None and active.stop is None:
-                    self.finished.append(Finished(run.job, run.attempt, done, ending))
+                    self.finished.append(RunReport(run.job, run.attempt, done, ending))
                     if not self._told:
                         self._tell()
                 else:
@@ -609,7 +609,7 @@ class Executor:
     def _refuse(self, run: Run) -> None:
         """Dead-letter a job whose task was removed while the job was queued here."""
         why = Failure("TaskNotFound", f"this node no longer has the task {run.header.task}")
-        finished = Finished(run.job, run.attempt, Verdict.DEAD, Outcome(Status.FAILED, failure=why))
+        finished = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED, failure=why))
         report_run(run, finished)
         self.finished.append(finished)
         self._tell()
@@ -621,10 +621,10 @@ class Executor:
         if active.interrupted or (stop is None and self._is_cancelled_with_loop(ending)):
             # Whatever it returned or raised, it was not allowed to finish.
             self._log.info("· %s was interrupted because the node is stopping", _name(run))
-            finished = interrupted(run, has_started=True)
+            finished = interrupted_report(run, has_started=True)
         else:
             finished = active.handler.verdict(run, ending, stop, self._rng)
-        if finished.verdict is Verdict.DONE and finished.outcome.failure is not None:
+        if finished.disposition is Disposition.DONE and finished.outcome.failure is not None:
             self._log.warning(
                 "! %s succeeded, but its result was dropped: %s",
                 _name(run),
@@ -632,7 +632,7 @@ class Executor:
             )
         if not (active.reported or (isinstance(ending, Raised) and ending.reported)):
             report_run(run, finished)
-        if not active.shown and finished.verdict is not Verdict.DONE:
+        if not active.shown and finished.disposition is not Disposition.DONE:
             self._show(active)
         self.finished.append(finished)
         self._tell()
@@ -749,7 +749,7 @@ def _in_thread(active: _Active, result_max_bytes: int) -> Attempt:
 
 
 def _name(run: Run) -> str:
-    return printable(f"job {shown_id(run.job, run.header.key)} ({run.header.task})")
+    return printable(f"job {display_id(run.job, run.header.key)} ({run.header.task})")
 
 
 def _let_go(coming: concurrent.futures.Future[None]) -> None:

@@ -24,15 +24,15 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH, SAVED_MAX_BYTES, SPAN_MAX_MS
 from ...core.schema.values import (
     SUCCEEDED,
+    Disposition,
     Failure,
-    Finished,
     Outcome,
     Progress,
     Run,
+    RunReport,
     Status,
-    Verdict,
-    planned_at_ms,
-    shown_id,
+    display_id,
+    scheduled_at_ms,
 )
 from ...errors import Discard, NotRunning, ParamsInvalid, Retry, Signal, Snooze, TooMany
 from ...views.redaction import Veil
@@ -170,7 +170,7 @@ class Handler:
     zone: str = ""
     polls_stop: bool = False
 
-    def verdict(self, run: Run, ending: Ending, stop: Status | None, rng: random.Random) -> Finished:
+    def verdict(self, run: Run, ending: Ending, stop: Status | None, rng: random.Random) -> RunReport:
         """Decide what happens to a job after a run, and return the report for its primary.
 
         Args:
@@ -184,20 +184,20 @@ class Handler:
             text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
             ending = Raised(Failure("JobTimedOut", text, trace), status=Status.TIMED_OUT)
         if isinstance(ending, Outcome):
-            return Finished(run.job, run.attempt, Verdict.DONE, ending)
+            return RunReport(run.job, run.attempt, Disposition.DONE, ending)
         if stop is Status.CANCELLED:
             why = None if ending.failure.kind == "CancelledError" else ending.failure
-            return Finished(run.job, run.attempt, Verdict.CANCELLED, Outcome(Status.CANCELLED, failure=why))
+            return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=why))
         outcome = Outcome(ending.status, failure=ending.failure)
         if ending.then in ("snooze", "rest"):
             rests = ending.then == "rest"
-            return Finished(run.job, run.attempt, Verdict.SNOOZE, outcome, ending.delay_ms or 0, rests)
+            return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, ending.delay_ms or 0, rests)
         step = run.header.step
         retries = self.retries if step is None or step.retries is None else step.retries
         if ending.then == "dead" or run.tries > retries:
-            return Finished(run.job, run.attempt, Verdict.DEAD, outcome)
+            return RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
         delay_ms = self.backoff.wait_ms(run.tries, rng) if ending.delay_ms is None else ending.delay_ms
-        return Finished(run.job, run.attempt, Verdict.RETRY, outcome, delay_ms)
+        return RunReport(run.job, run.attempt, Disposition.RETRY, outcome, delay_ms)
 
 
 # --- the current job --------------------------------------------------------------------------------------------------
@@ -308,7 +308,7 @@ class Context:
         The value does not change if the run starts late or is retried. Use it in place of the current time, for example
         to work out "yesterday" for a daily report.
         """
-        at_ms = planned_at_ms(self.number)
+        at_ms = scheduled_at_ms(self.number)
         return in_zone(at_ms, self._running.zone or "UTC") if at_ms else None
 
     @property
@@ -323,7 +323,7 @@ class Context:
     @property
     def saved(self) -> Any:
         """The latest checkpoint that this run or an earlier run of the job saved, or None if there is none."""
-        saved = self._running.run.saved
+        saved = self._running.run.checkpoint
         return decode(saved) if saved else None
 
     async def save(self, state: object) -> None:
@@ -433,7 +433,7 @@ def current_or_none() -> Context | None:
         return None
     run = running.run
     return Context(
-        shown_id(run.job, run.header.key),
+        display_id(run.job, run.header.key),
         run.header.task,
         run.attempt,
         run.tries,

@@ -19,7 +19,7 @@ from sys import getrefcount
 from typing import Any, Self
 from weakref import getweakrefcount
 
-from ...core.schema.values import job_text
+from ...core.schema.values import format_job_id
 from .handlers import RUNNING
 
 
@@ -57,7 +57,7 @@ class WorkerTask(asyncio.Task[None]):
         running: Any = RUNNING.get(None)
         if running is None or running.worker is not self or self._has_name:
             return super().get_name()
-        return f"{running.run.header.task} {job_text(running.run.job)}"
+        return f"{running.run.header.task} {format_job_id(running.run.job)}"
 
     def __setattr__(self, name: str, value: object) -> None:
         if name not in WorkerTask.__slots__:

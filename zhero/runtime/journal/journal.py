@@ -34,7 +34,7 @@ from typing import Any
 from ...cluster.identity import new_id
 from ...codec.encodings import WireError
 from ...core.schema.effects import Persist
-from ...core.schema.journal import DiskFault, Found, Shelf, consistent
+from ...core.schema.journal import DiskFault, JournalContents, StoredSegment, consistent_subset
 from ...core.schema.values import NodeId
 from ...errors import DataDirInvalid
 from .data_dir import AWAY, DATABASE, make_private, sync_directory
@@ -124,7 +124,7 @@ class Journal:
         self._file, self._away = folder / DATABASE, folder / AWAY
         self._tables = Tables(DATABASE, self.damage)
         self._reserve = Reserve(folder)
-        self.found = Found()
+        self.found = JournalContents()
         self._open(now_ms)
 
     # --- opening --------------------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ class Journal:
             is_full = self._reserve.is_needed(error)
             if is_full and self._reserve.free():
                 self.damage.clear()
-                self.found = Found()
+                self.found = JournalContents()
                 self._tables = Tables(DATABASE, self.damage)
                 self._open(now_ms)
                 return
@@ -263,12 +263,12 @@ class Journal:
         try:
             self._db.executescript(f"BEGIN IMMEDIATE; {steps} PRAGMA user_version = {VERSION};")
             if version <= LAST_WITH_ROWS:
-                for found in self.found.shelves:
-                    sql, rows = portions_op(found.shelf, found.portion, portions_of(found.chunk))
+                for found in self.found.segments:
+                    sql, rows = portions_op(found.segment, found.next_chunk, portions_of(found.contents))
                     self._execute(sql, rows)
-                    self._execute(*self._tables.shelf_op(found.shelf))
-                    found.portion += len(rows)
-                    found.portions_bytes = sum(len(body) for _, _, body, _ in rows)
+                    self._execute(*self._tables.shelf_op(found.segment))
+                    found.next_chunk += len(rows)
+                    found.chunks_bytes = sum(len(body) for _, _, body, _ in rows)
             self._db.execute("COMMIT")
         except sqlite3.Error as error:
             if not self._reserve.is_needed(error):
@@ -287,13 +287,13 @@ class Journal:
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / name).rename(aside / name)
         self.damage.append(f"the damaged files were moved to {aside}")
-        salvaged: list[Shelf] = []
-        for found in self.found.shelves:
-            found.chunk = consistent(found.chunk)
-            found.is_copy, found.is_damaged, found.number = True, True, 0
-            if found.chunk.jobs or found.chunk.plans or found.entries:
+        salvaged: list[StoredSegment] = []
+        for found in self.found.segments:
+            found.contents = consistent_subset(found.contents)
+            found.is_replica, found.is_damaged, found.last_index = True, True, 0
+            if found.contents.jobs or found.contents.schedules or found.entries:
                 salvaged.append(found)
-        self.found.shelves = salvaged
+        self.found.segments = salvaged
         self._tables = Tables(DATABASE, self.damage)
 
     def _aside(self, now_ms: int) -> Path:
@@ -368,7 +368,7 @@ class Journal:
     def _write(self, batch: list[Persist]) -> bool:
         """Write a batch in one transaction, retrying while the disk is full. Return False if writing must stop."""
         try:
-            ops = list(together(op for persist in batch for step in persist.steps for op in self._tables.ops(step)))
+            ops = list(together(op for persist in batch for step in persist.ops for op in self._tables.ops(step)))
             while True:
                 try:
                     self._commit(ops)

@@ -67,14 +67,14 @@ def leftover(folder: Path) -> Leftover:
             return Leftover(None)
         found = tables.read(db, tables.read_meta(db), version)
         jobs, copies, is_remembered = 0, set[NodeId](), False
-        for shelf in found.shelves:
+        for shelf in found.segments:
             shard = rebuilt(shelf, Limits())
             count = len(shard) + len(shard.dead)
-            if not shelf.is_copy:
+            if not shelf.is_replica:
                 jobs += count
                 is_remembered = is_remembered or bool(shard.plans or len(shard.memory))
             elif count:
-                copies.add(shelf.shard_id.home.node)
+                copies.add(shelf.shard_id.primary.node)
         return Leftover(None if damage else jobs, frozenset(copies), is_remembered)
     except Exception:  # the file may contain anything
         return Leftover(None)

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from ...codec.records import packer
 from ...core.lazy_dataclass import dataclass
-from ...core.schema.journal import Portion
-from ...core.schema.records import Chunk, Record, SpreadOut
+from ...core.schema.journal import JournalChunk
+from ...core.schema.records import BroadcastRecord, Chunk, JobRecord
 from ...core.schema.values import JobId
 
 LAST_WITH_ROWS = 2
@@ -25,12 +25,12 @@ _KEYED = 8
 class _SpreadRow:
     """The row body of a broadcast in progress."""
 
-    record: Record
-    parts: SpreadOut
-    open: list[Record]
+    record: JobRecord
+    parts: BroadcastRecord
+    open: list[JobRecord]
 
 
-_, _unpack_record = packer(Record, "record")
+_, _unpack_record = packer(JobRecord, "record")
 _, _unpack_spread = packer(_SpreadRow, "all")
 
 
@@ -49,18 +49,18 @@ def chunks_of(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]
         elif kind == _SPREAD:
             spread: _SpreadRow = _unpack_spread(body)
             chunk.records += [spread.record, *spread.open]
-            chunk.parts.append(spread.parts)
+            chunk.broadcasts.append(spread.parts)
     return chunks
 
 
-def portions_of(chunk: Chunk) -> list[Portion]:
+def portions_of(chunk: Chunk) -> list[JournalChunk]:
     """Split a segment's jobs into journal chunks of the current format."""
     keyed = set(chunk.keyed)
     records = [record.job for record in chunk.records]
-    chunks = [Chunk(records=chunk.records, parts=chunk.parts, keyed=[job for job in records if job in keyed])]
+    chunks = [Chunk(records=chunk.records, broadcasts=chunk.broadcasts, keyed=[job for job in records if job in keyed])]
     for first in range(0, max(len(chunk.ready), len(chunk.delayed), len(chunk.dead)), PORTION_COUNT):
         some = slice(first, first + PORTION_COUNT)
         made = Chunk(ready=chunk.ready[some], delayed=chunk.delayed[some], dead=chunk.dead[some])
         made.keyed = [job for job in made.jobs if job in keyed]
         chunks.append(made)
-    return [Portion(chunk, []) for chunk in chunks]
+    return [JournalChunk(chunk, []) for chunk in chunks]

@@ -26,20 +26,20 @@ from ...codec.records import packer
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.entries import Entry
 from ...core.schema.journal import (
-    Added,
-    Checkpoint,
-    Cleared,
-    Found,
-    Noted,
-    Portion,
-    Renamed,
-    Shelf,
-    Shelved,
-    Step,
-    latest,
+    AppendToSegment,
+    ClusterMetadata,
+    CompactSegment,
+    CreateSegment,
+    DeleteSegment,
+    JournalChunk,
+    JournalContents,
+    JournalOp,
+    RenameSegment,
+    StoredSegment,
+    merge_chunks,
 )
 from ...core.schema.records import Chunk
-from ...core.schema.values import Header, JobId, Life, ShardId
+from ...core.schema.values import Header, Incarnation, JobId, ShardId
 from .migrations import LAST_WITH_ROWS, chunks_of
 
 VERSION = 3
@@ -72,7 +72,7 @@ class _State:
     shard_id: ShardId
     is_copy: bool
     behind_ms: int
-    home: Life
+    home: Incarnation
     epoch: int
     number: int
     copies: list[int]
@@ -83,10 +83,10 @@ class _State:
 
 _pack_state, _unpack_state = packer(_State, "segment")
 _pack_header, _unpack_header = packer(Header, "header")
-_pack_portion, _unpack_portion = packer(Portion, "journal chunk")
+_pack_portion, _unpack_portion = packer(JournalChunk, "journal chunk")
 _pack_chunk, _unpack_chunk = packer(Chunk, "chunk")
 _pack_entries, _unpack_entries = packer(list[Entry], "entries")
-_pack_noted, _unpack_noted = packer(Noted, "noted")
+_pack_noted, _unpack_noted = packer(ClusterMetadata, "noted")
 
 _DAMAGE = {
     sqlite3.SQLITE_CORRUPT,
@@ -141,17 +141,17 @@ class Tables:
         rows = self.rows(db, "SELECT key, body, crc FROM meta")
         return {key: body for key, body, crc in rows if self.is_whole(crc, f"meta {key}", 0, key.encode(), body)}
 
-    def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> Found:
+    def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> JournalContents:
         """Read all segments of a journal of the given version."""
-        found = Found()
+        found = JournalContents()
         if "noted" in meta:
-            found.noted = _unpack_noted(meta["noted"])
-        shelves: dict[int, Shelf] = {}
+            found.metadata = _unpack_noted(meta["noted"])
+        shelves: dict[int, StoredSegment] = {}
         for shelf, body, crc in self.rows(db, "SELECT shelf, body, crc FROM shelves"):
             if self.is_whole(crc, f"segment {shelf}", shelf, body):
                 state: _State = _unpack_state(body)
                 self._states[shelf] = state
-                shelves[shelf] = Shelf(
+                shelves[shelf] = StoredSegment(
                     shelf,
                     state.shard_id,
                     state.is_copy,
@@ -173,21 +173,21 @@ class Tables:
             self._ended_id = max(self._ended_id, id_)
             if shelf in shelves and self.is_whole(crc, "outcomes", id_ ^ shelf << 20 ^ forget_at_ms, body):
                 chunk = _unpack_chunk(body)
-                into = shelves[shelf].chunk
-                into.ended += chunk.ended
-                into.ids += chunk.ids
-                into.tombs += chunk.tombs
+                into = shelves[shelf].contents
+                into.results += chunk.results
+                into.keyed_ids += chunk.keyed_ids
+                into.tombstones += chunk.tombstones
         for id_, shelf, body, crc in self.rows(db, "SELECT id, shelf, body, crc FROM log ORDER BY id"):
             self._log_id = max(self._log_id, id_)
             if shelf in shelves and self.is_whole(crc, "entries", id_ ^ shelf << 20, body):
                 shelves[shelf].entries += _unpack_entries(body)
         for shelf, it in shelves.items():
-            it.chunk.take_plans(self._states[shelf].plans)
-            if it.number >= 0:  # a negative index marks an incomplete replica
-                found.shelves.append(it)
+            it.contents.copy_schedules_from(self._states[shelf].plans)
+            if it.last_index >= 0:  # a negative index marks an incomplete replica
+                found.segments.append(it)
         return found
 
-    def _read_rows(self, db: sqlite3.Connection, shelves: dict[int, Shelf]) -> None:
+    def _read_rows(self, db: sqlite3.Connection, shelves: dict[int, StoredSegment]) -> None:
         rows = (
             (shelf, job, kind, body)
             for shelf, job, kind, body, crc in self.rows(db, "SELECT shelf, job, kind, body, crc FROM jobs")
@@ -195,30 +195,30 @@ class Tables:
         )
         for shelf, chunk in chunks_of(rows).items():
             self._states[shelf].dead = [it.job for it in sorted(chunk.dead, key=attrgetter("enqueued_at_ms"))]
-            shelves[shelf].chunk = latest([Portion(chunk, [])], self._states[shelf].dead)
+            shelves[shelf].contents = merge_chunks([JournalChunk(chunk, [])], self._states[shelf].dead)
 
-    def _read_portions(self, db: sqlite3.Connection, shelves: dict[int, Shelf]) -> None:
-        portions: dict[int, list[Portion]] = {shelf: [] for shelf in shelves}  # newest first
+    def _read_portions(self, db: sqlite3.Connection, shelves: dict[int, StoredSegment]) -> None:
+        portions: dict[int, list[JournalChunk]] = {shelf: [] for shelf in shelves}  # newest first
         for shelf, number, body, crc in self.rows(
             db, "SELECT shelf, number, body, crc FROM portions ORDER BY shelf, number DESC"
         ):
             if self.is_whole(crc, f"job chunk {number}", number ^ shelf << 20, body) and shelf in shelves:
                 portions[shelf].append(_unpack_portion(body))
-                shelves[shelf].portion = max(shelves[shelf].portion, number + 1)
-                shelves[shelf].portions_bytes += len(body)
+                shelves[shelf].next_chunk = max(shelves[shelf].next_chunk, number + 1)
+                shelves[shelf].chunks_bytes += len(body)
         for shelf, told in portions.items():
-            shelves[shelf].chunk = latest(told, self._states[shelf].dead)
+            shelves[shelf].contents = merge_chunks(told, self._states[shelf].dead)
 
-    def _read_headers(self, db: sqlite3.Connection, shelves: dict[int, Shelf]) -> None:
+    def _read_headers(self, db: sqlite3.Connection, shelves: dict[int, StoredSegment]) -> None:
         places: dict[int, dict[bytes, bytes]] = {shelf: {} for shelf in shelves}  # header number -> index in the list
         for shelf, number, body, crc in self.rows(db, "SELECT shelf, number, body, crc FROM headers ORDER BY 1, 2"):
             if self.is_whole(crc, "header", number ^ shelf << 20, body) and shelf in shelves:
-                headers = shelves[shelf].chunk.headers
+                headers = shelves[shelf].contents.headers
                 places[shelf][number.to_bytes(4)] = len(headers).to_bytes(4)
                 headers.append(_unpack_header(body))
         without = 0
         for shelf, found in shelves.items():
-            chunk, place_of = found.chunk, places[shelf]
+            chunk, place_of = found.contents, places[shelf]
             if all(number == place for number, place in place_of.items()) and place_of.keys() >= {
                 held[:4] for _, held in (*chunk.ready, *chunk.delayed)
             }:
@@ -232,47 +232,47 @@ class Tables:
 
     # --- writing --------------------------------------------------------------------------------------------------
 
-    def ops(self, step: Step) -> Iterable[Op]:
+    def ops(self, step: JournalOp) -> Iterable[Op]:
         """Return the SQL statements that apply a journal operation."""
-        if isinstance(step, Added):
+        if isinstance(step, AppendToSegment):
             body = _pack_entries(step.entries)
             self._log_id += 1
-            row = (self._log_id, step.shelf, body, checksum(self._log_id ^ step.shelf << 20, body))
+            row = (self._log_id, step.segment, body, checksum(self._log_id ^ step.segment << 20, body))
             return [("INSERT INTO log VALUES (*)", [row])]
-        if isinstance(step, Checkpoint):
+        if isinstance(step, CompactSegment):
             return self._fold(step)
-        if isinstance(step, Cleared):
-            self._states.pop(step.shelf, None)
-            return self._clear(step.shelf)
-        if isinstance(step, Noted):
+        if isinstance(step, DeleteSegment):
+            self._states.pop(step.segment, None)
+            return self._clear(step.segment)
+        if isinstance(step, ClusterMetadata):
             body = _pack_noted(step)
             return [("INSERT OR REPLACE INTO meta VALUES (*)", [("noted", body, checksum(0, b"noted", body))])]
-        if isinstance(step, Shelved):
-            number = -1 if step.is_copy else 0
-            home, epoch = step.shard_id.home, step.shard_id.term if step.shard_id.name == "delayed" else 1
-            self._states[step.shelf] = _State(
-                step.shard_id, step.is_copy, step.behind_ms, home, epoch, number, [], [], Chunk()
+        if isinstance(step, CreateSegment):
+            number = -1 if step.is_replica else 0
+            home, epoch = step.shard_id.primary, step.shard_id.term if step.shard_id.name == "delayed" else 1
+            self._states[step.segment] = _State(
+                step.shard_id, step.is_replica, step.behind_ms, home, epoch, number, [], [], Chunk()
             )
             # Clear the segment first: an incomplete replica is ignored on opening, so its segment can be reused.
-            return [*self._clear(step.shelf), self.shelf_op(step.shelf)]
-        assert isinstance(step, Renamed)
-        self._states[step.shelf] = replace(self._states[step.shelf], shard_id=step.shard_id)
-        return [self.shelf_op(step.shelf)]
+            return [*self._clear(step.segment), self.shelf_op(step.segment)]
+        assert isinstance(step, RenameSegment)
+        self._states[step.segment] = replace(self._states[step.segment], shard_id=step.shard_id)
+        return [self.shelf_op(step.segment)]
 
     def _clear(self, shelf: int) -> list[Op]:
         tables = ("shelves", "headers", "portions", "ended", "log")
         return [(f"DELETE FROM {table} WHERE shelf = ?", [(shelf,)]) for table in tables]
 
-    def _fold(self, step: Checkpoint) -> list[Op]:
-        shelf = step.shelf
+    def _fold(self, step: CompactSegment) -> list[Op]:
+        shelf = step.segment
         self._states[shelf] = replace(
             self._states[shelf],
-            home=step.home,
+            home=step.primary,
             epoch=step.epoch,
-            number=step.number,
-            copies=step.copies,
-            taken=step.taken,
-            plans=step.plans,
+            number=step.last_index,
+            copies=step.backup_counts,
+            taken=step.imported,
+            plans=step.schedules,
             dead=step.dead,
         )
         ops = [("DELETE FROM log WHERE shelf = ?", [(shelf,)]), self.shelf_op(shelf)]
@@ -280,12 +280,12 @@ class Tables:
             told = [(number, _pack_header(header)) for number, header in enumerate(step.headers, step.first_header)]
             rows = [(shelf, number, body, checksum(number ^ shelf << 20, body)) for number, body in told]
             ops.append(("INSERT OR REPLACE INTO headers VALUES (*)", rows))
-        if step.portions:
-            ops.append(portions_op(shelf, step.first_portion, step.portions))
-        ops.append(("DELETE FROM portions WHERE shelf = ? AND number < ?", [(shelf, step.needed)]))
+        if step.chunks:
+            ops.append(portions_op(shelf, step.first_chunk, step.chunks))
+        ops.append(("DELETE FROM portions WHERE shelf = ? AND number < ?", [(shelf, step.first_needed_chunk)]))
         ops.append(("DELETE FROM ended WHERE shelf = ? AND forget_at_ms <= ?", [(shelf, step.now_ms)]))
-        if step.ended is not None:
-            body = _pack_chunk(step.ended)
+        if step.results is not None:
+            body = _pack_chunk(step.results)
             self._ended_id += 1
             crc = checksum(self._ended_id ^ shelf << 20 ^ step.forget_at_ms, body)
             row = (self._ended_id, shelf, step.forget_at_ms, body, crc)
@@ -298,7 +298,7 @@ class Tables:
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(shelf, body, checksum(shelf, body))]
 
 
-def portions_op(shelf: int, first: int, portions: list[Portion]) -> Op:
+def portions_op(shelf: int, first: int, portions: list[JournalChunk]) -> Op:
     """Return the statement that inserts the chunks, numbered from `first`."""
     told = [(number, _pack_portion(portion)) for number, portion in enumerate(portions, first)]
     rows = [(shelf, number, body, checksum(number ^ shelf << 20, body)) for number, body in told]

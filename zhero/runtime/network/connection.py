@@ -18,7 +18,7 @@ import zmq
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
 from ...core.schema.messages import Frame, Message
-from ...core.schema.values import Life
+from ...core.schema.values import Incarnation
 from ...errors import NotReached
 from .sockets import MESSAGE_MAX_BYTES, Complaints, Context
 from .watched import Socket, WatchedSocket
@@ -50,9 +50,9 @@ class Connection:
     """
 
     def __init__(
-        self, context: Context, endpoint: str, me: Life, tag: bytes, keyring: Keyring = PLAIN, key: str = ""
+        self, context: Context, endpoint: str, me: Incarnation, tag: bytes, keyring: Keyring = PLAIN, key: str = ""
     ) -> None:
-        self.peer: Life | None = None
+        self.peer: Incarnation | None = None
         self.endpoint = endpoint
         self._me = me
         self._tag = tag

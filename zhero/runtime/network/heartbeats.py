@@ -24,7 +24,7 @@ from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame
-from ...core.schema.values import Life
+from ...core.schema.values import Incarnation
 from .gate import Gate
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
 from .sockets import ANOTHERS_NAME, Context, Drops, Messages, bind, connect, monitor, new_socket, read_parts
@@ -105,7 +105,7 @@ class Listener:
         rng: Random,
         drop: Drops,
         receive: Callable[[Frame, bool], None],
-        lost: Callable[[Life], None],
+        lost: Callable[[Incarnation], None],
         mark: str = "",
     ) -> None:
         self._mark = mark
@@ -116,9 +116,9 @@ class Listener:
         self._receive = receive
         self._lost = lost
         self._loop = asyncio.get_running_loop()
-        self._endpoint_of: dict[Life, str] = {}
+        self._endpoint_of: dict[Incarnation, str] = {}
         # Several incarnations share an endpoint after a restart on the same port.
-        self._lives_at: dict[str, list[Life]] = {}
+        self._lives_at: dict[str, list[Incarnation]] = {}
         self._hinted_at: dict[str, float] = {}
         self._hints: dict[str, asyncio.TimerHandle] = {}
         self._messages = Messages(1)
@@ -128,7 +128,7 @@ class Listener:
         self._monitor = monitor(context, self._beats, _MONITOR + mark, zmq.EVENT_DISCONNECTED, self._read_event)
         self._beats.start()
 
-    def connect(self, life: Life, endpoint: str, key: str = "") -> None:
+    def connect(self, life: Incarnation, endpoint: str, key: str = "") -> None:
         """Subscribe to a member's heartbeats, or follow it to a new endpoint. `key` is its `MemberInfo.secret_id`."""
         if self._endpoint_of.get(life) == endpoint:
             return
@@ -144,7 +144,7 @@ class Listener:
         self._endpoint_of[life] = endpoint
         self._lives_at.setdefault(endpoint, []).append(life)
 
-    def disconnect(self, life: Life) -> None:
+    def disconnect(self, life: Incarnation) -> None:
         """Unsubscribe from a member. The connection stays open if another incarnation has the same endpoint."""
         endpoint = self._endpoint_of.pop(life, None)
         if endpoint is None:
@@ -202,7 +202,7 @@ class Listener:
             return
         if not self._keyring.vouches(frame.sender.node, self._mark):
             self._drop(ANOTHERS_NAME)
-        elif frame.to is None and not frame.numbered and all(isinstance(it, Heartbeat) for it in frame.messages):
+        elif frame.to is None and not frame.reliable and all(isinstance(it, Heartbeat) for it in frame.messages):
             self._receive(frame, more)
         else:
             self._drop("no beat")

@@ -24,9 +24,9 @@ from ...cluster.cluster import NAME_IT, Cluster
 from ...cluster.directory import ANY_HOST, PORT_MAX, Entry, address_of, endpoint_of
 from ...cluster.seeds import LOOK_AFTER_S, LOOK_EVERY_S, Seeds
 from ...core.lazy_dataclass import dataclass
-from ...core.schema.effects import Connect, Disconnect, Knock, Probe, Send
+from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from ...core.schema.messages import Frame
-from ...core.schema.values import Life, Listener, Member, NodeId
+from ...core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult
 from ...errors import BindFailed, RuntimeDirInvalid
 from ..blocking import in_thread
 from .descriptors import ensure_descriptors
@@ -38,7 +38,7 @@ from .transport import Transport
 NAME_AGAIN_S = 2.0
 """Interval between attempts to resolve a member's host name."""
 
-Wanted = Send | Knock | Connect | Disconnect | Probe
+Wanted = Send | SendToEndpoint | Connect | Disconnect | Probe
 
 
 class Hears(Protocol):
@@ -46,9 +46,9 @@ class Hears(Protocol):
 
     def receive(self, frame: Frame, more: bool) -> None: ...
 
-    def peer_lost(self, life: Life) -> None: ...
+    def peer_lost(self, life: Incarnation) -> None: ...
 
-    def probed(self, life: Life, found: Listener) -> None: ...
+    def probed(self, life: Incarnation, found: ProbeResult) -> None: ...
 
     def seeds(self, endpoints: list[str]) -> None: ...
 
@@ -81,7 +81,7 @@ class Network:
     publisher: Publisher
     gate: Gate
 
-    def __init__(self, site: Site, life: Life, hears: Hears, logger: logging.Logger, rng: Random) -> None:
+    def __init__(self, site: Site, life: Incarnation, hears: Hears, logger: logging.Logger, rng: Random) -> None:
         self._site = site
         self._life = life
         self._hears = hears
@@ -89,14 +89,14 @@ class Network:
         self._rng = rng
         self.cluster = site.cluster  # `open` replaces this if the running local nodes use another name
         self._looking: asyncio.Task[None] | None = None
-        self._naming: dict[Life, asyncio.Task[None]] = {}
+        self._naming: dict[Incarnation, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._open = False
         self._door = ""  # the configured endpoint, while another local node holds its port
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
-    async def open(self, stack: AsyncExitStack) -> tuple[Member, list[str]]:
+    async def open(self, stack: AsyncExitStack) -> tuple[MemberInfo, list[str]]:
         """Bind the sockets, register the node on this host, and look for seeds. Nothing is read until `listen`.
 
         Args:
@@ -130,7 +130,7 @@ class Network:
         elif chosen.why:
             self._log.info("· cluster name chosen cluster=%s: %s", chosen.name, chosen.why)
 
-    async def _show_itself(self, stack: AsyncExitStack) -> tuple[Member, list[str]]:
+    async def _show_itself(self, stack: AsyncExitStack) -> tuple[MemberInfo, list[str]]:
         site, life = self._site, self._life
         self._meeting = self.cluster.meeting()
         keyring = self.cluster.keyring(self._meeting)
@@ -164,7 +164,7 @@ class Network:
                 "the network is up, or set advertise"
             )
         where = place.endpoint, pid, site.version, place.beats, place.advertised, keyring.mark
-        member = Member(life, site.name, *where)
+        member = MemberInfo(life, site.name, *where)
         return member, seeds
 
     async def _bind(self) -> tuple[str, str]:
@@ -253,9 +253,9 @@ class Network:
         elif isinstance(effect, Connect):
             self._connect(effect.member)
         elif isinstance(effect, Disconnect):
-            self._stop_naming(effect.life)
-            self._transport.disconnect(effect.life)
-        elif isinstance(effect, Knock):
+            self._stop_naming(effect.incarnation)
+            self._transport.disconnect(effect.incarnation)
+        elif isinstance(effect, SendToEndpoint):
             if _is_named(effect.endpoint):
                 self._spawn(self._knock(effect))
             else:
@@ -263,31 +263,31 @@ class Network:
         else:
             self._spawn(self._probe(effect.member))
 
-    def _connect(self, member: Member) -> None:
-        self._stop_naming(member.life)
-        if _is_named(member.endpoint) or _is_named(member.beats):
-            self._naming[member.life] = self._spawn(self._connect_named(member))
+    def _connect(self, member: MemberInfo) -> None:
+        self._stop_naming(member.incarnation)
+        if _is_named(member.endpoint) or _is_named(member.heartbeat_endpoint):
+            self._naming[member.incarnation] = self._spawn(self._connect_named(member))
         else:
             self._transport.connect(member)
 
-    async def _connect_named(self, member: Member) -> None:
+    async def _connect_named(self, member: MemberInfo) -> None:
         while True:
             try:
                 endpoint = (await resolve(member.endpoint))[0]
-                beats = (await resolve(member.beats))[0] if member.beats else ""
+                beats = (await resolve(member.heartbeat_endpoint))[0] if member.heartbeat_endpoint else ""
             except (OSError, IndexError):
                 await asyncio.sleep(NAME_AGAIN_S)
             else:
-                del self._naming[member.life]
-                self._transport.connect(replace(member, endpoint=endpoint, beats=beats))
+                del self._naming[member.incarnation]
+                self._transport.connect(replace(member, endpoint=endpoint, heartbeat_endpoint=beats))
                 return
 
-    def _stop_naming(self, life: Life) -> None:
+    def _stop_naming(self, life: Incarnation) -> None:
         task = self._naming.pop(life, None)
         if task is not None:
             task.cancel()
 
-    async def _knock(self, knock: Knock) -> None:
+    async def _knock(self, knock: SendToEndpoint) -> None:
         try:
             endpoints = await resolve(knock.endpoint)
         except OSError:
@@ -295,8 +295,8 @@ class Network:
         for endpoint in endpoints:
             self._transport.knock(endpoint, knock.frame)
 
-    async def _probe(self, member: Member) -> None:
-        self._hears.probed(member.life, await look_for_listener(member.endpoint))
+    async def _probe(self, member: MemberInfo) -> None:
+        self._hears.probed(member.incarnation, await look_for_listener(member.endpoint))
 
     # --- seeds ----------------------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ import zmq
 from ...cluster.secrets import Keyring
 from ...codec import frames as wire
 from ...core.schema.messages import Frame, Rejected
-from ...core.schema.values import Life
+from ...core.schema.values import Incarnation
 from ...views.log import told_by_others
 from .sockets import Complaints, Context, Drops, Messages, connect, encoded, new_socket
 from .watched import WatchedSocket
@@ -95,16 +95,16 @@ class Peers:
         self._drop = drop
         self._rejected = rejected
         self._told: set[str] = set()  # endpoints whose rejection was reported; cleared when full
-        self._peers: dict[Life, _Dealer] = {}
-        self._waiting: dict[Life, tuple[str, str]] = {}  # endpoint and key of members without a connection yet
+        self._peers: dict[Incarnation, _Dealer] = {}
+        self._waiting: dict[Incarnation, tuple[str, str]] = {}  # endpoint and key of members without a connection yet
         # Temporary connections by endpoint and key, least recently used first.
         self._knocks: dict[tuple[str, str], _Dealer] = {}
         self._refused: dict[str, Counter[str]] = {}  # endpoint -> key -> failed handshakes
 
-    def __contains__(self, life: Life) -> bool:
+    def __contains__(self, life: Incarnation) -> bool:
         return life in self._peers or life in self._waiting
 
-    def connect(self, life: Life, endpoint: str, key: str = "") -> None:
+    def connect(self, life: Incarnation, endpoint: str, key: str = "") -> None:
         """Register a member, or change its endpoint. The connection is opened when the first frame is sent.
 
         Args:
@@ -116,7 +116,7 @@ class Peers:
         self.disconnect(life)
         self._waiting[life] = endpoint, key
 
-    def _try(self, life: Life) -> _Dealer | None:
+    def _try(self, life: Incarnation) -> _Dealer | None:
         """Open the connection to a member. If no descriptor is left, return None; the next frame tries again."""
         place = self._waiting[life]
         try:
@@ -137,14 +137,14 @@ class Peers:
             self._refused.pop(place[0], None)
         return dealer
 
-    def disconnect(self, life: Life) -> None:
+    def disconnect(self, life: Incarnation) -> None:
         """Close the connection to a member, and give queued frames a moment to be sent."""
         self._waiting.pop(life, None)
         dealer = self._peers.pop(life, None)
         if dealer is not None:
             dealer.close()
 
-    def send(self, to: Life, frame: Frame) -> bool:
+    def send(self, to: Incarnation, frame: Frame) -> bool:
         """Send a frame to a member. Return False if the receiver is not registered."""
         dealer = self._peers.get(to)
         if dealer is None:
@@ -251,4 +251,4 @@ class Peers:
             return None
         except wire.WireError as error:
             return str(error)
-        return next((told_by_others(it.why) for it in frame.messages if isinstance(it, Rejected)), None)
+        return next((told_by_others(it.reason) for it in frame.messages if isinstance(it, Rejected)), None)

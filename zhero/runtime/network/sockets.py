@@ -298,8 +298,8 @@ def encoded(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[b
 def _one_by_one(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterator[bytes]:
     single = [Frame(frame.sender, frame.to, [message], [], 0, frame.ack) for message in frame.messages]
     single += [
-        Frame(frame.sender, frame.to, [], [message], frame.first + place, frame.ack)
-        for place, message in enumerate(frame.numbered)
+        Frame(frame.sender, frame.to, [], [message], frame.first_sequence + place, frame.ack)
+        for place, message in enumerate(frame.reliable)
     ]
     for one in single:
         try:

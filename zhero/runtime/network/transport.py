@@ -25,7 +25,7 @@ from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
 from ...core.limits import CLIENTS_MAX_COUNT
 from ...core.schema.messages import Frame, Rejected
-from ...core.schema.values import Life, Member
+from ...core.schema.values import Incarnation, MemberInfo
 from ...errors import BindFailed
 from ...logger import LOG
 from .gate import Gate
@@ -38,7 +38,7 @@ from .watched import Socket, WatchedSocket
 _QUEUED_FRAMES_MAX = 10_000
 
 
-def _ignore_life(life: Life) -> None:
+def _ignore_life(life: Incarnation) -> None:
     pass
 
 
@@ -63,7 +63,7 @@ class Transport:
         receive: Callable[[Frame, bool], None],
         *,
         rng: Random,
-        lost: Callable[[Life], None] = _ignore_life,
+        lost: Callable[[Incarnation], None] = _ignore_life,
         rejected: Rejection = _ignore_rejection,
         keyring: Keyring = PLAIN,
         logger: logging.Logger | None = None,
@@ -77,7 +77,7 @@ class Transport:
         self._rejected = rejected
         self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
         self._drop = Drops()
-        self._connections: dict[Life, bytes] = {}  # by client, least recently active first
+        self._connections: dict[Incarnation, bytes] = {}  # by client, least recently active first
         self._open = False
 
     @property
@@ -90,7 +90,7 @@ class Transport:
         for listener in self._listeners.values():
             listener.catch_up()
 
-    def open(self, endpoint: str, me: Life) -> str:
+    def open(self, endpoint: str, me: Incarnation) -> str:
         """Bind the inbox, and return the bound endpoint with its actual port. Nothing is read until `listen`.
 
         Args:
@@ -173,19 +173,19 @@ class Transport:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def connect(self, member: Member) -> None:
+    def connect(self, member: MemberInfo) -> None:
         """Register a member as a receiver and subscribe to its heartbeats, or update its endpoints."""
         if self._open:
-            self._connections.pop(member.life, None)
-            key = self._keyring.mark_of(member.life.node, member.key)
+            self._connections.pop(member.incarnation, None)
+            key = self._keyring.mark_of(member.incarnation.node, member.secret_id)
             if key not in self._keyring.marks and self._keyring.named:
                 self._drop("not allowed")
                 return
-            self._peers.connect(member.life, member.endpoint, key)
-            if member.beats:
-                self._listener(key).connect(member.life, member.beats, key)
+            self._peers.connect(member.incarnation, member.endpoint, key)
+            if member.heartbeat_endpoint:
+                self._listener(key).connect(member.incarnation, member.heartbeat_endpoint, key)
 
-    def disconnect(self, life: Life) -> None:
+    def disconnect(self, life: Incarnation) -> None:
         """Close the connections to a member."""
         if self._open:
             self._peers.disconnect(life)
@@ -197,7 +197,7 @@ class Transport:
         if self._open:
             self._peers.knock(endpoint, frame)
 
-    def send(self, to: Life, frame: Frame) -> None:
+    def send(self, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a connected member, or to a client from which a frame has arrived."""
         if not self._open or self._peers.send(to, frame):
             return
@@ -208,7 +208,7 @@ class Transport:
         for data in encoded(frame, self._tag, self._drop):
             self._put(connection, data, to)
 
-    def _put(self, connection: bytes, data: bytes, to: Life) -> None:
+    def _put(self, connection: bytes, data: bytes, to: Incarnation) -> None:
         try:
             self._inbox.send(data, connection)
         except zmq.Again:

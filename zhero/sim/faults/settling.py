@@ -13,7 +13,7 @@ from random import Random
 from typing import Protocol
 
 from ...core.limits import SOLO_AFTER_MS, Profile
-from ...core.schema.requests import AskStatus, ClusterStatus, Leave
+from ...core.schema.requests import ClusterStatus, GetStatus, Leave
 from ..judges.members import Members, disagreement
 from ..judges.outside import Outside
 from ..judges.remains import Remains
@@ -254,7 +254,7 @@ class Settling:
             A description of the first incomplete reply, or an empty string if all replies are complete.
         """
         world = self._world
-        asked = [(place.local, place.local.ask(AskStatus())) for place in world.places if place.living and place.local]
+        asked = [(place.local, place.local.ask(GetStatus())) for place in world.places if place.living and place.local]
         world.run_until(
             world.now_us + world.profile.answer_ms * 1100,
             lambda: all(ref in local.answers for local, ref in asked),
@@ -263,8 +263,8 @@ class Settling:
             answer = local.answers.get(ref)
             if not isinstance(answer, ClusterStatus):
                 return f"unexpected reply to a status query: {text(answer)}"
-            if answer.silent or len(answer.members) != len(asked):
-                return f"{len(asked)} nodes live, {len(answer.members)} listed, no reply from {answer.silent}"
+            if answer.unreachable or len(answer.members) != len(asked):
+                return f"{len(asked)} nodes live, {len(answer.members)} listed, no reply from {answer.unreachable}"
         return ""
 
     def _be_idle(self) -> None:
@@ -291,7 +291,7 @@ def _is_done(node: Node, at_ms: int) -> bool:
 
 def _may_start(node: Node) -> bool:
     """Return whether the node sees a majority and may therefore start jobs."""
-    return any(one.member.life == node.life and not one.fenced for one in node.engine.members(node.clock.ms()))
+    return any(one.member.incarnation == node.life and not one.fenced for one in node.engine.members(node.clock.ms()))
 
 
 def _has_backlog(node: Node) -> bool:

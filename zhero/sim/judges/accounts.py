@@ -11,41 +11,41 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ...core.schema.effects import Asker, Persist, Tell
-from ...core.schema.entries import Advanced, Done, Imported, Revived
-from ...core.schema.facts import JobEnded
-from ...core.schema.journal import Added
+from ...core.schema.effects import Caller, Emit, Persist
+from ...core.schema.entries import Done, Imported, Revived, ScheduleAdvanced
+from ...core.schema.facts import JobFinished
+from ...core.schema.journal import AppendToSegment
 from ...core.schema.requests import (
+    AbandonRequest,
     Accepted,
+    ActionResult,
     Answer,
     Call,
-    Cancel,
-    Did,
-    Discard,
-    Ended,
+    CancelJob,
+    DiscardDeadLetter,
     Enqueue,
-    GiveUp,
+    JobResult,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
 )
 from ...core.schema.values import (
     NO_JOB,
-    Finished,
+    Disposition,
     JobId,
     NodeId,
     Run,
+    RunReport,
     Scope,
     TaskSpec,
-    Verdict,
-    part_id,
-    round_id,
+    child_job_id,
+    occurrence_id,
     step_id,
 )
 from ..processes.node import Node
 from ..story import Step
 
-Open = tuple[Node, Asker]
+Open = tuple[Node, Caller]
 """The node that received a call, and the caller that made it."""
 
 
@@ -64,7 +64,7 @@ class Ran:
     at_us: int
     homes: list[Node]
     ended_us: int = 0
-    report: Finished | None = None
+    report: RunReport | None = None
 
     @property
     def fence(self) -> tuple[int, int]:
@@ -85,7 +85,7 @@ class Asked:
 class ObservedFinish:
     """One event in which a node announced that a job had finished."""
 
-    fact: JobEnded
+    fact: JobFinished
     node: Node
     at_us: int
 
@@ -143,7 +143,7 @@ class Account:
     @property
     def has_succeeded(self) -> bool:
         """Whether any run of the job has succeeded."""
-        return any(ran.report is not None and ran.report.verdict is Verdict.DONE for ran in self.ran)
+        return any(ran.report is not None and ran.report.disposition is Disposition.DONE for ran in self.ran)
 
     @property
     def is_over(self) -> bool:
@@ -194,7 +194,7 @@ class Accounts:
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._rounds: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
 
-    def after(self, node: Node, step: Step) -> list[tuple[Asker, Call, int, Answer]]:
+    def after(self, node: Node, step: Step) -> list[tuple[Caller, Call, int, Answer]]:
         """Record the calls, entries, events and replies of a step.
 
         Returns:
@@ -202,19 +202,19 @@ class Accounts:
         """
         self.ends_in_step.clear()
         for asker, call in step.calls:
-            if isinstance(call, GiveUp):
+            if isinstance(call, AbandonRequest):
                 continue
             self.open[node, asker] = (call, step.at_us)
             if isinstance(call, Enqueue):
                 self._on_asked(node, call, step.at_us)
                 continue
-            if isinstance(call, Cancel):
+            if isinstance(call, CancelJob):
                 self.cancelled.add(call.job)
-            elif isinstance(call, Retry):
+            elif isinstance(call, RetryDeadLetter):
                 self.revived.add(call.job)
-            if isinstance(call, (Cancel, Retry)) and call.job in self.jobs:
+            if isinstance(call, (CancelJob, RetryDeadLetter)) and call.job in self.jobs:
                 account = self.jobs[call.job]
-                if isinstance(call, Retry):
+                if isinstance(call, RetryDeadLetter):
                     # Retrying a workflow also revives its failed steps.
                     for one in (account, *[self.jobs[it] for it in account.steps]):
                         one.revival_asked_us = step.at_us
@@ -222,7 +222,7 @@ class Accounts:
                 else:
                     account.cancel_asked_us = account.cancel_asked_us or step.at_us
         for _, entry in step.entries:
-            if isinstance(entry, Advanced):
+            if isinstance(entry, ScheduleAdvanced):
                 self._rounds.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Revived) and entry.job in self.jobs:
                 account = self.jobs[entry.job]
@@ -234,9 +234,9 @@ class Accounts:
                     if job in self.jobs:
                         self.jobs[job].moved_count += 1
         for effect in step.effects:
-            if isinstance(effect, Tell) and isinstance(effect.fact, JobEnded):
-                self._on_ended(node, effect.fact, step.at_us)
-        answered: list[tuple[Asker, Call, int, Answer]] = []
+            if isinstance(effect, Emit) and isinstance(effect.event, JobFinished):
+                self._on_ended(node, effect.event, step.at_us)
+        answered: list[tuple[Caller, Call, int, Answer]] = []
         for asker, answers in step.answers().items():
             call_of = self.open.get((node, asker))
             if call_of is None:
@@ -244,7 +244,7 @@ class Accounts:
             call, since_us = call_of
             for answer in answers:
                 answered.append((asker, call, since_us, answer))
-                if isinstance(call, Retry) and call.job in self.jobs:
+                if isinstance(call, RetryDeadLetter) and call.job in self.jobs:
                     for job in (call.job, *self.jobs[call.job].steps):
                         self.jobs[job].revivals_open.discard((node, asker))
                 self._on_answer(node, call, since_us, answer, step.at_us)
@@ -286,20 +286,20 @@ class Accounts:
                     continue
                 if isinstance(answer, Accepted) or not isinstance(answer, Refused):
                     account.acceptor, account.accepted_us = account.acceptor or node, account.accepted_us or at_us
-                elif answer.why is not Refusal.NOT_ACCEPTED:
+                elif answer.reason is not Refusal.NOT_ACCEPTED:
                     account.pending -= 1
-        elif isinstance(answer, Ended) and answer.job in self.jobs:
+        elif isinstance(answer, JobResult) and answer.job in self.jobs:
             self.jobs[answer.job].told_us = at_us
-        elif isinstance(call, (Cancel, Retry)) and answer == Did(True) and call.job in self.jobs:
+        elif isinstance(call, (CancelJob, RetryDeadLetter)) and answer == ActionResult(True) and call.job in self.jobs:
             account = self.jobs[call.job]
-            if isinstance(call, Cancel):
+            if isinstance(call, CancelJob):
                 account.cancelled_us = at_us
             else:
                 account.revived_us = since_us  # the job may already have run when the reply arrives
-        elif isinstance(call, Discard) and answer == Did(True) and call.job in self.jobs:
+        elif isinstance(call, DiscardDeadLetter) and answer == ActionResult(True) and call.job in self.jobs:
             self.jobs[call.job].revived_us = 0  # the job was a dead letter again, so its last revival is over
 
-    def _on_ended(self, node: Node, fact: JobEnded, at_us: int) -> None:
+    def _on_ended(self, node: Node, fact: JobFinished, at_us: int) -> None:
         account = self.jobs.get(fact.job)
         if account is not None:
             account.ended.append(ObservedFinish(fact, node, at_us))
@@ -317,7 +317,7 @@ class Accounts:
         if not number and self._seen["journal damaged"]:
             number = self._rounds.get(header.task, {}).get(run.job, 0)
         parent = NO_JOB
-        if not number or run.job != round_id(header.task, number):
+        if not number or run.job != occurrence_id(header.task, number):
             whole = self._whole_of(run, node)
             if whole is None:
                 return None
@@ -335,7 +335,7 @@ class Accounts:
         task, number = run.header.task, run.number
         wholes = [account.job for account in reversed(self.wholes.get(task, []))]
         if number:
-            wholes.insert(0, round_id(task, number))
+            wholes.insert(0, occurrence_id(task, number))
         elif self._seen["journal damaged"]:  # the occurrence number may have been lost with the damaged data
             wholes += self._rounds.get(task, {})
         self._members[node.life.node] = None
@@ -345,14 +345,14 @@ class Accounts:
             wholes += [account.job for account in self.jobs.values() if account.task == task and account.number]
         for member in members:
             for whole in wholes:
-                if part_id(whole, member) == run.job:
+                if child_job_id(whole, member) == run.job:
                     return whole
         return None
 
     def began(self, account: Account, run: Run, node: Node, homes: list[Node], at_us: int) -> None:
         account.ran.append(Ran(run, node, at_us, homes))
 
-    def ended(self, run: Run, node: Node, report: Finished, at_us: int) -> None:
+    def ended(self, run: Run, node: Node, report: RunReport, at_us: int) -> None:
         account = self.jobs.get(run.job)
         for ran in reversed(account.ran if account is not None else []):
             if ran.run is run and ran.node is node:
@@ -368,8 +368,8 @@ class Accounts:
         """Record the job completions that a node's journal has stored for its own shards."""
         assert node.disk is not None
         for persist in persists:
-            for step in persist.steps:
-                if not isinstance(step, Added) or not node.disk.is_home(step.shelf):
+            for step in persist.ops:
+                if not isinstance(step, AppendToSegment) or not node.disk.is_home(step.segment):
                     continue
                 for entry in step.entries:
                     for job in entry.jobs if isinstance(entry, Done) else ():
@@ -386,6 +386,6 @@ def _steps_of(call: Enqueue) -> list[JobId]:
     return [step_id(call.jobs[0][0], new.step.number) for new in call.steps]
 
 
-def goes_on(report: Finished | None) -> bool:
+def goes_on(report: RunReport | None) -> bool:
     """Return whether a report requests another run, by a retry or a snooze."""
-    return report is not None and report.verdict in (Verdict.RETRY, Verdict.SNOOZE)
+    return report is not None and report.disposition in (Disposition.RETRY, Disposition.SNOOZE)

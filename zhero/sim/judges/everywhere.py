@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ...core.schema.requests import Answer, Ended
-from ...core.schema.values import JobId, Status, part_id
+from ...core.schema.requests import Answer, JobResult
+from ...core.schema.values import JobId, Status, child_job_id
 from ..processes.node import Node
 from ..story import BrokenPromise
 from .accounts import Account, Accounts
@@ -39,7 +39,7 @@ class Everywhere:
             return
         members = self._sure(node, account, began_us - _SETTLED_US)
         for member in members:
-            part = self._accounts.jobs.get(part_id(account.job, member.life.node))
+            part = self._accounts.jobs.get(child_job_id(account.job, member.life.node))
             if part is None or not part.ran:
                 raise BrokenPromise(f"P5: {member.place} did not run its child job of the broadcast", account.job)
         self._seen["broadcast"] += 1
@@ -51,12 +51,12 @@ class Everywhere:
         Raises:
             InvariantViolation: A member is missing from the reply, or is wrongly reported as skipped.
         """
-        if not isinstance(answer, Ended) or answer.parts is None:
+        if not isinstance(answer, JobResult) or answer.children is None:
             return
         account = self._accounts.jobs.get(answer.job)
         if account is None or not account.accepted_us or not account.ended:
             return
-        told = {part.member.life.node: part.outcome.status for part in answer.parts}
+        told = {part.member.incarnation.node: part.outcome.status for part in answer.children}
         for member in self._sure(account.ended[-1].node, account, account.held_us - _SETTLED_US):
             if member.life.node not in told:
                 raise BrokenPromise(f"P5: {member.place} is missing from the broadcast's results", answer.job)
@@ -64,7 +64,7 @@ class Everywhere:
                 raise BrokenPromise(f"P5: {member.place} is reported as skipped, but it ran the job", answer.job)
 
     def _ran(self, account: Account, member: Node) -> bool:
-        part = self._accounts.jobs.get(part_id(account.job, member.life.node))
+        part = self._accounts.jobs.get(child_job_id(account.job, member.life.node))
         return part is not None and bool(part.ran)
 
     def _sure(self, home: Node, account: Account, since_us: int) -> list[Node]:
@@ -79,12 +79,12 @@ class Everywhere:
             and member.notes.changed_us <= since_us
             and account.task in member.notes.specs
             and member.notes.capacity > 0
-            and part_id(account.job, member.life.node) not in self._accounts.cancelled
+            and child_job_id(account.job, member.life.node) not in self._accounts.cancelled
             and not self._older_part(account.job, member)
             and not self._troubles.excuse([member], since_us)
         ]
 
     def _older_part(self, job: JobId, member: Node) -> bool:
         """Return whether the member ran a child of an earlier broadcast with this id, which may still be live."""
-        part = self._accounts.jobs.get(part_id(job, member.life.node))
+        part = self._accounts.jobs.get(child_job_id(job, member.life.node))
         return part is not None and len(part.ran) > 1 and part.revived_us > 0

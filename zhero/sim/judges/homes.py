@@ -88,6 +88,6 @@ def _doubles(living: list[Node]) -> dict[tuple[str, ...], JobId | None]:
 
 def _know_one_another(one: Node, other: Node) -> bool:
     return all(
-        after.life in {status.member.life for status in before.engine.members(before.clock.ms())}
+        after.life in {status.member.incarnation for status in before.engine.members(before.clock.ms())}
         for before, after in ((one, other), (other, one))
     )

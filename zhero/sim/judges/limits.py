@@ -15,8 +15,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from ...codec.matching import read_param
-from ...core.schema.entries import Lent, Returned
-from ...core.schema.values import Finished, JobId, Limit, Run, TaskSpec
+from ...core.schema.entries import Assigned, Unassigned
+from ...core.schema.values import JobId, LimitSpec, Run, RunReport, TaskSpec
 from ..processes.node import Node
 from ..scene import Scene
 from ..story import BrokenPromise, Step
@@ -39,7 +39,7 @@ class _Place:
         started: The jobs that have started since their last assignment.
     """
 
-    limit: Limit
+    limit: LimitSpec
     runs: dict[tuple[JobId, Node], int] = field(default_factory=dict[tuple[JobId, Node], int])
     tries: dict[JobId, int] = field(default_factory=dict[JobId, int])
     lent: deque[tuple[int, JobId]] = field(default_factory=deque[tuple[int, JobId]])
@@ -99,7 +99,7 @@ class LimitChecker:
             raise BrokenPromise(f"P3: {what}", job)
         self._seen["exempt: concurrency limit exceeded"] += 1
 
-    def on_end(self, run: Run, node: Node, report: Finished, at_us: int) -> None:
+    def on_end(self, run: Run, node: Node, report: RunReport, at_us: int) -> None:
         """Release the permits of a finished run."""
         for place in self._of(run.header.task, run.params):
             place.runs.pop((run.job, node), None)
@@ -115,9 +115,9 @@ class LimitChecker:
         for name, entry in step.entries:
             if name != "delayed":
                 continue
-            if isinstance(entry, Returned):
+            if isinstance(entry, Unassigned):
                 self._take_back(entry.jobs)
-            elif isinstance(entry, Lent):
+            elif isinstance(entry, Assigned):
                 self._on_lent(entry.jobs, step.at_us)
 
     def _take_back(self, jobs: Sequence[JobId]) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from ...core.jobs.shard import Shard
-from ...core.schema.values import JobId, State
+from ...core.schema.values import JobId, JobState
 from ..processes.node import Node
 from ..story import BrokenPromise
 from .accounts import Account, Accounts
@@ -107,14 +107,14 @@ class Losses:
     def _is_taken_over(self, living: list[Node], job: JobId) -> bool:
         """Return whether the job is in a replica whose primary has exited, so that a takeover will follow."""
         homes = {node.life for node in living}
-        copies = [(shard_id.home, replica) for node in living for shard_id, replica in node.engine.replicas]
+        copies = [(shard_id.primary, replica) for node in living for shard_id, replica in node.engine.replicas]
         return any(home not in homes and job in replica.shard for home, replica in copies)
 
     def hangs(self, living: list[Node], job: JobId) -> bool:
         """Return whether the job is still live on its primary although no remaining node can run it."""
         holder = self._holder(living, job)
         log = None if holder is None else holder.engine.shards.holding(job)
-        if holder is None or log is None or log.shard.state(job) is State.DEAD:
+        if holder is None or log is None or log.shard.state(job) is JobState.DEAD:
             return False
         return not self._can_go_on(living, holder, job)
 
@@ -124,7 +124,7 @@ class Losses:
         That happens if a former primary revived it, or if the primary died before it replicated the revival.
         """
         log = holder.engine.shards.holding(account.job)
-        dead = log is not None and log.shard.state(account.job) is State.DEAD
+        dead = log is not None and log.shard.state(account.job) is JobState.DEAD
         return dead and self._may_forget_revival(account)
 
     def _may_forget_revival(self, account: Account) -> bool:
@@ -140,10 +140,10 @@ class Losses:
         info = None if log is None else log.shard.info(job)
         if log is None or info is None or _waits_for_others(log.shard, job):
             return False
-        if info.state is State.SPREAD:
-            parts = log.shard.parts[job].open
+        if info.state is JobState.BROADCAST:
+            parts = log.shard.parts[job].pending
             return not parts or any(self._can_go_on(living, holder, part) for part in parts)
-        if info.state is State.DOUBTFUL:  # only the former primary or an operator can resolve the doubt
+        if info.state is JobState.DOUBTFUL:  # only the former primary or an operator can resolve the doubt
             return info.node is not None and any(node.life.node == info.node.node for node in living)
         able = [node for node in living if info.task in node.notes.specs and node.notes.capacity]
         if info.node is None:
@@ -155,10 +155,10 @@ class Losses:
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
     """Return whether the job is a dormant step of a workflow that has failed or that has another active job."""
     record = shard.look_at(job)
-    if record is None or record.header.step is None or not (record.waits or record.is_kept):
+    if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):
         return False
     flow = record.header.step.flow
-    if shard.state(flow) is State.DEAD:
+    if shard.state(flow) is JobState.DEAD:
         return True
     others = [it for one in shard.steps.jobs[flow] if (it := shard.look_at(one)) is not None]
-    return any(not (it.waits or it.is_kept) for it in others)
+    return any(not (it.is_waiting_step or it.is_completed_step) for it in others)

@@ -25,26 +25,26 @@ from dataclasses import dataclass, field
 
 from ...core.limits import PROFILES
 from ...core.membership.roster import beat_times
-from ...core.schema.effects import Connect, Disconnect, Knock, Send, Tell
+from ...core.schema.effects import Connect, Disconnect, Emit, Send, SendToEndpoint
 from ...core.schema.facts import (
-    Confirmed,
-    Death,
+    DeathCause,
     IdentityTaken,
     Joined,
+    MembershipConfirmed,
     OwnerChanged,
-    Paused,
     PeerDied,
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
-    PeerRefuted,
     PeerSuspected,
-    Reborn,
+    ProcessPaused,
+    Rejoined,
+    SuspicionCleared,
 )
-from ...core.schema.gossip import Heartbeat, PongFor, ProbedFor, Rumours, Sync
-from ...core.schema.messages import Frame, GiveBack, Message, Reported, ShardMoved, WindowUpdate
-from ...core.schema.requests import Answered, Ask
-from ...core.schema.values import Life, NodeId, Rumour, Standing
+from ...core.schema.gossip import Heartbeat, IndirectPong, IndirectProbeResult, MemberUpdates, SyncMembers
+from ...core.schema.messages import Frame, Message, ReturnJobs, RunsFinished, ShardMoved, WindowUpdate
+from ...core.schema.requests import PeerRequest, PeerResponse
+from ...core.schema.values import Incarnation, MemberState, MemberUpdate, NodeId
 from ..processes.node import Node
 from ..scene import Scene
 from ..story import BrokenPromise, Step, text
@@ -56,7 +56,7 @@ _RARE_LOSSES_COUNT = 2
 """The number of broken connections between two addresses that explains missing heartbeats."""
 _LOOKS_EVERY = 200
 _Process = tuple[NodeId, int]
-_GONE = (Standing.DEAD, Standing.LEFT)
+_GONE = (MemberState.DEAD, MemberState.LEFT)
 
 
 @dataclass(slots=True)
@@ -73,12 +73,16 @@ class _View:
         count: The highest refutation counter that the process has sent for its own incarnation.
     """
 
-    known: dict[Life, None] = field(default_factory=dict[Life, None])
-    heard_us: dict[Life, int] = field(default_factory=dict[Life, int])
-    said: dict[tuple[Life, Life], Rumour] = field(default_factory=dict[tuple[Life, Life], Rumour])
-    lives: dict[tuple[Life, NodeId], Life] = field(default_factory=dict[tuple[Life, NodeId], Life])
-    owner: tuple[Life, int] | None = None
-    life: Life | None = None
+    known: dict[Incarnation, None] = field(default_factory=dict[Incarnation, None])
+    heard_us: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
+    said: dict[tuple[Incarnation, Incarnation], MemberUpdate] = field(
+        default_factory=dict[tuple[Incarnation, Incarnation], MemberUpdate]
+    )
+    lives: dict[tuple[Incarnation, NodeId], Incarnation] = field(
+        default_factory=dict[tuple[Incarnation, NodeId], Incarnation]
+    )
+    owner: tuple[Incarnation, int] | None = None
+    life: Incarnation | None = None
     count: int = 0
     steps_count: int = 0
 
@@ -102,7 +106,7 @@ class Members:
         self._seen = seen
         self._doubled: dict[NodeId, None] = {}  # node ids that two processes have had at the same time
         self._views: dict[Node, _View] = {}
-        self._streams: dict[tuple[Life, Life], _Stream] = {}
+        self._streams: dict[tuple[Incarnation, Incarnation], _Stream] = {}
         self._asks: dict[tuple[_Process, _Process], dict[int, None]] = {}  # references of requests without a reply
 
     def register(self, node: Node) -> None:
@@ -130,16 +134,16 @@ class Members:
         elif step.what == "receive":
             self._on_heard(node, view, step)
         for effect in step.effects:
-            if isinstance(effect, Tell):
-                self._on_fact(node, view, step, effect.fact)
+            if isinstance(effect, Emit):
+                self._on_fact(node, view, step, effect.event)
             elif isinstance(effect, Send):
                 self._on_frame(view, effect.frame, effect.to)
-            elif isinstance(effect, Knock):
+            elif isinstance(effect, SendToEndpoint):
                 self._seen["join request"] += 1
             elif isinstance(effect, Connect):
-                view.known[effect.member.life] = None
+                view.known[effect.member.incarnation] = None
             elif isinstance(effect, Disconnect):
-                view.known.pop(effect.life, None)
+                view.known.pop(effect.incarnation, None)
         view.steps_count += 1
         if view.steps_count % _LOOKS_EVERY == 0:
             self._check_bounds(node, step)
@@ -154,16 +158,24 @@ class Members:
         suspected = [
             told
             for message in frame.messages
-            if isinstance(message, Rumours)
-            for told in message.told
-            if told.member.life == node.life and told.standing is Standing.SUSPECT and told.count >= view.count
+            if isinstance(message, MemberUpdates)
+            for told in message.updates
+            if told.member.incarnation == node.life
+            and told.state is MemberState.SUSPECT
+            and told.refute_count >= view.count
         ]
         if not suspected:
             return
         sent = [effect.frame.messages for effect in step.effects if isinstance(effect, Send)]
-        said = [told for said in sent for message in said if isinstance(message, Rumours) for told in message.told]
-        own = [told.count for told in said if told.member.life == node.life and told.standing is Standing.ALIVE]
-        if max(own, default=-1) <= suspected[0].count:
+        said = [
+            told for said in sent for message in said if isinstance(message, MemberUpdates) for told in message.updates
+        ]
+        own = [
+            told.refute_count
+            for told in said
+            if told.member.incarnation == node.life and told.state is MemberState.ALIVE
+        ]
+        if max(own, default=-1) <= suspected[0].refute_count:
             raise BrokenPromise(f"{node.place} did not refute a suspicion about itself", text(node.life))
 
     # --- beliefs ------------------------------------------------------------------------------------------------------
@@ -171,7 +183,7 @@ class Members:
     def _on_fact(self, node: Node, view: _View, step: Step, fact: object) -> None:
         seen = self._seen
         if isinstance(fact, PeerDied):
-            seen[f"died: {fact.how.value}"] += 1
+            seen[f"died: {fact.cause.value}"] += 1
             self._on_death(node, view, step, fact)
         elif isinstance(fact, PeerSuspected):
             seen["suspected"] += 1
@@ -182,7 +194,7 @@ class Members:
         elif isinstance(fact, PeerMisbehaved):
             if any(process.life == fact.peer for process in self.processes):
                 raise BrokenPromise(
-                    f"{node.place} reports misbehavior by a genuine member: {fact.what}", text(fact.peer)
+                    f"{node.place} reports misbehavior by a genuine member: {fact.detail}", text(fact.peer)
                 )
         elif isinstance(fact, OwnerChanged):
             self._on_owner(node, view, step, fact)
@@ -191,15 +203,15 @@ class Members:
                 seen[what] += isinstance(fact, kind)
 
     def _on_death(self, node: Node, view: _View, step: Step, fact: PeerDied) -> None:
-        life = fact.member.life
+        life = fact.member.incarnation
         subject = self._living(life)
         if subject is None:
             return
-        if fact.how is Death.REFUSED or (fact.how is Death.REPLACED and life.node not in self._doubled):
+        if fact.cause is DeathCause.REFUSED or (fact.cause is DeathCause.REPLACED and life.node not in self._doubled):
             raise BrokenPromise(
-                f"{node.place} declared {subject.place} dead ({fact.how.value}), but it is alive", text(life)
+                f"{node.place} declared {subject.place} dead ({fact.cause.value}), but it is alive", text(life)
             )
-        if fact.how is Death.REPLACED:
+        if fact.cause is DeathCause.REPLACED:
             return  # one of two processes with the same id must go, and peers may pick either
         heard_us = view.heard_us.get(life)
         silent_us = None if heard_us is None else step.own_us - heard_us
@@ -208,13 +220,13 @@ class Members:
             raise BrokenPromise(
                 f"{node.place} declared {subject.place} dead despite a heartbeat {silent_us // 1000} ms ago", text(life)
             )
-        if fact.how is Death.SILENT:
+        if fact.cause is DeathCause.SILENT:
             span_ms = self._doubt_span_ms() + self._death_span_ms(len(self.processes))
             if not self._is_explained(node, subject, step.at_us - span_ms * 1000):
                 raise BrokenPromise(f"{node.place} declared {subject.place} dead without any fault", text(life))
 
     def _on_suspicion(self, node: Node, step: Step, fact: PeerSuspected) -> None:
-        subject = self._living(fact.member.life)
+        subject = self._living(fact.member.incarnation)
         bad_weather = self._scene.weather.slow_us > 300_000
         if subject is None or bad_weather:
             return
@@ -222,16 +234,16 @@ class Members:
             raise BrokenPromise(f"{node.place} suspects {subject.place} without any fault", text(subject.life))
 
     def _on_owner(self, node: Node, view: _View, step: Step, fact: OwnerChanged) -> None:
-        before, view.owner = view.owner, (fact.owner.life, fact.epoch)
+        before, view.owner = view.owner, (fact.owner.incarnation, fact.epoch)
         # A node that is the owner itself reports its own term until it steps down.
-        if before is None or before[1] <= fact.epoch or fact.mine:
+        if before is None or before[1] <= fact.epoch or fact.is_self:
             return
-        messages: list[Message] = step.given.numbered if step.what == "receive" else []
-        taken_over = {(it.shard_id.home, it.shard_id.term) for it in messages if isinstance(it, ShardMoved)}
-        believed = {it.member.life for it in node.engine.members(step.now_ms) if it.standing not in _GONE}
+        messages: list[Message] = step.given.reliable if step.what == "receive" else []
+        taken_over = {(it.shard_id.primary, it.shard_id.term) for it in messages if isinstance(it, ShardMoved)}
+        believed = {it.member.incarnation for it in node.engine.members(step.now_ms) if it.state not in _GONE}
         if before[0] in believed and before not in taken_over:
             why = f"{node.place} switched from the owner of term {before[1]} back to the owner of term {fact.epoch}"
-            raise BrokenPromise(f"P6: {why}", text(fact.owner.life))
+            raise BrokenPromise(f"P6: {why}", text(fact.owner.incarnation))
 
     def _doubt_span_ms(self) -> int:
         """Return how long after its end a fault can still cause a suspicion."""
@@ -242,7 +254,7 @@ class Members:
         most = self._profile.suspicion_max * self._profile.suspicion_ms
         return round(most * max(1.0, math.log10(nodes_count)))
 
-    def _living(self, life: Life) -> Node | None:
+    def _living(self, life: Incarnation) -> Node | None:
         """Return the running process with this incarnation, or None if there is none."""
         for process in self._by_id.get(life.node, ()):
             if process.life == life and not process.is_over:
@@ -262,7 +274,7 @@ class Members:
         return sum(at_us >= since_us for at_us in losses) >= _RARE_LOSSES_COUNT
 
     def _check_bounds(self, node: Node, step: Step) -> None:
-        lives = sum(1 + process.life.life for process in self.processes)
+        lives = sum(1 + process.life.rejoin_count for process in self.processes)
         known = len(node.engine.members(step.now_ms))
         if known > lives:
             raise BrokenPromise(f"{node.place} knows {known} members, but only {lives} incarnations have existed")
@@ -277,39 +289,39 @@ class Members:
         for node, home in itertools.permutations(nodes, 2):
             stream = self._streams.get((node.life, home.life))
             said = reversed(stream.messages) if stream is not None else ()
-            window = next((it.window for it in said if isinstance(it, (GiveBack, WindowUpdate, Reported))), None)
+            window = next((it.window for it in said if isinstance(it, (ReturnJobs, WindowUpdate, RunsFinished))), None)
             if window == 0 and node.notes.capacity and not (idle and node.executor.is_full):
                 return f"{node.place} has slots but advertises no capacity to {home.place}"
         return ""
 
     # --- outgoing messages --------------------------------------------------------------------------------------------
 
-    def _on_frame(self, view: _View, frame: Frame, to: Life) -> None:
+    def _on_frame(self, view: _View, frame: Frame, to: Incarnation) -> None:
         for message in frame.messages:
-            if isinstance(message, (Rumours, Sync)):
-                for told in message.told:
+            if isinstance(message, (MemberUpdates, SyncMembers)):
+                for told in message.updates:
                     # the subject of a rumor may be sent what other nodes claim about it
-                    if told.member.life.node != to.node:
+                    if told.member.incarnation.node != to.node:
                         self._check_said(view, told, to)
-            elif isinstance(message, PongFor):
+            elif isinstance(message, IndirectPong):
                 self._seen["indirect ping"] += 1
-            elif isinstance(message, ProbedFor):
+            elif isinstance(message, IndirectProbeResult):
                 self._seen["indirect probe"] += 1
-            self._seen["member lists compared"] += isinstance(message, Sync) and message.wanted
-        if frame.numbered:
+            self._seen["member lists compared"] += isinstance(message, SyncMembers) and message.wants_reply
+        if frame.reliable:
             self._on_numbered(frame, to)
 
-    def _check_said(self, view: _View, told: Rumour, to: Life) -> None:
-        life = told.member.life
+    def _check_said(self, view: _View, told: MemberUpdate, to: Incarnation) -> None:
+        life = told.member.incarnation
         if life == view.life:
-            view.count = max(view.count, told.count)
+            view.count = max(view.count, told.refute_count)
         before, latest = view.said.get((to, life)), view.lives.get((to, life.node))
         view.said[to, life] = told
-        if before is not None and told.count < before.count:
+        if before is not None and told.refute_count < before.refute_count:
             raise BrokenPromise(f"a gossip counter decreased: {text(before)}, then {text(told)}", text(life))
-        if told.standing in _GONE:
+        if told.state in _GONE:
             return
-        if before is not None and before.standing in _GONE:
+        if before is not None and before.state in _GONE:
             raise BrokenPromise(
                 f"a departed incarnation is reported as live: {text(before)}, then {text(told)}", text(life)
             )
@@ -319,25 +331,27 @@ class Members:
             )
         view.lives[to, life.node] = life
 
-    def _on_numbered(self, frame: Frame, to: Life) -> None:
+    def _on_numbered(self, frame: Frame, to: Incarnation) -> None:
         stream = self._streams.setdefault((frame.sender, to), _Stream())
-        start = frame.first - 1
+        start = frame.first_sequence - 1
         if not 0 <= start <= len(stream.messages):
             raise BrokenPromise(
-                f"sequence number {frame.first} was sent after {len(stream.messages)}", text(frame.sender)
+                f"sequence number {frame.first_sequence} was sent after {len(stream.messages)}", text(frame.sender)
             )
-        known = stream.messages[start : start + len(frame.numbered)]
-        if known != frame.numbered[: len(known)]:
-            raise BrokenPromise(f"sequence numbers from {frame.first} were reused for other messages", text(to))
+        known = stream.messages[start : start + len(frame.reliable)]
+        if known != frame.reliable[: len(known)]:
+            raise BrokenPromise(
+                f"sequence numbers from {frame.first_sequence} were reused for other messages", text(to)
+            )
         self._seen["sequenced message resent"] += len(known) > 0
-        for message in frame.numbered[len(known) :]:
+        for message in frame.reliable[len(known) :]:
             stream.messages.append(message)
-            if isinstance(message, Ask):
+            if isinstance(message, PeerRequest):
                 self._asks.setdefault((_process(frame.sender), _process(to)), {})[message.ref] = None
-            elif isinstance(message, Answered) and not message.more:
+            elif isinstance(message, PeerResponse) and not message.more:
                 self._on_answered(frame.sender, to, message)
 
-    def _on_answered(self, sender: Life, to: Life, message: Answered) -> None:
+    def _on_answered(self, sender: Incarnation, to: Incarnation, message: PeerResponse) -> None:
         """Check that a reply matches a pending request. Either node may have rejoined since the request."""
         asked = self._asks.get((_process(to), _process(sender)), {})
         if message.ref not in asked:
@@ -345,18 +359,18 @@ class Members:
         del asked[message.ref]
 
 
-def _process(life: Life) -> _Process:
+def _process(life: Incarnation) -> _Process:
     """Return a key for the process behind an incarnation. A restarted process reuses request numbers."""
     return life.node, life.boot
 
 
 _COUNTED: tuple[tuple[type[object], str], ...] = (
-    (PeerRefuted, "refuted"),
+    (SuspicionCleared, "refuted"),
     (PeerLeft, "leave message received"),
     (Joined, "joined"),
-    (Paused, "unconfirmed after a pause"),
-    (Confirmed, "confirmed"),
-    (Reborn, "rejoined"),
+    (ProcessPaused, "unconfirmed after a pause"),
+    (MembershipConfirmed, "confirmed"),
+    (Rejoined, "rejoined"),
     (IdentityTaken, "identity taken"),
 )
 
@@ -370,14 +384,14 @@ def disagreement(nodes: Iterable[Node]) -> str:
     if len(owners) != 1:
         return f"there are {len(owners)} owners: {', '.join(node.place for node in owners)}"
     truth = {node.life: node.place for node in living}
-    numbers: dict[Life, int] = {}
-    tasks: dict[Life, list[str]] = {}
+    numbers: dict[Incarnation, int] = {}
+    tasks: dict[Incarnation, list[str]] = {}
     for node in living:
         if not node.engine.joined:
             return f"{node.place} has not joined"
         if node.notes.doubtful:
             return f"{node.place} has not confirmed that it is still a member"
-        believed = {status.member.life: status for status in node.engine.members(node.clock.ms())}
+        believed = {status.member.incarnation: status for status in node.engine.members(node.clock.ms())}
         for life, place in truth.items():
             if life not in believed:
                 return f"{node.place} does not know {place} {text(life)}"
@@ -386,14 +400,12 @@ def disagreement(nodes: Iterable[Node]) -> str:
                 return f"{node.place} is wrong about {status.member.name}: owner={status.owner}"
             if life not in truth:
                 return f"{node.place} still lists {status.member.name} {text(life)}, which has exited"
-            if status.standing is not Standing.ALIVE:
-                return f"{node.place} believes that {truth[life]} {text(life)} is {status.standing.value}"
+            if status.state is not MemberState.ALIVE:
+                return f"{node.place} believes that {truth[life]} {text(life)} is {status.state.value}"
             if status.lagging:
                 return f"{node.place} believes that {truth[life]} {text(life)} is lagging"
             if tasks.setdefault(life, status.tasks) != status.tasks:
                 return f"{node.place} disagrees with another node about the tasks of {truth[life]} {text(life)}"
-            if status.joined < 1 or numbers.setdefault(life, status.joined) != status.joined:
-                return (
-                    f"{truth[life]} {text(life)} has join number {status.joined} on {node.place}, not {numbers[life]}"
-                )
+            if status.join_number < 1 or numbers.setdefault(life, status.join_number) != status.join_number:
+                return f"{truth[life]} {text(life)} has join number {status.join_number} on {node.place}, not {numbers[life]}"
     return ""

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 
 from ...core.api.gather import ASKED_OF_ALL
 from ...core.limits import Limits
-from ...core.schema.effects import Persist, Send, Tell
+from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
-from ...core.schema.facts import Degraded, DiskFull, JobRetried, OwnerChanged, TookOver
-from ...core.schema.messages import Offer, ShardMoved
+from ...core.schema.facts import Degraded, DiskFull, JobRetried, OwnerChanged, TakeoverCompleted
+from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.requests import Accepted, Enqueue
-from ...core.schema.values import Finished, Run
+from ...core.schema.values import Run, RunReport
 from ..processes.node import Node
 from ..scene import Scene
 from ..story import BrokenPromise, Step
@@ -104,12 +104,12 @@ class Outside:
             if isinstance(answer, Accepted):
                 self.patience.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
-            if isinstance(effect, Tell):
-                self._count(node, effect.fact)
-                if isinstance(effect.fact, JobRetried):
-                    self.promises.on_retried(node, effect.fact)
+            if isinstance(effect, Emit):
+                self._count(node, effect.event)
+                if isinstance(effect.event, JobRetried):
+                    self.promises.on_retried(node, effect.event)
 
-    def ran(self, node: Node, run: Run, report: Finished | None) -> None:
+    def ran(self, node: Node, run: Run, report: RunReport | None) -> None:
         """Record and check the start of a run if `report` is None, or else its end.
 
         Raises:
@@ -119,7 +119,7 @@ class Outside:
         if report is not None:
             self.accounts.ended(run, node, report, at_us)
             self.limits.on_end(run, node, report, at_us)
-            self._seen["retry"] += report.verdict.value == "retry"
+            self._seen["retry"] += report.disposition.value == "retry"
             return
         account = self.accounts.of(run, node)
         homes = [one for one in self.troubles.processes if not one.is_over and one.engine.shards.holding(run.job)]
@@ -155,10 +155,10 @@ class Outside:
         A handoff happens when a node leaves, or when it returns and finds that it is no longer the primary.
         """
         for effect in step.effects:
-            if isinstance(effect, Send) and any(isinstance(one, Offer) for one in effect.frame.numbered):
+            if isinstance(effect, Send) and any(isinstance(one, HandoffChunk) for one in effect.frame.reliable):
                 self._seen["handoff on shutdown" if node.notes.leaving else "reconcile"] += 1
             if isinstance(effect, Send) and any(
-                isinstance(one, ShardMoved) and one.more for one in effect.frame.numbered
+                isinstance(one, ShardMoved) and one.more for one in effect.frame.reliable
             ):
                 self._seen["takeover in chunks"] += 1
 
@@ -170,7 +170,7 @@ class Outside:
             self._seen["job finished on a full disk"] += isinstance(entry, Done)
 
     def _count(self, node: Node, fact: object) -> None:
-        if isinstance(fact, TookOver):
+        if isinstance(fact, TakeoverCompleted):
             self._seen["takeover"] += 1
             self._seen["takeover with jobs"] += fact.jobs > 0
         elif isinstance(fact, DiskFull):
@@ -180,7 +180,7 @@ class Outside:
                 self._full[node] = None
         elif isinstance(fact, Degraded):
             self._seen["degraded"] += fact.jobs > 0
-        elif isinstance(fact, OwnerChanged) and fact.mine:
+        elif isinstance(fact, OwnerChanged) and fact.is_self:
             self._seen["owner change"] += self._owner is not None
             self._seen["two owners met"] += self._owner is not None and not self._owner.is_over
             self._owner = node

@@ -8,10 +8,10 @@ does not wait for its consequences.
 
 from __future__ import annotations
 
-from ...core.schema.effects import Start, Tell
+from ...core.schema.effects import Emit, Start
 from ...core.schema.entries import Imported, Orphaned
-from ...core.schema.facts import Death, PeerDied, PeerJoined
-from ...core.schema.messages import Frame, Grant
+from ...core.schema.facts import DeathCause, PeerDied, PeerJoined
+from ...core.schema.messages import AssignJobs, Frame
 from ...core.schema.requests import Accepted
 from ...core.schema.values import Run
 from ..processes.node import Node
@@ -38,8 +38,8 @@ class Patience:
         """
         if not node.notes.doubtful:
             return
-        numbered = step.given.numbered if isinstance(step.given, Frame) else ()
-        if any(isinstance(message, Grant) for message in numbered):
+        numbered = step.given.reliable if isinstance(step.given, Frame) else ()
+        if any(isinstance(message, AssignJobs) for message in numbered):
             return  # another primary assigned the job, so that primary still considers this node a member
         for effect in step.effects:
             for run in effect.runs if isinstance(effect, Start) else ():
@@ -56,10 +56,10 @@ class Patience:
         killed = [job for _, entry in step.entries if isinstance(entry, Orphaned) for job in entry.killed]
         if not killed or any(isinstance(entry, Imported) for _, entry in step.entries):
             return
-        facts = [effect.fact for effect in step.effects if isinstance(effect, Tell)]
-        if any(isinstance(fact, PeerDied) and fact.how is not Death.REPLACED for fact in facts):
+        facts = [effect.event for effect in step.effects if isinstance(effect, Emit)]
+        if any(isinstance(fact, PeerDied) and fact.cause is not DeathCause.REPLACED for fact in facts):
             return
-        joined = {fact.member.life for fact in facts if isinstance(fact, PeerJoined)}
+        joined = {fact.member.incarnation for fact in facts if isinstance(fact, PeerJoined)}
         for account in filter(None, map(self._accounts.jobs.get, killed)):
             if account.ran and all(ran.node.life in joined for ran in account.ran):
                 raise BrokenPromise(f"P2: {node.place} abandoned a run on a worker that is still a member", account.job)
@@ -100,6 +100,6 @@ class Patience:
             return False  # the two owners have not met yet, or met only recently
         if any(one.notes.hurried and one.notes.left_us >= long_ago_us for one in self._troubles.processes):
             return False  # the departed node may have been the backup, and the primary may not know yet
-        known = {status.member.life for status in home.engine.members(home.clock.ms())}
+        known = {status.member.incarnation for status in home.engine.members(home.clock.ms())}
         # a primary that knows no peer has no backup to use
         return any(one.life in known for one in living if one is not home)

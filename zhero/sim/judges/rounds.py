@@ -17,8 +17,8 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ...core.schema.entries import Advanced, Imported
-from ...core.schema.requests import Cancel, Enqueue, PauseJobs, StartTask, StopTask
+from ...core.schema.entries import Imported, ScheduleAdvanced
+from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
 from ...core.schema.values import NO_JOB, Run, TaskSpec
 from ..processes.node import Node
 from ..scene import Scene
@@ -99,7 +99,7 @@ class Rounds:
                 self._touch([call.task], step.at_us)
             elif isinstance(call, PauseJobs) and call.task in self._lines:
                 self._touch([call.task], step.at_us + 1000 * call.for_ms)
-            elif isinstance(call, Cancel):
+            elif isinstance(call, CancelJob):
                 account = self._accounts.jobs.get(call.job)
                 if account is None:
                     self._touch(self._lines, step.at_us)  # the id may belong to a future occurrence
@@ -115,9 +115,9 @@ class Rounds:
             if line.maker == step.node:
                 line.maker = ""
         for _, entry in step.entries:
-            if isinstance(entry, Advanced) and entry.header.task in self._lines:
+            if isinstance(entry, ScheduleAdvanced) and entry.header.task in self._lines:
                 self._lines[entry.header.task].maker = step.node
-            for plan in entry.chunk.plans if isinstance(entry, Imported) else ():
+            for plan in entry.chunk.schedules if isinstance(entry, Imported) else ():
                 if plan.task in self._lines and self._lines[plan.task].maker == step.node:
                     self._lines[plan.task].met = plan.number
 
@@ -183,7 +183,7 @@ class Rounds:
             delayed = node.engine.shards.delayed
             if delayed is not None and node.disk is not None:
                 for task, plan in delayed.shard.plans.items():
-                    if task in self._lines and plan.waits:
+                    if task in self._lines and plan.is_waiting:
                         self._dues[task] = (plan.number, node.clock.true_us(plan.due_at_ms))
 
     def check_dues(self, node: Node) -> None:
@@ -206,7 +206,7 @@ class Rounds:
                 continue
             self._seen["due time kept over a blackout"] += 1
             most_us = due_us + _DUE_OFF_US + 2 * self._drift_ppm * node.clock.us() // 1_000_000
-            if plan.waits and node.clock.true_us(plan.due_at_ms) > most_us:
+            if plan.is_waiting and node.clock.true_us(plan.due_at_ms) > most_us:
                 raise BrokenPromise(f"P4: occurrence {number + 1} was due at {due_us} us but was postponed", task)
 
     def _why_not(self, line: _Line, account: Account, at_us: int) -> str:

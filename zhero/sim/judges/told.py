@@ -13,27 +13,27 @@ from collections import Counter
 from collections.abc import Container
 
 from ...core.api.gather import ASKED_OF_ALL
-from ...core.schema.effects import Asker
+from ...core.schema.effects import Caller
 from ...core.schema.requests import (
+    AbandonRequest,
     Answer,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
     ClusterStatus,
-    Counted,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    GiveUp,
+    JobCounts,
+    JobList,
+    JobResult,
     Leave,
-    Listed,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
     Stats,
 )
-from ...core.schema.values import NO_JOB, JobId, Outcome, Status, part_id
+from ...core.schema.values import NO_JOB, JobId, Outcome, Status, child_job_id
 from ..processes.node import Node
 from ..scene import Scene
 from ..story import BrokenPromise, text
@@ -41,7 +41,7 @@ from .accounts import Account, Accounts, Open
 from .losses import Losses
 from .troubles import Troubles
 
-_ABOUT_ONE = (AwaitResult, Cancel, FindJob, Retry, Discard)
+_ABOUT_ONE = (AwaitResult, CancelJob, FindJob, RetryDeadLetter, DiscardDeadLetter)
 _SHORTLY_US = 12_000_000
 _POISON_COUNT = 3
 """The number of process deaths during a job's runs after which the cluster stops retrying the job."""
@@ -60,15 +60,15 @@ class Told:
         self._seen = seen
         self._mute: dict[Open, set[str]] = {}  # pending cluster-wide query -> members that had already exited
 
-    def on_call(self, node: Node, asker: Asker, call: Call | GiveUp) -> None:
+    def on_call(self, node: Node, asker: Caller, call: Call | AbandonRequest) -> None:
         """Record which listed members have already exited when a cluster-wide query arrives."""
         if not isinstance(call, ASKED_OF_ALL):
             return
-        known = {status.member.life for status in node.engine.members(node.clock.ms())}
+        known = {status.member.incarnation for status in node.engine.members(node.clock.ms())}
         mute = {one.place for one in self._troubles.processes if one.is_over and one.life in known}
         self._mute[node, asker] = mute & self._mute.get((node, asker), mute)  # a client may resend the query
 
-    def on_answer(self, node: Node, asker: Asker, call: Call, since_us: int, answer: Answer) -> None:
+    def on_answer(self, node: Node, asker: Caller, call: Call, since_us: int, answer: Answer) -> None:
         """Check one reply.
 
         Raises:
@@ -79,16 +79,16 @@ class Told:
             self._check_silent(node, asker, answer)
         if isinstance(call, Enqueue) and isinstance(answer, Refused):
             self._on_refused(call, answer)
-        elif isinstance(answer, Ended):
+        elif isinstance(answer, JobResult):
             self._check_end(answer)
-        elif isinstance(call, _ABOUT_ONE) and isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_JOB:
+        elif isinstance(call, _ABOUT_ONE) and isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB:
             self._check_unknown(node, call.job, answer.detail, since_us)
 
-    def _check_silent(self, node: Node, asker: Asker, answer: Answer) -> None:
-        if isinstance(answer, (Listed, Counted, Stats, ClusterStatus)):
-            named: Container[str] = answer.silent
-            self._seen["reply names unresponsive members"] += bool(answer.silent)
-        elif isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_JOB:
+    def _check_silent(self, node: Node, asker: Caller, answer: Answer) -> None:
+        if isinstance(answer, (JobList, JobCounts, Stats, ClusterStatus)):
+            named: Container[str] = answer.unreachable
+            self._seen["reply names unresponsive members"] += bool(answer.unreachable)
+        elif isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB:
             named = answer.detail
         else:
             return
@@ -97,8 +97,8 @@ class Told:
             raise BrokenPromise(f"P7: {node.place} failed to report that {unnamed[0]} did not answer")
 
     def _on_refused(self, call: Enqueue, answer: Refused) -> None:
-        if answer.why is not Refusal.NOT_ACCEPTED:
-            self._seen[f"refused: {answer.why.value}"] += 1
+        if answer.reason is not Refusal.NOT_ACCEPTED:
+            self._seen[f"refused: {answer.reason.value}"] += 1
             return
         self._seen["not accepted"] += 1
         if self._scene.calm and not self._scene.faults:
@@ -125,7 +125,7 @@ class Told:
         for (node, asker), (call, since_us) in self._accounts.open.items():
             if node not in living or not isinstance(asker, int) or asker in node.given_up:
                 continue
-            if isinstance(call, (AwaitResult, Cancel)):
+            if isinstance(call, (AwaitResult, CancelJob)):
                 account = self._accounts.jobs.get(call.job)
                 if account is None or account.number or not account.is_over or self._losses.hangs(living, call.job):
                     continue
@@ -137,17 +137,17 @@ class Told:
 
     # --- results ------------------------------------------------------------------------------------------------------
 
-    def _check_end(self, answer: Ended) -> None:
+    def _check_end(self, answer: JobResult) -> None:
         account = self._accounts.jobs.get(answer.job)
         if account is None:
             return  # a skipped occurrence, which never ran
-        if answer.parts is None:
+        if answer.children is None:
             self._check_outcome(account, answer.outcome)
             return
-        if not answer.parts and not self._seen["journal damaged"]:
+        if not answer.children and not self._seen["journal damaged"]:
             raise BrokenPromise("P5: the result of a broadcast lists no members", answer.job)
-        for part in answer.parts:
-            of_part = self._accounts.jobs.get(part_id(answer.job, part.member.life.node))
+        for part in answer.children:
+            of_part = self._accounts.jobs.get(child_job_id(answer.job, part.member.incarnation.node))
             if of_part is not None:
                 self._check_outcome(of_part, part.outcome)
             elif part.outcome.status in (Status.SUCCEEDED, Status.FAILED, Status.TIMED_OUT, Status.CRASHED):

@@ -15,9 +15,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...core.limits import SOLO_AFTER_MS
-from ...core.schema.effects import Tell
-from ...core.schema.facts import Degraded, JournalLate, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TookOver
-from ...core.schema.values import JobId, Life, NodeId
+from ...core.schema.effects import Emit
+from ...core.schema.facts import Degraded, JournalLate, OwnerChanged, PeerDied, PeerJoined, PeerLeft, TakeoverCompleted
+from ...core.schema.values import Incarnation, JobId, NodeId
 from ..processes.node import Node
 from ..story import Step
 from ..surroundings.network import Network
@@ -61,7 +61,7 @@ class Troubles:
         self._two_owners_us = _LONG_AGO_US
         self._owners_count = 0
         self._ways = network.ways
-        self._deaths: dict[Life, Death] = {}
+        self._deaths: dict[Incarnation, Death] = {}
         self._given_up_us: dict[NodeId, int] = {}
         self._met_us: dict[tuple[Node, NodeId, int], int] = {}  # (node, peer id, peer boot) -> time of the last join
         self._degraded: dict[Node, int] = {}  # node -> number of under-replicated jobs
@@ -74,11 +74,11 @@ class Troubles:
     def after(self, node: Node, step: Step) -> None:
         """Record the membership, failover and journal events of a step."""
         for effect in step.effects:
-            if not isinstance(effect, Tell):
+            if not isinstance(effect, Emit):
                 continue
-            fact = effect.fact
+            fact = effect.event
             if isinstance(fact, (PeerDied, PeerLeft)):
-                life = fact.member.life
+                life = fact.member.incarnation
                 if isinstance(fact, PeerDied):
                     self._given_up_us[life.node] = step.at_us
                     self._met_us.pop((node, life.node, life.boot), None)  # until the peer learns of this and rejoins
@@ -89,11 +89,11 @@ class Troubles:
                 if max(before, self._owners_count) > 1:
                     self._two_owners_us = step.at_us
             elif isinstance(fact, PeerJoined):
-                self._met_us[node, fact.member.life.node, fact.member.life.boot] = step.at_us
+                self._met_us[node, fact.member.incarnation.node, fact.member.incarnation.boot] = step.at_us
             elif isinstance(fact, Degraded):
                 self._degraded[node] = fact.jobs
                 self._whole_us[node] = step.at_us
-            elif isinstance(fact, TookOver):
+            elif isinstance(fact, TakeoverCompleted):
                 self.remains.took_over_us = step.at_us
             elif isinstance(fact, JournalLate):
                 spans = self.remains.late.setdefault(node.place, [])
@@ -163,7 +163,7 @@ class Troubles:
         if at_us - max(death.at_us, death.known_us) < MENDS_US:
             return True
         return any(
-            status.member.life == death.node.life
+            status.member.incarnation == death.node.life
             for other in self.processes
             if not other.is_over
             for status in other.engine.members(other.clock.ms())
@@ -187,7 +187,7 @@ class Troubles:
         A node does not query peers that it meets after the call. No node knows the primary if it shut down, leaving the
         job in its journal, before any of the live nodes had met it.
         """
-        known = {status.member.life for status in node.engine.members(node.clock.ms())}
+        known = {status.member.incarnation for status in node.engine.members(node.clock.ms())}
         homes = [one for one in self.processes if one.engine.shards.holding(job) is not None]
         here = [one for one in self.processes if not one.is_over]
         if any(one.notes.left and all(self.met_us(it, one) == _NEVER_US for it in here) for one in homes):

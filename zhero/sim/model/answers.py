@@ -13,32 +13,32 @@ from typing import Any
 from ...core.api.gather import ASKED_OF_ALL
 from ...core.engine import Engine
 from ...core.limits import FULL, PRIORITY_MAX, SPAN_MAX_MS, Limits
-from ...core.schema.effects import Asker, Stop
+from ...core.schema.effects import Caller, Stop
 from ...core.schema.entries import Put
 from ...core.schema.requests import (
-    TO_ALL,
+    NOTIFICATION_REF,
+    AbandonRequest,
     Accepted,
+    ActionResult,
     Answer,
     AwaitResult,
     Call,
-    Cancel,
+    CancelJob,
     ClusterStatus,
-    Counted,
-    Did,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
-    GiveUp,
+    JobCounts,
+    JobList,
+    JobResult,
     Leave,
-    Left,
-    Listed,
+    LeaveResult,
     ListJobs,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
     Stats,
 )
-from ...core.schema.values import NO_JOB, NO_PARAMS, JobId, State, TaskSpec, size_of
+from ...core.schema.values import NO_JOB, NO_PARAMS, JobId, JobState, TaskSpec, carried_size
 from ..story import BrokenPromise, Step, job_name, text
 from .books import CANCELLED, Books, Job
 
@@ -81,13 +81,13 @@ class Answers:
         self._limits = limits
         self._seen = seen
         self._answer_ms = answer_ms
-        self._gathers: dict[Asker, int] = {}  # caller of a cluster-wide query -> deadline for the reply
-        self._gathered: dict[Asker, None] = {}  # callers whose query was answered in this step
-        self._calls: dict[type[Any], Callable[[Asker, Any, Answer | None, Step], None]] = {
+        self._gathers: dict[Caller, int] = {}  # caller of a cluster-wide query -> deadline for the reply
+        self._gathered: dict[Caller, None] = {}  # callers whose query was answered in this step
+        self._calls: dict[type[Any], Callable[[Caller, Any, Answer | None, Step], None]] = {
             Enqueue: self._on_enqueue,
-            Cancel: self._on_cancel,
-            Retry: self._on_retry,
-            Discard: self._on_discard,
+            CancelJob: self._on_cancel,
+            RetryDeadLetter: self._on_retry,
+            DiscardDeadLetter: self._on_discard,
             AwaitResult: self._on_await,
         }
 
@@ -101,9 +101,11 @@ class Answers:
                 for job, _ in entry.jobs:
                     self.put_in.setdefault(job, []).append(home)
 
-    def on_call(self, asker: Asker, call: Call | GiveUp, answers: dict[Asker, list[Answer]], step: Step) -> None:
+    def on_call(
+        self, asker: Caller, call: Call | AbandonRequest, answers: dict[Caller, list[Answer]], step: Step
+    ) -> None:
         """Check one call, and remove its immediate reply from `answers`, the replies of this step."""
-        if isinstance(call, GiveUp):
+        if isinstance(call, AbandonRequest):
             self._books.waiters.pop(asker, None)
             return
         if isinstance(call, Leave):
@@ -137,30 +139,30 @@ class Answers:
             if asker not in answers:
                 raise BrokenPromise(f"P7: the cluster-wide query of {text(asker)} got no reply in time")
 
-    def _on_gathered(self, asker: Asker, answer: Answer) -> None:
+    def _on_gathered(self, asker: Caller, answer: Answer) -> None:
         self._gathered[asker] = None
         del self._gathers[asker]
-        if isinstance(answer, (Listed, Counted, Stats, ClusterStatus)) and answer.silent:
+        if isinstance(answer, (JobList, JobCounts, Stats, ClusterStatus)) and answer.unreachable:
             self._seen["reply names unresponsive members"] += 1
 
-    def asks_all(self, asker: Asker) -> bool:
+    def asks_all(self, asker: Caller) -> bool:
         """Return whether the caller has a cluster-wide query that is pending or was answered in this step."""
         return asker in self._gathers or asker in self._gathered
 
-    def _waits(self, asker: Asker, call: Call) -> bool:
+    def _waits(self, asker: Caller, call: Call) -> bool:
         """Return whether the call is answered when a job finishes rather than immediately."""
         waiters = self._books.waiters
         full = len(waiters) - (asker in waiters) >= self._limits.waiters_max_count
-        if full or not isinstance(call, (AwaitResult, Cancel)):
+        if full or not isinstance(call, (AwaitResult, CancelJob)):
             return False
         job = self._books.jobs.get(call.job)
         if job is None or not job.is_live:
             return False
-        return job.state is not State.READY or isinstance(call, AwaitResult)
+        return job.state is not JobState.READY or isinstance(call, AwaitResult)
 
     # --- single calls ---------------------------------------------------------------------------------------------
 
-    def _on_enqueue(self, asker: Asker, call: Enqueue, answer: Answer | None, step: Step) -> None:
+    def _on_enqueue(self, asker: Caller, call: Enqueue, answer: Answer | None, step: Step) -> None:
         books, limits = self._books, self._limits
         spec = self._specs.get(call.task)
         if isinstance(answer, Refused):
@@ -210,7 +212,7 @@ class Answers:
         self._seen["flood"] += len(call.jobs) >= _FLOOD_COUNT
 
     def _check_refusal(self, call: Enqueue, spec: TaskSpec | None, answer: Refused, now_ms: int) -> None:
-        books, limits, why = self._books, self._limits, answer.why
+        books, limits, why = self._books, self._limits, answer.reason
         params = dict(reversed(call.jobs))  # if an id occurs twice, its first arguments win
         new = [job for job in params if not books.must_be_known(job, now_ms)]
         periodic = spec is not None and spec.frequency_ms > 0
@@ -219,7 +221,7 @@ class Answers:
         taken = [job for job in params if job in self.put_in]
         if taken:
             raise BrokenPromise(f"P7: a job was refused as {why.value} but stored", *taken)
-        size = sum(len(params[job]) for job in new) + len(new) * size_of(call.carried)
+        size = sum(len(params[job]) for job in new) + len(new) * carried_size(call.carried)
         wrong = not self._is_right(call) or (periodic and not _is_for_a_round(call))
         right = {
             Refusal.UNKNOWN_TASK: spec is None,
@@ -240,21 +242,21 @@ class Answers:
             and abs(call.priority or 0) <= PRIORITY_MAX
         )
 
-    def _on_cancel(self, asker: Asker, call: Cancel, answer: Answer | None, step: Step) -> None:
+    def _on_cancel(self, asker: Caller, call: CancelJob, answer: Answer | None, step: Step) -> None:
         job = self._books.jobs.get(call.job)
         if job is None or not self._books.is_here(call.job):
-            if not isinstance(answer, Did):
+            if not isinstance(answer, ActionResult):
                 raise BrokenPromise(f"P7: cancel got the wrong reply {text(answer)}", call.job)
             self.skips.append((call.job, answer.done))
-        elif job.state in (State.LENT, State.SPREAD):
+        elif job.state in (JobState.ASSIGNED, JobState.BROADCAST):
             if answer is None:
                 self._books.waiters[asker] = (call.job, True)
             else:
                 self._check_too_many(asker, answer)
             self._ask_to_end(job, step)
-        elif answer != Did(job.state is State.READY):
+        elif answer != ActionResult(job.state is JobState.READY):
             raise BrokenPromise(f"P7: cancel of {text(job)} got the wrong reply {text(answer)}", call.job)
-        elif job.state is State.READY:
+        elif job.state is JobState.READY:
             self._seen["cancel: waiting"] += 1
             self._seen["cancel: delayed"] += job.not_before_us > step.own_us
             self._books.end(job, CANCELLED, step.now_ms)
@@ -262,10 +264,10 @@ class Answers:
     def _ask_to_end(self, job: Job, step: Step) -> None:
         """Cancel an assigned job or a broadcast: ready child jobs end now, and runs must be asked to stop."""
         job.cancel_asked = True
-        if job.state is State.SPREAD:
+        if job.state is JobState.BROADCAST:
             self._seen["cancel: broadcast"] += 1
             for part in [self._books.jobs[part] for part in job.open]:
-                if part.state is State.READY:
+                if part.state is JobState.READY:
                     self._books.end(part, CANCELLED, step.now_ms)
                 else:
                     self._ask_to_end(part, step)
@@ -274,34 +276,34 @@ class Answers:
         if not any(isinstance(effect, Stop) and effect.job == job.job for effect in step.effects):
             raise BrokenPromise("the executor was not asked to stop a cancelled run", job.job)
 
-    def _on_retry(self, asker: Asker, call: Retry, answer: Answer | None, step: Step) -> None:
+    def _on_retry(self, asker: Caller, call: RetryDeadLetter, answer: Answer | None, step: Step) -> None:
         self._check_dead(call.job, answer)
-        if answer == Did(True):
+        if answer == ActionResult(True):
             self._books.revive(self._books.jobs[call.job])
 
-    def _on_discard(self, asker: Asker, call: Discard, answer: Answer | None, step: Step) -> None:
+    def _on_discard(self, asker: Caller, call: DiscardDeadLetter, answer: Answer | None, step: Step) -> None:
         self._check_dead(call.job, answer)
-        if answer == Did(True):
+        if answer == ActionResult(True):
             self._books.drop(call.job)
             self._seen["discarded"] += 1
 
     def _check_dead(self, job: JobId, answer: Answer | None) -> None:
         known = self._books.jobs.get(job)
-        if known is None or known.state is State.ABSENT:
-            right = isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_JOB
+        if known is None or known.state is JobState.ABSENT:
+            right = isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB
         else:
-            right = answer == Did(known.state is State.DEAD)
+            right = answer == ActionResult(known.state is JobState.DEAD)
         if not right:
             raise BrokenPromise(f"P7: retry or discard of {text(known)} got the wrong reply {text(answer)}", job)
 
-    def _on_await(self, asker: Asker, call: AwaitResult, answer: Answer | None, step: Step) -> None:
+    def _on_await(self, asker: Caller, call: AwaitResult, answer: Answer | None, step: Step) -> None:
         books = self._books
         job = books.jobs.get(call.job)
         if answer is None:
             if job is None or not job.is_live:
                 self.round_waits.append(call.job)  # the only unknown id that may be awaited is a future occurrence
             books.waiters[asker] = (call.job, False)
-        elif isinstance(answer, Refused) and answer.why is not Refusal.UNKNOWN_JOB:
+        elif isinstance(answer, Refused) and answer.reason is not Refusal.UNKNOWN_JOB:
             self._check_too_many(asker, answer)
         elif isinstance(answer, Refused):
             if job is not None and (books.is_here(call.job) or books.result_is_kept(job, step.now_ms)):
@@ -310,17 +312,17 @@ class Answers:
         elif job is None or job.outcome is None or answer != books.ended_answer(job):
             raise BrokenPromise(f"P7: wrong result: {text(answer)}", call.job)
 
-    def _check_too_many(self, asker: Asker, answer: Answer) -> None:
+    def _check_too_many(self, asker: Caller, answer: Answer) -> None:
         waiters = self._books.waiters
         waiters.pop(asker, None)
         full = len(waiters) >= self._limits.waiters_max_count
-        if not full or not isinstance(answer, Refused) or answer.why is not Refusal.QUEUE_FULL:
+        if not full or not isinstance(answer, Refused) or answer.reason is not Refusal.QUEUE_FULL:
             raise BrokenPromise(
                 f"P7: a wait was refused with {text(answer)}, but there are only {len(waiters)} waiters"
             )
         self._seen["too many waiters"] += 1
 
-    def check(self, answers: dict[Asker, list[Answer]]) -> None:
+    def check(self, answers: dict[Caller, list[Answer]]) -> None:
         """Check that the waiters of the jobs that finished in this step got their replies, and no other caller did."""
         books = self._books
         for asker, owed in books.owed:
@@ -330,7 +332,7 @@ class Answers:
             if (told := got.pop(0)) != owed:
                 raise BrokenPromise(f"P7: {text(asker)} received {text(told)}, expected {text(owed)}", *_job_of(owed))
         for asker, got in answers.items():
-            if isinstance(asker, tuple) and asker[1] == TO_ALL:
+            if isinstance(asker, tuple) and asker[1] == NOTIFICATION_REF:
                 continue  # a notice to a client that the node is shutting down
             awaited, _ = books.waiters.get(asker, (NO_JOB, False))
             if got and awaited != NO_JOB and not books.is_here(awaited):
@@ -339,7 +341,7 @@ class Answers:
             while got and asker in self._gathers:
                 self._seen["cluster-wide query answered"] += 1
                 self._on_gathered(asker, got.pop(0))
-            if got and not isinstance(got[0], Left):
+            if got and not isinstance(got[0], LeaveResult):
                 raise BrokenPromise(
                     f"P7: {text(asker)} received the unrequested reply {text(got[0])}", *_job_of(got[0])
                 )
@@ -351,7 +353,7 @@ def _is_for_a_round(call: Enqueue) -> bool:
 
 
 def _job_of(answer: Answer) -> list[str]:
-    return [job_name(answer.job)] if isinstance(answer, Ended) else []
+    return [job_name(answer.job)] if isinstance(answer, JobResult) else []
 
 
 def _is_over(held: int, more: int, most: int) -> bool:

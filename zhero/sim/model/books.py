@@ -14,20 +14,20 @@ from dataclasses import dataclass, field, replace
 from ...core.engine import Engine
 from ...core.jobs.history import TOMB_MS
 from ...core.limits import Limits
-from ...core.schema.effects import Asker
-from ...core.schema.requests import Answer, Did, Ended, PartEnded
+from ...core.schema.effects import Caller
+from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
 from ...core.schema.values import (
     NO_JOB,
     SUCCEEDED,
-    Carried,
+    CarriedHeaders,
+    Incarnation,
     JobId,
-    Life,
+    JobState,
     Outcome,
     Scope,
-    State,
     Status,
-    part_id,
-    size_of,
+    carried_size,
+    child_job_id,
 )
 
 CANCELLED = Outcome(Status.CANCELLED)
@@ -61,7 +61,7 @@ class Job:
     keyed: bool = False
     number: int = 0
     parent: JobId = NO_JOB
-    state: State = State.READY
+    state: JobState = JobState.READY
     attempt: int = 0
     tries: int = 0
     started: bool = False
@@ -69,18 +69,18 @@ class Job:
     revived: bool = False
     outcome: Outcome | None = None
     ended_ms: int = 0
-    open: dict[JobId, Life] = field(default_factory=dict[JobId, Life])
-    parts: dict[Life, Outcome] | None = None
-    carried: Carried = ()
+    open: dict[JobId, Incarnation] = field(default_factory=dict[JobId, Incarnation])
+    parts: dict[Incarnation, Outcome] | None = None
+    carried: CarriedHeaders = ()
 
     @property
     def size(self) -> int:
         """The number of bytes that the job counts toward the queue's size limit."""
-        return len(self.params) + size_of(self.carried)
+        return len(self.params) + carried_size(self.carried)
 
     @property
     def is_live(self) -> bool:
-        return self.state not in (State.DEAD, State.ABSENT)
+        return self.state not in (JobState.DEAD, JobState.ABSENT)
 
 
 class Books:
@@ -93,13 +93,13 @@ class Books:
         self.jobs: dict[JobId, Job] = {}
         self.live: dict[JobId, Job] = {}  # accepted and unfinished
         self.dead: dict[JobId, None] = {}  # oldest first
-        self.waiters: dict[Asker, tuple[JobId, bool]] = {}  # caller -> job, and whether the call was a cancel
+        self.waiters: dict[Caller, tuple[JobId, bool]] = {}  # caller -> job, and whether the call was a cancel
         self.counters: Counter[str] = Counter()
         self.bytes = 0
         self.held_count = 0
         self.ticked_ms = 0
         self.ended: list[Job] = []
-        self.owed: list[tuple[Asker, Answer]] = []
+        self.owed: list[tuple[Caller, Answer]] = []
         self.displaced: list[JobId] = []
         self.touched: dict[JobId, None] = {}
         self._engine = engine
@@ -118,7 +118,7 @@ class Books:
     def is_here(self, job: JobId) -> bool:
         """Return whether the job is live or a dead letter."""
         known = self.jobs.get(job)
-        return known is not None and known.state is not State.ABSENT
+        return known is not None and known.state is not JobState.ABSENT
 
     def must_be_known(self, job: JobId, now_ms: int) -> bool:
         """Return whether the engine must treat another enqueue call with this id as a duplicate."""
@@ -153,15 +153,15 @@ class Books:
         """Return whether any caller waits for the job to finish."""
         return any(awaited == job for awaited, _ in self.waiters.values())
 
-    def ended_answer(self, job: Job) -> Ended:
+    def ended_answer(self, job: Job) -> JobResult:
         """Return the reply that the waiters of a finished job must receive."""
         assert job.outcome is not None
         if job.parts is None:
-            return Ended(job.job, job.outcome)
-        return Ended(
+            return JobResult(job.job, job.outcome)
+        return JobResult(
             job.job,
             job.outcome,
-            [PartEnded(replace(self._engine.me, life=life), part) for life, part in job.parts.items()],
+            [ChildResult(replace(self._engine.me, incarnation=life), part) for life, part in job.parts.items()],
         )
 
     # --- state transitions --------------------------------------------------------------------------------------------
@@ -174,14 +174,14 @@ class Books:
 
     def lend(self, job: Job) -> None:
         """Mark a job as assigned to the executor."""
-        job.state, job.started = State.LENT, False
+        job.state, job.started = JobState.ASSIGNED, False
         job.attempt += 1
         self.held_count += 1
         self.touched[job.job] = None
 
     def wait(self, job: Job, not_before_us: int, *, counted: bool) -> None:
         """Return a job to the queue for a retry if `counted` is true, or else for a snooze."""
-        job.state, job.started, job.not_before_us = State.READY, False, not_before_us
+        job.state, job.started, job.not_before_us = JobState.READY, False, not_before_us
         job.tries += counted
         self.held_count -= 1
         self.touched[job.job] = None
@@ -190,11 +190,11 @@ class Books:
 
     def end(self, job: Job, outcome: Outcome, now_ms: int) -> None:
         """Finish a job and remove it."""
-        self._close(job, State.ABSENT, outcome, now_ms)
+        self._close(job, JobState.ABSENT, outcome, now_ms)
 
     def die(self, job: Job, outcome: Outcome, now_ms: int) -> None:
         """Turn a job into a dead letter, and evict the shard's oldest dead letter if there are too many."""
-        self._close(job, State.DEAD, outcome, now_ms)
+        self._close(job, JobState.DEAD, outcome, now_ms)
         self._seen["dead"] += 1
         self.dead[job.job] = None
         near = [dead for dead in self.dead if self.jobs[dead].home == job.home]
@@ -206,30 +206,30 @@ class Books:
     def drop(self, job: JobId) -> None:
         """Remove a dead letter."""
         del self.dead[job]
-        self.jobs[job].state = State.ABSENT
+        self.jobs[job].state = JobState.ABSENT
         self.touched[job] = None
 
     def revive(self, job: Job) -> None:
         """Turn a dead letter into a live job. It no longer counts as a child job or an occurrence."""
         del self.dead[job.job]
-        job.state, job.tries, job.parent, job.not_before_us = State.READY, 0, NO_JOB, 0
+        job.state, job.tries, job.parent, job.not_before_us = JobState.READY, 0, NO_JOB, 0
         job.cancel_asked, job.started, job.revived = False, False, True
         self.enter(job)
         self._seen["revived"] += 1
 
-    def spread(self, job: Job, members: list[Life], skipped: list[Life], now_ms: int) -> None:
+    def spread(self, job: Job, members: list[Incarnation], skipped: list[Incarnation], now_ms: int) -> None:
         """Create one child job of a broadcast for each member."""
-        job.state, job.parts = State.SPREAD, dict.fromkeys(skipped, _SKIPPED)
+        job.state, job.parts = JobState.BROADCAST, dict.fromkeys(skipped, _SKIPPED)
         self.touched[job.job] = None
         for member in members:
-            part = replace(job, job=part_id(job.job, member.node), parent=job.job, not_before_us=0, keyed=False)
-            part.state, part.open, part.parts = State.READY, {}, None
+            part = replace(job, job=child_job_id(job.job, member.node), parent=job.job, not_before_us=0, keyed=False)
+            part.state, part.open, part.parts = JobState.READY, {}, None
             self.dead.pop(part.job, None)  # left by an older broadcast with the same id
             job.open[part.job] = member
             self.enter(part)
         self._end_if_whole(job, now_ms)
 
-    def rehome(self, home: Life) -> None:
+    def rehome(self, home: Incarnation) -> None:
         """Move all unfinished child jobs to the node's new incarnation after a rejoin."""
         for job in self.live.values():
             job.open = dict.fromkeys(job.open, home)
@@ -249,11 +249,11 @@ class Books:
             outcome = SUCCEEDED if bad is None else Outcome(Status.FAILED, b"", bad.failure)
         self.end(job, outcome, now_ms)
 
-    def _close(self, job: Job, state: State, outcome: Outcome, now_ms: int) -> None:
+    def _close(self, job: Job, state: JobState, outcome: Outcome, now_ms: int) -> None:
         del self.live[job.job]
         self.bytes -= job.size
         self.touched[job.job] = None
-        self.held_count -= job.state is State.LENT
+        self.held_count -= job.state is JobState.ASSIGNED
         job.state, job.outcome, job.ended_ms = state, outcome, now_ms
         self._ends_ms.setdefault(job.home, []).append(now_ms)
         if job.keyed:
@@ -264,7 +264,7 @@ class Books:
         for asker, (awaited, cancel) in list(self.waiters.items()):
             if awaited == job.job:
                 del self.waiters[asker]
-                told = Did(outcome.status is Status.CANCELLED) if cancel else self.ended_answer(job)
+                told = ActionResult(outcome.status is Status.CANCELLED) if cancel else self.ended_answer(job)
                 self.owed.append((asker, told))
                 self._seen["cancel answered late"] += cancel
         parent = self.jobs.get(job.parent)

@@ -25,23 +25,33 @@ from ...core.jobs.shard import Shard
 from ...core.jobs.snapshot import export_all, export_plans
 from ...core.limits import Limits
 from ...core.replication.log import ShardLog
-from ...core.schema.effects import Asker, Send
-from ...core.schema.entries import Advanced, DeadLettered, Done, Due, Entry, Lent, Put, Revived, Spread
-from ...core.schema.records import Record
+from ...core.schema.effects import Caller, Send
+from ...core.schema.entries import (
+    Assigned,
+    BroadcastStarted,
+    DeadLettered,
+    Done,
+    Due,
+    Entry,
+    Put,
+    Revived,
+    ScheduleAdvanced,
+)
+from ...core.schema.records import JobRecord
 from ...core.schema.requests import (
-    TO_ALL,
+    NOTIFICATION_REF,
+    ClientResponse,
     ClusterStatus,
-    Counted,
     FindJob,
+    JobCounts,
+    JobList,
     Leave,
-    Left,
-    Listed,
+    LeaveResult,
     ListJobs,
     Refused,
-    Response,
     Stats,
 )
-from ...core.schema.values import Header, JobId, State, part_id
+from ...core.schema.values import Header, JobId, JobState, child_job_id
 from ...errors import Bug
 from ..story import BrokenPromise, Step, text
 from .ledger import Ledger
@@ -192,15 +202,15 @@ def _queued(of: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header, b
     return {job: (headers[int.from_bytes(held[:4])], held[4:]) for job, held in queue.items()}
 
 
-_TOLD = attrgetter(*(one.name for one in fields(Record) if one.name not in ("state", "started_at_ms")))
+_TOLD = attrgetter(*(one.name for one in fields(JobRecord) if one.name not in ("state", "started_at_ms")))
 """A getter for the replicated fields of a job record. The start time is for display only and is not replicated."""
 
 
-def _first_difference(ones: dict[JobId, Record], copies: dict[JobId, Record]) -> JobId | None:
+def _first_difference(ones: dict[JobId, JobRecord], copies: dict[JobId, JobRecord]) -> JobId | None:
     """Return the first job whose records differ between the primary and the replica, or None."""
     for job, one in ones.items():
         copy = copies.get(job)
-        state = State.LENT if one.state is State.RUNNING else one.state
+        state = JobState.ASSIGNED if one.state is JobState.RUNNING else one.state
         if copy is None or state is not copy.state or _TOLD(one) != _TOLD(copy):
             return job
     return None if ones.keys() == copies.keys() else next(job for job in copies if job not in ones)
@@ -254,14 +264,14 @@ class Fairness:
                     self._know(job, name, entry.header.task, entry.header.priority, entry.header.scope == "all")
                     if not entry.due_at_ms:
                         self._push(job)
-            elif isinstance(entry, Advanced):
+            elif isinstance(entry, ScheduleAdvanced):
                 header = entry.header
                 self._know(entry.job, name, header.task, header.priority, header.scope == "all")
                 self._push(entry.job)
-            elif isinstance(entry, Spread):
+            elif isinstance(entry, BroadcastStarted):
                 whole = self._ledger.books.jobs[entry.job]
                 for member in entry.members:
-                    job = part_id(entry.job, member.node)
+                    job = child_job_id(entry.job, member.node)
                     if job in self._key_of:
                         self._again.add(job)
                     self._key_of[job] = (f"{name} {member.node.hex()}", whole.task, whole.priority)
@@ -276,7 +286,7 @@ class Fairness:
                     self._drop(job)
             elif isinstance(entry, DeadLettered):
                 self._drop(entry.job)
-            elif isinstance(entry, Lent):
+            elif isinstance(entry, Assigned):
                 for job in entry.jobs:
                     self._claim(job)
         self._check_idle(step)
@@ -348,14 +358,16 @@ class Draining:
         self.left = False
         self._ledger = ledger
         self._seen = seen
-        self._askers: list[Asker] = []
+        self._askers: list[Caller] = []
         self._by_ms = 0
         self._over_at_ms: int | None = None  # when the node interrupted its runs
         self._lingers_ms = 0  # until then, the node stays to refuse late client requests
 
     def after(self, step: Step) -> None:
         told = [effect.frame.messages for effect in step.effects if isinstance(effect, Send)]
-        if any(isinstance(one, Response) and one.ref == TO_ALL for messages in told for one in messages):
+        if any(
+            isinstance(one, ClientResponse) and one.ref == NOTIFICATION_REF for messages in told for one in messages
+        ):
             self._lingers_ms = step.now_ms + LINGER_MS
         for asker, call in step.calls:
             if isinstance(call, Leave):
@@ -366,15 +378,15 @@ class Draining:
         over = bool(self._askers) and (step.now_ms >= self._by_ms or not goes_on)
         if over and self._over_at_ms is None:
             self._over_at_ms = step.now_ms
-        has_left = any(isinstance(told[0], Left) for told in answers.values())
+        has_left = any(isinstance(told[0], LeaveResult) for told in answers.values())
         # Interrupted runs get time to stop. Whether the node waits for the right ones is checked with the limits.
         may_wait = self._over_at_ms is not None and step.now_ms < self._over_at_ms + STOP_MS
         is_stopping = may_wait and self._ledger.books.held_count > 0 and not has_left
         over = over or (bool(self._askers) and self._over_at_ms is not None)
         leaves = over and not is_stopping and not _is_unsettled(step)
-        lost = sum(job.state is not State.SPREAD for job in self._ledger.books.live.values())
-        owed = {asker: [Left(lost)] for asker in self._askers} if leaves else {}
-        got = {asker: told for asker, told in answers.items() if isinstance(told[0], Left)}
+        lost = sum(job.state is not JobState.BROADCAST for job in self._ledger.books.live.values())
+        owed = {asker: [LeaveResult(lost)] for asker in self._askers} if leaves else {}
+        got = {asker: told for asker, told in answers.items() if isinstance(told[0], LeaveResult)}
         if got != owed:
             raise BrokenPromise(f"the shutdown call got the reply {text(got)}, expected {text(owed)}")
         if leaves:
@@ -390,9 +402,9 @@ class Draining:
         ledger = self._ledger
         if ledger.books.held_count:
             return True
-        waiting = [job for job in ledger.books.live.values() if job.state is State.READY]
+        waiting = [job for job in ledger.books.live.values() if job.state is JobState.READY]
         return ledger.capacity > 0 and any(
-            job.task in ledger.specs and ledger.state_there(job.job) is not State.DELAYED for job in waiting
+            job.task in ledger.specs and ledger.state_there(job.job) is not JobState.DELAYED for job in waiting
         )
 
 
@@ -411,11 +423,11 @@ class Questions:
             if self._ledger.answers.asks_all(asker):
                 continue  # the reply includes data from other members
             for answer in answers.get(asker, []):
-                if isinstance(call, ListJobs) and isinstance(answer, Listed):
+                if isinstance(call, ListJobs) and isinstance(answer, JobList):
                     self._check_list(call, answer)
-                elif isinstance(call, FindJob) and isinstance(answer, (Listed, Refused)):
+                elif isinstance(call, FindJob) and isinstance(answer, (JobList, Refused)):
                     self._check_found(call, answer)
-                elif isinstance(answer, Counted):
+                elif isinstance(answer, JobCounts):
                     self._check_count(answer)
                 elif isinstance(answer, Stats):
                     self._check_stats(answer)
@@ -430,12 +442,12 @@ class Questions:
         jobs = dict.fromkeys(
             job.job
             for job in self._ledger.books.live.values()
-            if job.state is not State.SPREAD and (task is None or job.task == task)
+            if job.state is not JobState.BROADCAST and (task is None or job.task == task)
         )
         jobs.update((job, None) for name, job in self._plans.next_rounds() if task is None or name == task)
         return jobs
 
-    def _check_list(self, call: ListJobs, answer: Listed) -> None:
+    def _check_list(self, call: ListJobs, answer: JobList) -> None:
         if call.dead:
             jobs = self._ledger.books.jobs
             asked = {job: None for job in self._ledger.books.dead if call.task is None or jobs[job].task == call.task}
@@ -455,14 +467,14 @@ class Questions:
             if known is not None and (info.task, info.params) != (known.task, known.params):
                 raise BrokenPromise(f"a job is wrongly listed as {text(info)}", info.job)
 
-    def _check_found(self, call: FindJob, answer: Listed | Refused) -> None:
+    def _check_found(self, call: FindJob, answer: JobList | Refused) -> None:
         here = call.job in self._ledger.books.dead or call.job in self._ledger.books.live
         planned = call.job in (job for _, job in self._plans.next_rounds())
-        found = isinstance(answer, Listed) and [info.job for info in answer.jobs] == [call.job]
+        found = isinstance(answer, JobList) and [info.job for info in answer.jobs] == [call.job]
         if found is not (here or planned):
             raise BrokenPromise(f"P7: a job lookup got the wrong reply {text(answer)}", call.job)
 
-    def _check_count(self, answer: Counted) -> None:
+    def _check_count(self, answer: JobCounts) -> None:
         count = len(self._listed())
         held = answer.queues["local"] + answer.queues["processing"]
         if sum(answer.queues.values()) != count or held != self._ledger.books.held_count:
@@ -476,9 +488,9 @@ class Questions:
             raise BrokenPromise(f"statistics are {answer.totals}, expected {asked}")
 
     def _check_status(self, answer: ClusterStatus) -> None:
-        self._check_count(Counted(answer.queues))
+        self._check_count(JobCounts(answer.queues))
         waiting = {job.task for job in self._ledger.books.live.values() if job.task not in self._ledger.specs}
-        plans = {plan.task for plan in answer.plans if plan.due_in_ms is not None}
+        plans = {plan.task for plan in answer.schedules if plan.due_in_ms is not None}
         asked = {task for task, _ in self._plans.next_rounds()}
         if answer.dead != len(self._ledger.books.dead) or not set(answer.missing) <= waiting or plans != asked:
             raise BrokenPromise(f"wrong cluster status: {text(answer)}")

@@ -14,22 +14,33 @@ from collections import Counter
 
 from ...core.engine import Engine
 from ...core.limits import Limits
-from ...core.schema.effects import Start, Tell
-from ...core.schema.entries import Advanced, Done, Rehomed, Spread
-from ...core.schema.facts import Confirmed, DeadLetterDropped, Paused, VerdictIgnored
-from ...core.schema.requests import Did
-from ...core.schema.values import NO_JOB, NO_PARAMS, Finished, JobId, Run, State, Status, TaskSpec, Verdict, part_id
+from ...core.schema.effects import Emit, Start
+from ...core.schema.entries import BroadcastStarted, Done, PrimaryRejoined, ScheduleAdvanced
+from ...core.schema.facts import DeadLetterDropped, MembershipConfirmed, ProcessPaused, ReportIgnored
+from ...core.schema.requests import ActionResult
+from ...core.schema.values import (
+    NO_JOB,
+    NO_PARAMS,
+    Disposition,
+    JobId,
+    JobState,
+    Run,
+    RunReport,
+    Status,
+    TaskSpec,
+    child_job_id,
+)
 from ..story import BrokenPromise, Step, text
 from .answers import Answers
 from .books import CANCELLED, Books, Job
 
 _COMPARE_ALL_EVERY = 50
 _STATES = {
-    State.READY: (State.READY, State.DELAYED),
-    State.LENT: (State.LENT, State.RUNNING),
-    State.SPREAD: (State.SPREAD,),
-    State.DEAD: (State.DEAD,),
-    State.ABSENT: (State.ABSENT,),
+    JobState.READY: (JobState.READY, JobState.DELAYED),
+    JobState.ASSIGNED: (JobState.ASSIGNED, JobState.RUNNING),
+    JobState.BROADCAST: (JobState.BROADCAST,),
+    JobState.DEAD: (JobState.DEAD,),
+    JobState.ABSENT: (JobState.ABSENT,),
 }
 """The engine states that match each model state. For example, the model does not distinguish ready from delayed."""
 
@@ -72,21 +83,21 @@ class Ledger:
         self.books.begin()
         self.answers.begin(step)
         for _, entry in step.entries:
-            if isinstance(entry, Rehomed):
-                self.books.rehome(entry.home)
+            if isinstance(entry, PrimaryRejoined):
+                self.books.rehome(entry.primary)
         for effect in step.effects:
-            if isinstance(effect, Tell) and isinstance(effect.fact, (Paused, Confirmed)):
-                self.doubtful = isinstance(effect.fact, Paused)
+            if isinstance(effect, Emit) and isinstance(effect.event, (ProcessPaused, MembershipConfirmed)):
+                self.doubtful = isinstance(effect.event, ProcessPaused)
         told = step.answers()
         ignored = self._on_input(step)
         for asker, call in step.calls:
             self.answers.on_call(asker, call, told, step)
         for home, entry in step.entries:
-            if isinstance(entry, Spread):
+            if isinstance(entry, BroadcastStarted):
                 self._on_spread(entry, step)
             elif isinstance(entry, Done):
                 self._on_done(entry, step)
-            elif isinstance(entry, Advanced):
+            elif isinstance(entry, ScheduleAdvanced):
                 self._on_advanced(entry, home, step)
         self.answers.check(told)
         for effect in step.effects:
@@ -119,26 +130,26 @@ class Ledger:
     def _on_started(self, jobs: list[JobId]) -> None:
         for one in jobs:
             job = self.books.jobs[one]
-            if job.state is State.LENT and not job.started:
+            if job.state is JobState.ASSIGNED and not job.started:
                 job.started = True
                 self.books.counters["started"] += 1
 
-    def _on_finished(self, reports: list[Finished], step: Step) -> int:
+    def _on_finished(self, reports: list[RunReport], step: Step) -> int:
         """Apply the reports of finished runs, and return the number of stale reports among them."""
         ignored = 0
         for report in reports:
             job = self.books.jobs.get(report.job)
-            if job is None or job.state is not State.LENT or job.attempt != report.attempt:
+            if job is None or job.state is not JobState.ASSIGNED or job.attempt != report.attempt:
                 ignored += 1
                 continue
-            again = report.verdict in (Verdict.RETRY, Verdict.SNOOZE)
-            if report.verdict is Verdict.DONE:
+            again = report.disposition in (Disposition.RETRY, Disposition.SNOOZE)
+            if report.disposition is Disposition.DONE:
                 self.books.end(job, report.outcome, step.now_ms)
-            elif report.verdict is Verdict.CANCELLED or (again and job.cancel_asked):
+            elif report.disposition is Disposition.CANCELLED or (again and job.cancel_asked):
                 self.books.end(job, CANCELLED, step.now_ms)
             elif again:
                 not_before_us = step.own_us + max(1, report.delay_ms) * 1000
-                self.books.wait(job, not_before_us, counted=report.verdict is Verdict.RETRY)
+                self.books.wait(job, not_before_us, counted=report.disposition is Disposition.RETRY)
             else:
                 self.books.die(job, report.outcome, step.now_ms)
         self._seen["late report ignored"] += ignored
@@ -151,11 +162,11 @@ class Ledger:
         for asker, (awaited, cancel) in list(self.books.waiters.items()):
             if cancel and awaited in (job, parent):
                 del self.books.waiters[asker]
-                self.books.owed.append((asker, Did(False)))
+                self.books.owed.append((asker, ActionResult(False)))
 
     # --- engine decisions ---------------------------------------------------------------------------------------------
 
-    def _on_advanced(self, entry: Advanced, home: str, step: Step) -> None:
+    def _on_advanced(self, entry: ScheduleAdvanced, home: str, step: Step) -> None:
         header = entry.header
         if self.books.is_here(entry.job):
             raise BrokenPromise("P4: an existing occurrence was created again", entry.job, header.task)
@@ -173,16 +184,16 @@ class Ledger:
         )
         self.books.enter(made)
 
-    def _on_spread(self, entry: Spread, step: Step) -> None:
+    def _on_spread(self, entry: BroadcastStarted, step: Step) -> None:
         whole = self.books.jobs.get(entry.job)
-        if whole is None or whole.scope != "all" or whole.state is not State.READY:
+        if whole is None or whole.scope != "all" or whole.state is not JobState.READY:
             raise BrokenPromise(f"P5: {text(whole)} was fanned out but is not a ready broadcast", entry.job)
         if step.own_us < whole.not_before_us:
             raise BrokenPromise("P3: a broadcast was fanned out early", entry.job)
         if whole.task not in self.specs:
             raise BrokenPromise("P1: a broadcast was fanned out although no member has its task", entry.job)
         busy = whole.number > 0 and self._is_busy(whole.task)
-        me = self._engine.me.life
+        me = self._engine.me.incarnation
         able = self.capacity > 0 and not busy and self._part_is_free(entry.job)
         if (entry.members, entry.skipped) != (([me], []) if able else ([], [me])):
             raise BrokenPromise(f"P5: a broadcast was fanned out to the wrong members, able={able}", entry.job)
@@ -200,7 +211,7 @@ class Ledger:
                 continue
             right = Status.LOST if part.attempt else Status.SKIPPED
             gone = part.task not in self.specs and step.own_us >= part.not_before_us
-            if part.state is not State.READY or not gone or outcome.status is not right:
+            if part.state is not JobState.READY or not gone or outcome.status is not right:
                 raise BrokenPromise(f"P5: {text(part)} wrongly finished as {outcome.status.value}", one)
             self._seen["child job of a removed task"] += 1
             self.books.end(part, outcome, step.now_ms)
@@ -208,20 +219,20 @@ class Ledger:
     def _is_busy(self, task: str) -> bool:
         """Return whether an earlier occurrence of a broadcast task still has an unfinished child job."""
         return any(
-            other.state is State.SPREAD and other.task == task and other.number and other.open
+            other.state is JobState.BROADCAST and other.task == task and other.number and other.open
             for other in self.books.live.values()
         )
 
     def _part_is_free(self, job: JobId) -> bool:
         """Return whether the child job's id is unused. A revived child of an older broadcast may still have it."""
-        part = self.books.jobs.get(part_id(job, self._engine.me.life.node))
+        part = self.books.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
         return part is None or not part.is_live
 
     def _on_start(self, run: Run, step: Step) -> None:
         job = self.books.jobs.get(run.job)
         if job is None:
             raise BrokenPromise("P3: a job started that was never enqueued", run.job)
-        if job.state is not State.READY:
+        if job.state is not JobState.READY:
             raise BrokenPromise(f"P2: a job started in state {job.state.value} ({text(job.outcome)})", run.job)
         if step.own_us < job.not_before_us:
             raise BrokenPromise(f"P3: a job started {job.not_before_us - step.own_us} us early", run.job)
@@ -252,7 +263,7 @@ class Ledger:
     # --- checks ---------------------------------------------------------------------------------------------------
 
     def _check_facts(self, step: Step, ignored: int) -> None:
-        facts = [effect.fact for effect in step.effects if isinstance(effect, Tell)]
+        facts = [effect.event for effect in step.effects if isinstance(effect, Emit)]
         # Compare the order within each shard only, because the entries of different shards have no defined order.
         jobs = self.books.jobs
         told = [fact.job for fact in facts if isinstance(fact, DeadLetterDropped)]
@@ -260,7 +271,7 @@ class Ledger:
         displaced = sorted(self.books.displaced, key=lambda job: jobs[job].home)
         if told != displaced:
             raise BrokenPromise(f"expected evictions {text(displaced)}, but events name {text(told)}", *displaced)
-        count = sum(isinstance(fact, VerdictIgnored) for fact in facts)
+        count = sum(isinstance(fact, ReportIgnored) for fact in facts)
         if count != ignored:
             raise BrokenPromise(f"{count} executor reports were ignored, expected {ignored}")
 
@@ -281,13 +292,13 @@ class Ledger:
         if got != asked:
             raise BrokenPromise(f"P1: (live, dead, bytes) are {got}, expected {asked}")
 
-    def state_there(self, job: JobId) -> State:
+    def state_there(self, job: JobId) -> JobState:
         """Return the state of a job in the engine.
 
         Raises:
             InvariantViolation: The job is in two shards.
         """
-        states = [state for log in self._engine.shards if (state := log.shard.state(job)) is not State.ABSENT]
+        states = [state for log in self._engine.shards if (state := log.shard.state(job)) is not JobState.ABSENT]
         if len(states) > 1:
             raise BrokenPromise("P1: a job is in two shards", job)
-        return states[0] if states else State.ABSENT
+        return states[0] if states else JobState.ABSENT

@@ -15,22 +15,22 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ...core.engine import Engine
-from ...core.schema.effects import Asker
-from ...core.schema.entries import Advanced
+from ...core.schema.effects import Caller
+from ...core.schema.entries import ScheduleAdvanced
 from ...core.schema.requests import (
+    AbandonRequest,
     Accepted,
+    ActionResult,
     Answer,
     Call,
-    Did,
-    Ended,
     Enqueue,
-    GiveUp,
+    JobResult,
     Refusal,
     Refused,
     StartTask,
     StopTask,
 )
-from ...core.schema.values import NO_JOB, JobId, Outcome, Status, TaskSpec, round_id
+from ...core.schema.values import NO_JOB, JobId, Outcome, Status, TaskSpec, occurrence_id
 from ..story import BrokenPromise, Step, text
 from .books import Job
 from .ledger import Ledger
@@ -88,7 +88,7 @@ class Schedules:
         for job, done in self._ledger.answers.skips:
             self._on_skip(job, done, step)
         for _, entry in step.entries:
-            if isinstance(entry, Advanced):
+            if isinstance(entry, ScheduleAdvanced):
                 self._on_advanced(entry, step)
         for ended in self._ledger.books.ended:
             self._on_ended(ended, step.now_ms)
@@ -97,7 +97,7 @@ class Schedules:
 
     def next_rounds(self) -> list[tuple[str, JobId]]:
         """Return the task name and job id of each upcoming occurrence, as job lists show them."""
-        return [(plan.task, round_id(plan.task, plan.number + 1)) for plan in self._waiting()]
+        return [(plan.task, occurrence_id(plan.task, plan.number + 1)) for plan in self._waiting()]
 
     def _waiting(self) -> Iterator[Expected]:
         for plan in self._plans.values():
@@ -124,7 +124,9 @@ class Schedules:
                 plan.frequency_ms, plan.fixed_rate = spec.frequency_ms, spec.fixed_rate
                 self._seen["period changed"] += 1
 
-    def _on_call(self, asker: Asker, call: Call | GiveUp, answers: dict[Asker, list[Answer]], step: Step) -> None:
+    def _on_call(
+        self, asker: Caller, call: Call | AbandonRequest, answers: dict[Caller, list[Answer]], step: Step
+    ) -> None:
         if not isinstance(call, (StopTask, StartTask, Enqueue)):
             return
         spec = self._ledger.specs.get(call.task)
@@ -134,24 +136,24 @@ class Schedules:
         stopped = plan is None or plan.stopped
         if isinstance(call, Enqueue):
             if spec is None or not spec.frequency_ms or isinstance(answer, Refused):
-                if isinstance(answer, Refused) and answer.why is Refusal.ALREADY_QUEUED and stopped:
+                if isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED and stopped:
                     raise BrokenPromise("P7: a stopped task was refused as already scheduled", call.task)
             elif not stopped:
                 raise BrokenPromise("P4: a task with an active schedule was scheduled again", call.task)
             else:
                 plan = self._start(spec, call.delay_ms, step.now_ms)
-                if answer != Accepted([round_id(call.task, plan.number + 1)]):
+                if answer != Accepted([occurrence_id(call.task, plan.number + 1)]):
                     raise BrokenPromise(f"P7: starting a schedule got the wrong reply {text(answer)}", call.task)
             return
         if spec is None:
-            right = isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_TASK
+            right = isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK
         elif not spec.frequency_ms:
-            right = isinstance(answer, Refused) and answer.why is Refusal.NOT_PERIODIC
+            right = isinstance(answer, Refused) and answer.reason is Refusal.NOT_PERIODIC
         else:
-            right = answer == Did(stopped is isinstance(call, StartTask))
+            right = answer == ActionResult(stopped is isinstance(call, StartTask))
         if not right:
             raise BrokenPromise(f"P7: {text(call)} got the wrong reply {text(answer)}", call.task)
-        if answer != Did(True) or spec is None:
+        if answer != ActionResult(True) or spec is None:
             return
         if isinstance(call, StartTask):
             self._start(spec, 0, step.now_ms)
@@ -175,7 +177,7 @@ class Schedules:
 
     def _on_skip(self, job: JobId, done: bool, step: Step) -> None:
         """Handle a cancel call for an id that is either an upcoming occurrence or unknown."""
-        planned = [plan for plan in self._waiting() if round_id(plan.task, plan.number + 1) == job]
+        planned = [plan for plan in self._waiting() if occurrence_id(plan.task, plan.number + 1) == job]
         if bool(planned) is not done:
             raise BrokenPromise(f"P7: cancelling an unknown id or upcoming occurrence wrongly returned {done}", job)
         for plan in planned:
@@ -184,7 +186,7 @@ class Schedules:
             plan.due_ms = max(plan.due_ms, step.now_ms) + plan.frequency_ms
             self._seen["occurrence cancelled"] += 1
 
-    def _on_advanced(self, entry: Advanced, step: Step) -> None:
+    def _on_advanced(self, entry: ScheduleAdvanced, step: Step) -> None:
         task, now_ms = entry.header.task, step.now_ms
         plan, spec = self._plans.get(task), self._spec(task)
         if plan is None or spec is None:
@@ -193,7 +195,7 @@ class Schedules:
             raise BrokenPromise("P4: an occurrence was created for a stopped task", task)
         if plan.running != NO_JOB:
             raise BrokenPromise("P4: an occurrence was created while the previous one was running", task)
-        if entry.number <= plan.number or entry.job != round_id(task, entry.number):
+        if entry.number <= plan.number or entry.job != occurrence_id(task, entry.number):
             raise BrokenPromise(f"P4: occurrence {entry.number} was created after {plan.number}", task)
         if now_ms < plan.due_ms:
             raise BrokenPromise(f"P4: an occurrence was created {plan.due_ms - now_ms} ms early", task)
@@ -233,12 +235,12 @@ class Schedules:
             if self._ledger.books.is_awaited(job):
                 raise BrokenPromise("P7: a caller is left waiting for a cancelled occurrence", job)
         for job, answer in self._ledger.answers.round_answers:
-            if job not in self._cancelled or answer != Ended(job, Outcome(Status.CANCELLED)):
+            if job not in self._cancelled or answer != JobResult(job, Outcome(Status.CANCELLED)):
                 raise BrokenPromise(f"P7: waiting for an upcoming occurrence got the wrong reply {text(answer)}", job)
 
     def _stop(self, plan: Expected) -> None:
         plan.stopped = True
-        self._cancelled.append(round_id(plan.task, plan.number + 1))
+        self._cancelled.append(occurrence_id(plan.task, plan.number + 1))
 
     def _compare(self, step: Step) -> None:
         """Check that the engine's schedules equal the model's, and that none is overdue after a tick."""

@@ -14,22 +14,22 @@ from typing import Protocol
 
 from ...core.schema.messages import Frame, Message, Rejected
 from ...core.schema.requests import (
+    AbandonRequest,
     Accepted,
+    ActionResult,
     Answer,
     AwaitResult,
     Call,
-    Cancel,
-    Did,
+    CancelJob,
+    ClientRequest,
+    ClientResponse,
     Enqueue,
     FindJob,
-    GiveUp,
     Hello,
     Leave,
-    Request,
-    Response,
     Welcome,
 )
-from ...core.schema.values import IdSource, Life, Member, NodeId
+from ...core.schema.values import IdSource, Incarnation, MemberInfo, NodeId
 from ..surroundings.network import Channel, Network
 from ..workload import Workload
 
@@ -144,7 +144,7 @@ class Client:
         seen: Counter[str],
     ) -> None:
         self.place = name
-        self.life = Life(NodeId(rng.randbytes(16)), rng.randint(1, 1 << 40), 0)
+        self.life = Incarnation(NodeId(rng.randbytes(16)), rng.randint(1, 1 << 40), 0)
         self._endpoints = endpoints
         self._endpoint = rng.choice(endpoints)
         self._workload = workload
@@ -156,9 +156,9 @@ class Client:
         self._ids = IdSource(rng.getrandbits(64))
         self._ref = 0
         self._open: dict[int, Call] = {}
-        self._asked: dict[int, Life] = {}  # request reference -> the node that first received the enqueue call
+        self._asked: dict[int, Incarnation] = {}  # request reference -> the node that first received the enqueue call
         self._channel: Channel | None = None
-        self._met: Life | None = None  # the node at the endpoint, as far as the client knows
+        self._met: Incarnation | None = None  # the node at the endpoint, as far as the client knows
         self._asking = False
         self._gone = False
 
@@ -175,13 +175,13 @@ class Client:
     def receive(self, frame: Frame) -> None:
         """Handle a frame from the node."""
         for message in frame.messages:
-            if isinstance(message, Response) and not message.more:
+            if isinstance(message, ClientResponse) and not message.more:
                 call = self._open.pop(message.ref, None)
                 if call is not None:
                     self._workload.note(call, message.answer)
             elif isinstance(message, Welcome):
                 self._seen["welcome"] += 1
-                self._met = message.member.life
+                self._met = message.member.incarnation
 
     def _come(self) -> None:
         if not self._gone:
@@ -210,7 +210,7 @@ class Client:
         An enqueue call goes only to a known node, and is never repeated to a different node, which might not know the
         jobs' state yet. A real client raises `NotReached` in that case.
         """
-        if not isinstance(message, Request) or not isinstance(message.call, Enqueue):
+        if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue):
             return True
         return self._met is not None and self._asked.setdefault(message.ref, self._met) == self._met
 
@@ -230,7 +230,7 @@ class Client:
             # a real request.
             others = Random(f"{self.life.boot} {self._ref} {self._seen['garbage']}")
             call = self._workload.draw(IdSource(others.getrandbits(64)))
-            frame = Frame(self.life, self._met, [Request(others.getrandbits(40), call)])
+            frame = Frame(self.life, self._met, [ClientRequest(others.getrandbits(40), call)])
             if self._channel is not None:
                 self._channel.send_bytes(self._network.spoil(frame))
         elif chance < 0.08:
@@ -246,7 +246,7 @@ class Client:
             job = self._rng.choice(call.jobs)[0]
             messages += [
                 self._request(FindJob(job)),
-                self._request(self._rng.choice((Cancel(job), AwaitResult(job)))),
+                self._request(self._rng.choice((CancelJob(job), AwaitResult(job)))),
             ]
             self._seen["several messages in a frame"] += 1
         self._say(messages)
@@ -255,17 +255,17 @@ class Client:
             self._say(messages)
         self._expect(messages, 0)
 
-    def _request(self, call: Call) -> Request:
+    def _request(self, call: Call) -> ClientRequest:
         self._ref += 1
         self._open[self._ref] = call
-        return Request(self._ref, call)
+        return ClientRequest(self._ref, call)
 
     def _expect(self, messages: list[Message], again: int) -> None:
         """Set a timeout after which unanswered requests are resent and eventually abandoned."""
         self._later(self._rng.randint(*_PATIENCE_US), lambda: self._look(messages, again))
 
     def _look(self, messages: list[Message], again: int) -> None:
-        late = [message for message in messages if isinstance(message, Request) and message.ref in self._open]
+        late = [message for message in messages if isinstance(message, ClientRequest) and message.ref in self._open]
         if not late or self._gone:
             return
         if again < _AGAIN_MAX_COUNT:
@@ -273,7 +273,7 @@ class Client:
             self._say([*late])
             self._expect(messages, again + 1)
         else:
-            self._say([GiveUp(message.ref) for message in late])
+            self._say([AbandonRequest(message.ref) for message in late])
             for message in late:
                 del self._open[message.ref]
             self._seen["client gave up"] += 1
@@ -299,13 +299,13 @@ class Client:
             self._later(self._rng.randint(1_000, 1_500_000), self._come)
 
     def _senseless(self) -> Message:
-        me = Member(self.life, "client", "", 1, "0")
+        me = MemberInfo(self.life, "client", "", 1, "0")
         return self._rng.choice(
             (
-                Response(self._ref, Did(True)),
+                ClientResponse(self._ref, ActionResult(True)),
                 Welcome(me, 1),
                 Rejected("no"),
-                Request(self._ref + 1_000_000, Leave(0)),
-                GiveUp(self._ref + 1_000_000),
+                ClientRequest(self._ref + 1_000_000, Leave(0)),
+                AbandonRequest(self._ref + 1_000_000),
             )
         )

@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
 
-from ...core.schema.values import Finished, JobId, Outcome, Run, Status, Verdict, interrupted
+from ...core.schema.values import Disposition, JobId, Outcome, Run, RunReport, Status, interrupted_report
 from ..story import BrokenPromise
 from ..workload import Kind
 
 Later = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
-Watch = Callable[[Run, Finished | None], None]
+Watch = Callable[[Run, RunReport | None], None]
 """A callback that receives a run and None when the run starts, and the run and its report when it ends."""
 
 
@@ -52,10 +52,10 @@ class Executor:
         self._running: dict[JobId, Run] = {}
         self._stopping: set[JobId] = set()
         self._started: list[JobId] = []
-        self._finished: list[Finished] = []
+        self._finished: list[RunReport] = []
         self.unheard: set[JobId] = set()  # jobs whose end was not yet reported when the node left
         self.never_started: set[tuple[JobId, int]] = set()  # job and attempt of runs interrupted while queued
-        self._reported: deque[Finished] = deque(maxlen=20)
+        self._reported: deque[RunReport] = deque(maxlen=20)
 
     @property
     def capacity(self) -> int:
@@ -82,7 +82,7 @@ class Executor:
                 self._queued.remove(run)
                 if requeue:
                     self.never_started.add((run.job, run.attempt))
-                self._report(interrupted(run, has_started=False) if requeue else _cancelled(run))
+                self._report(interrupted_report(run, has_started=False) if requeue else _cancelled(run))
                 return True
         current = self._running.get(job)
         if current is None:
@@ -91,7 +91,7 @@ class Executor:
             return False
         if job not in self._stopping:
             self._stopping.add(job)
-            report = interrupted(current, has_started=True) if requeue else _cancelled(current)
+            report = interrupted_report(current, has_started=True) if requeue else _cancelled(current)
             self._later(self._rng.randint(0, 20_000), lambda: self._end(current, report))
         return True
 
@@ -106,7 +106,7 @@ class Executor:
         self._fill()
         self._wake()
 
-    def repeat(self, *reports: Finished) -> None:
+    def repeat(self, *reports: RunReport) -> None:
         """Queue reports for the engine, typically duplicates of earlier ones."""
         self._finished.extend(reports)
         self._wake()
@@ -115,7 +115,7 @@ class Executor:
         started, self._started = self._started, []
         return started
 
-    def take_finished(self) -> list[Finished]:
+    def take_finished(self) -> list[RunReport]:
         """Return the reports queued since the last call, sometimes with a duplicate added."""
         finished, self._finished = self._finished, []
         if finished and self._reported and self._rng.random() < 0.05:
@@ -139,7 +139,7 @@ class Executor:
         self._later(takes_ms * 1000 + self._rng.randint(0, 999), lambda: self._end(run, finished))
         self._wake()
 
-    def _end(self, run: Run, finished: Finished) -> None:
+    def _end(self, run: Run, finished: RunReport) -> None:
         if self._running.get(run.job) is not run:
             return  # the run was stopped earlier
         del self._running[run.job]
@@ -148,10 +148,10 @@ class Executor:
         self._report(finished)
         self._fill()
 
-    def _report(self, finished: Finished) -> None:
+    def _report(self, finished: RunReport) -> None:
         self._finished.append(finished)
         self._wake()
 
 
-def _cancelled(run: Run) -> Finished:
-    return Finished(run.job, run.attempt, Verdict.CANCELLED, Outcome(Status.CANCELLED))
+def _cancelled(run: Run) -> RunReport:
+    return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED))

@@ -68,7 +68,7 @@ class Heart:
             self._seen["heartbeats stopped"] += 1
             return
         beat = frame.messages[0] if len(frame.messages) == 1 else None
-        if frame.to is not None or frame.numbered or not isinstance(beat, Heartbeat) or beat.number or beat.age_ms:
+        if frame.to is not None or frame.reliable or not isinstance(beat, Heartbeat) or beat.number or beat.age_ms:
             raise BrokenPromise(f"invalid heartbeat snapshot: {frame}")
         self._number += 1
         body.publish(replace(frame, messages=[replace(beat, number=self._number, age_ms=age_ms)]))

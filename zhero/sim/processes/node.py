@@ -18,13 +18,25 @@ from ...codec.splicing import VALUES
 from ...core.engine import Engine
 from ...core.limits import PROFILES
 from ...core.replication.log import ShardLog
-from ...core.schema.effects import Asker, Connect, Disconnect, Effect, Knock, Persist, Probe, Reply, Send, Start, Tell
+from ...core.schema.effects import (
+    Caller,
+    Connect,
+    Disconnect,
+    Effect,
+    Emit,
+    Persist,
+    Probe,
+    Reply,
+    Send,
+    SendToEndpoint,
+    Start,
+)
 from ...core.schema.entries import Entry
 from ...core.schema.facts import DiskFailed, IdentityTaken
 from ...core.schema.journal import DiskFault
 from ...core.schema.messages import Frame
-from ...core.schema.requests import Answer, Call, Enqueue, GiveUp, Leave, Left, Request
-from ...core.schema.values import Finished, Life, Listener, Member, NodeId, Run, TaskSpec
+from ...core.schema.requests import AbandonRequest, Answer, Call, ClientRequest, Enqueue, Leave, LeaveResult
+from ...core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult, Run, RunReport, TaskSpec
 from ..model.invariants import Checker, Draining, Fairness, Invariants, Phases, Questions, Replica
 from ..model.ledger import Ledger
 from ..model.schedules import Schedules
@@ -59,7 +71,7 @@ class Witness(Protocol):
         """Check one step of a node."""
         ...
 
-    def ran(self, node: Node, run: Run, report: Finished | None) -> None:
+    def ran(self, node: Node, run: Run, report: RunReport | None) -> None:
         """Handle the start of a run if `report` is None, or else its end."""
         ...
 
@@ -140,8 +152,8 @@ class Node:
         boot = clock.ms()
         if disk is not None:
             boot = disk.boot = max(boot, disk.boot + 1)
-        life = Life(node_id, boot, 0)
-        member = Member(life, place, endpoint, 4711, "0", beats, advertised)
+        life = Incarnation(node_id, boot, 0)
+        member = MemberInfo(life, place, endpoint, 4711, "0", beats, advertised)
         own_rng = Random(rng.getrandbits(64))
         has_journal = disk is not None
         self.engine = Engine(
@@ -180,7 +192,7 @@ class Node:
         self._others_count = 0  # network steps that involve no job
         self._step: Step | None = None
         self._effects_left: int | None = None  # if set, the process crashes after executing this many more effects
-        self._held: list[tuple[Asker, Call | GiveUp]] = []
+        self._held: list[tuple[Caller, Call | AbandonRequest]] = []
         self._capacity = -1
         self._ahead = options.window if options.limits.majority else 0
         self._turn_is_due = False
@@ -210,9 +222,9 @@ class Node:
         log.tap = hear
 
     @property
-    def life(self) -> Life:
+    def life(self) -> Incarnation:
         """The node's current incarnation."""
-        return self.engine.me.life
+        return self.engine.me.incarnation
 
     # --- journal ------------------------------------------------------------------------------------------------------
 
@@ -271,7 +283,7 @@ class Node:
 
     def call(self, ref: int, call: Call) -> None:
         """Submit a call from code in the node's own process."""
-        calls: list[tuple[Asker, Call | GiveUp]] = [(ref, call)]
+        calls: list[tuple[Caller, Call | AbandonRequest]] = [(ref, call)]
         self._take("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
 
     def _call(self, ref: int, call: Call, now_ms: int) -> list[Effect]:
@@ -291,7 +303,7 @@ class Node:
 
     def receive(self, frame: Frame) -> None:
         """Handle an incoming frame. Sometimes announce more input, so that the engine batches its work."""
-        more = bool(frame.numbered) and not frame.messages and self._world.rng.random() < _MORE_SHARE
+        more = bool(frame.reliable) and not frame.messages and self._world.rng.random() < _MORE_SHARE
         self._take("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
 
     def hear(self, frame: Frame) -> None:
@@ -304,7 +316,7 @@ class Node:
                 lambda: self._input("heartbeat", frame, lambda now_ms: self.engine.receive(frame, now_ms))
             )
 
-    def peer_lost(self, life: Life) -> None:
+    def peer_lost(self, life: Incarnation) -> None:
         """Report to the engine that the connection to a peer appears to be broken."""
         self._take("peer_lost", life, lambda now_ms: self.engine.peer_lost(life, now_ms))
 
@@ -312,7 +324,7 @@ class Node:
         """Pass newly discovered endpoints to the engine."""
         self._take("seeds", endpoints, lambda now_ms: self.engine.seeds(endpoints, now_ms))
 
-    def _probed(self, life: Life, found: Listener) -> None:
+    def _probed(self, life: Incarnation, found: ProbeResult) -> None:
         self._take("probed", (life, found), lambda now_ms: self.engine.probed(life, found, now_ms))
 
     # --- faults -------------------------------------------------------------------------------------------------------
@@ -409,7 +421,7 @@ class Node:
         what: str,
         given: object,
         act: Callable[[int], list[Effect]],
-        calls: list[tuple[Asker, Call | GiveUp]] | None = None,
+        calls: list[tuple[Caller, Call | AbandonRequest]] | None = None,
     ) -> None:
         """Queue an external input, which becomes a step when the event loop runs."""
         self.loop.do(lambda: self._input(what, given, act, calls))
@@ -419,7 +431,7 @@ class Node:
         what: str,
         given: object,
         act: Callable[[int], list[Effect]],
-        calls: list[tuple[Asker, Call | GiveUp]] | None = None,
+        calls: list[tuple[Caller, Call | AbandonRequest]] | None = None,
     ) -> None:
         """Run one step: call the engine, run the checkers, and then execute the effects."""
         world = self._world
@@ -466,15 +478,15 @@ class Node:
         else:
             self._alarm.set(self.engine.deadline_ms())
 
-    def _calls_of(self, frame: Frame) -> list[tuple[Asker, Call | GiveUp]]:
+    def _calls_of(self, frame: Frame) -> list[tuple[Caller, Call | AbandonRequest]]:
         """Return the client calls in a frame that is addressed to this node."""
         if frame.to not in (None, self.life):
             return []
-        calls: list[tuple[Asker, Call | GiveUp]] = []
+        calls: list[tuple[Caller, Call | AbandonRequest]] = []
         for message in frame.messages:
-            if isinstance(message, Request) and not isinstance(message.call, Leave):
+            if isinstance(message, ClientRequest) and not isinstance(message.call, Leave):
                 calls.append(((frame.sender, message.ref), message.call))
-            elif isinstance(message, GiveUp):
+            elif isinstance(message, AbandonRequest):
                 calls.append(((frame.sender, message.ref), message))
         return calls
 
@@ -500,7 +512,7 @@ class Node:
                 self._invariants.after(step)
         self._world.witness.after(self, step)
 
-    def _ran(self, run: Run, report: Finished | None) -> None:
+    def _ran(self, run: Run, report: RunReport | None) -> None:
         if not self.is_over:
             self._world.witness.ran(self, run, report)
 
@@ -510,26 +522,26 @@ class Node:
             self.executor.submit(effect.runs)
         elif isinstance(effect, Reply):
             self.on_reply(effect.ref, effect.answer)
-            if isinstance(effect.answer, Left):
+            if isinstance(effect.answer, LeaveResult):
                 self.executor.begin_no_more()
                 world.later(world.rng.randint(0, _GOES_US), lambda: self.end(killed=False))
         elif isinstance(effect, Send):
             self.said_count += 1
             sockets.send(effect.to, effect.frame)
-        elif isinstance(effect, Knock):
+        elif isinstance(effect, SendToEndpoint):
             self.said_count += 1
             sockets.knock(effect.endpoint, effect.frame)
         elif isinstance(effect, Connect):
             sockets.connect(effect.member)
         elif isinstance(effect, Disconnect):
-            sockets.disconnect(effect.life)
+            sockets.disconnect(effect.incarnation)
         elif isinstance(effect, Probe):
-            life = effect.member.life
+            life = effect.member.incarnation
             sockets.probe(effect.member, lambda found: self._probed(life, found))
-        elif isinstance(effect, Tell):
-            if isinstance(effect.fact, IdentityTaken):
+        elif isinstance(effect, Emit):
+            if isinstance(effect.event, IdentityTaken):
                 world.later(world.rng.randint(0, _GOES_US), lambda: self.end(killed=False))
-            elif isinstance(effect.fact, DiskFailed):
+            elif isinstance(effect.event, DiskFailed):
                 self.lost_its_disk = True
                 world.later(world.disk_rng.randint(0, _GOES_US), lambda: self.call(_STOPS, Leave(0)))
         elif isinstance(effect, Persist):

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ...core.schema.effects import Tell
-from ...core.schema.facts import Confirmed, JournalLate, Paused
-from ...core.schema.requests import Leave, Left
+from ...core.schema.effects import Emit
+from ...core.schema.facts import JournalLate, MembershipConfirmed, ProcessPaused
+from ...core.schema.requests import Leave, LeaveResult
 from ...core.schema.values import TaskSpec
 from ..story import Step
 
@@ -59,13 +59,13 @@ class Notes:
                 # Use a slightly earlier deadline, because the node measures the time on its own clock.
                 self.leaving, self._leaves_by_us = True, step.at_us + 980 * call.within_ms - 1000
         for effect in step.effects:
-            if isinstance(effect, Tell) and isinstance(effect.fact, (Paused, Confirmed)):
-                self.doubtful = isinstance(effect.fact, Paused)
-            elif isinstance(effect, Tell) and isinstance(effect.fact, JournalLate):
-                self._seen["journal caught up" if effect.fact.is_over else "journal late"] += 1
-                self.late_us = 0 if effect.fact.is_over else step.at_us
+            if isinstance(effect, Emit) and isinstance(effect.event, (ProcessPaused, MembershipConfirmed)):
+                self.doubtful = isinstance(effect.event, ProcessPaused)
+            elif isinstance(effect, Emit) and isinstance(effect.event, JournalLate):
+                self._seen["journal caught up" if effect.event.is_over else "journal late"] += 1
+                self.late_us = 0 if effect.event.is_over else step.at_us
         if self.leaving and not self.left:
-            answers = [answer for told in step.answers().values() for answer in told if isinstance(answer, Left)]
+            answers = [answer for told in step.answers().values() for answer in told if isinstance(answer, LeaveResult)]
             if answers:
                 self.left, self.left_us, self.abandoned = True, step.at_us, answers[0].lost
                 self.hurried = step.at_us >= self._leaves_by_us

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ...core.schema.messages import Frame
-from ...core.schema.values import Life, Listener, Member
+from ...core.schema.values import Incarnation, MemberInfo, ProbeResult
 from ..surroundings.network import Channel, Network, Process, Subscription
 
 _KNOCK_US = (3_000_000, 8_000_000)
@@ -23,7 +23,7 @@ class Owner(Process, Protocol):
         """Handle an incoming heartbeat."""
         ...
 
-    def peer_lost(self, life: Life) -> None:
+    def peer_lost(self, life: Incarnation) -> None:
         """Handle a connection to a peer that appears to be broken."""
         ...
 
@@ -34,42 +34,45 @@ class Sockets:
     def __init__(self, network: Network, owner: Owner, endpoint: str, beats: str) -> None:
         self._network = network
         self._owner = owner
-        self._channels: dict[Life, Channel] = {}
-        self._members: dict[Life, Member] = {}
+        self._channels: dict[Incarnation, Channel] = {}
+        self._members: dict[Incarnation, MemberInfo] = {}
         self._subscriptions: dict[str, Subscription] = {}
         self._knocks: dict[str, Channel] = {}
         self._closed = False
         network.listen(endpoint, owner)
         network.listen(beats, owner)
 
-    def connect(self, member: Member) -> None:
+    def connect(self, member: MemberInfo) -> None:
         """Open a channel to a member and subscribe to its heartbeats. Reconnect if its endpoints have changed."""
-        life = member.life
+        life = member.incarnation
         known = self._members.get(life)
-        if known is not None and (known.endpoint, known.beats) == (member.endpoint, member.beats):
+        if known is not None and (known.endpoint, known.heartbeat_endpoint) == (
+            member.endpoint,
+            member.heartbeat_endpoint,
+        ):
             return
         if known is not None:
             self.disconnect(life)
         self._members[life] = member
         self._channels[life] = self._network.open(self._owner, member.endpoint, self._lost(life))
-        if member.beats and member.beats not in self._subscriptions:
-            beats = member.beats
+        if member.heartbeat_endpoint and member.heartbeat_endpoint not in self._subscriptions:
+            beats = member.heartbeat_endpoint
             self._subscriptions[beats] = self._network.subscribe(
                 self._owner, beats, lambda: self._lost_beats(beats), self._owner.hear
             )
 
-    def disconnect(self, life: Life) -> None:
+    def disconnect(self, life: Incarnation) -> None:
         """Close the channel to an incarnation, and the subscription if no other incarnation shares it."""
         member = self._members.pop(life, None)
         if member is None:
             return
         self._channels.pop(life).linger()
-        if all(other.beats != member.beats for other in self._members.values()):
-            subscription = self._subscriptions.pop(member.beats, None)
+        if all(other.heartbeat_endpoint != member.heartbeat_endpoint for other in self._members.values()):
+            subscription = self._subscriptions.pop(member.heartbeat_endpoint, None)
             if subscription is not None:
                 subscription.close()
 
-    def send(self, to: Life, frame: Frame) -> None:
+    def send(self, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a member, or to a client over the connection that the client last used."""
         channel = self._channels.get(to)
         if channel is not None:
@@ -86,7 +89,7 @@ class Sockets:
             ways.later(ways.rng.randint(*_KNOCK_US), lambda: self._knocked(endpoint))
         channel.send(frame)
 
-    def probe(self, member: Member, tell: Callable[[Listener], None]) -> None:
+    def probe(self, member: MemberInfo, tell: Callable[[ProbeResult], None]) -> None:
         """Try a plain TCP connect to a member's endpoint."""
         self._network.probe(self._owner, member.endpoint, tell)
 
@@ -105,12 +108,12 @@ class Sockets:
         if channel is not None and not self._closed:
             channel.linger()
 
-    def _lost(self, life: Life) -> Callable[[], None]:
+    def _lost(self, life: Incarnation) -> Callable[[], None]:
         return lambda: self._owner.peer_lost(life)
 
     def _lost_beats(self, endpoint: str) -> None:
         for life, member in list(self._members.items()):
-            if member.beats == endpoint:
+            if member.heartbeat_endpoint == endpoint:
                 self._owner.peer_lost(life)
 
 

@@ -22,24 +22,24 @@ from typing import Any, Literal
 from ...codec.records import packer
 from ...core.schema.effects import Persist
 from ...core.schema.journal import (
-    Added,
-    Checkpoint,
-    Cleared,
+    AppendToSegment,
+    ClusterMetadata,
+    CompactSegment,
+    CreateSegment,
+    DeleteSegment,
     DiskFault,
-    Found,
-    Noted,
-    Portion,
-    Renamed,
-    Shelf,
-    Shelved,
-    Step,
-    consistent,
-    latest,
+    JournalChunk,
+    JournalContents,
+    JournalOp,
+    RenameSegment,
+    StoredSegment,
+    consistent_subset,
+    merge_chunks,
 )
 from ...core.schema.values import JobId, NodeId
 
 Level = Literal["process", "power"]
-_pack_portion, _ = packer(Portion, "portion")
+_pack_portion, _ = packer(JournalChunk, "portion")
 
 RESERVE_COUNT = 200
 """The number of transactions that fit in the space reserved for when the disk is full."""
@@ -58,8 +58,8 @@ _SYNCED_EVERY = 40
 class _Kept:
     """The synced state of one journal segment. `chunks` is keyed by chunk number, in ascending order."""
 
-    head: Shelf
-    portions: dict[int, Portion] = field(default_factory=dict[int, Portion])
+    head: StoredSegment
+    portions: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
     dead: list[JobId] = field(default_factory=list[JobId])
 
 
@@ -92,17 +92,17 @@ class Disk:
         self.reserve = RESERVE_COUNT
         self.pace = _PACES[node[0] % len(_PACES)]
         self._shelves: dict[int, _Kept] = {}
-        self._noted = Noted([], None)
+        self._noted = ClusterMetadata([], None)
         self._unsynced: list[_Written] = []
-        self._salvaged: list[Shelf] = []
+        self._salvaged: list[StoredSegment] = []
         self._placement: set[int] = set()  # segments of the shards for which this node is primary
 
     def write(self, persists: Sequence[Persist], at_us: int = 0) -> None:
         """Write the operations as one transaction, which from now on survives the end of the process."""
-        steps = [step for persist in persists for step in persist.steps]
+        steps = [step for persist in persists for step in persist.ops]
         for step in steps:
-            if isinstance(step, Shelved) and not step.is_copy:
-                self._placement.add(step.shelf)
+            if isinstance(step, CreateSegment) and not step.is_replica:
+                self._placement.add(step.segment)
         # Pickle the operations, so that the engine's later changes to its objects do not reach the disk.
         self._unsynced.append(_Written(at_us, pickle.dumps(steps)))
 
@@ -131,11 +131,11 @@ class Disk:
         """Return whether the segment holds a shard for which this node is primary."""
         return shelf in self._placement
 
-    def found(self) -> Found:
+    def found(self) -> JournalContents:
         """Sync the disk and return the contents that a journal would read from it."""
         self.sync()
-        whole = [_found(kept) for kept in self._shelves.values() if kept.head.number >= 0]
-        return Found(whole, self._noted)
+        whole = [_found(kept) for kept in self._shelves.values() if kept.head.last_index >= 0]
+        return JournalContents(whole, self._noted)
 
     def spoil(self, rng: Random, node: NodeId) -> None:
         """Make a random part of the journal unreadable, and set `node` as the id of the next process."""
@@ -144,89 +144,103 @@ class Disk:
         for kept in self._shelves.values():  # losing a chunk also loses its updates to earlier chunks
             kept.portions = {number: it for number, it in kept.portions.items() if rng.random() >= share}
         found = self.found()
-        salvaged: list[Shelf] = []
-        for shelf in found.shelves:
+        salvaged: list[StoredSegment] = []
+        for shelf in found.segments:
             _drop_some(shelf, rng, share)
-            shelf.is_copy, shelf.is_damaged, shelf.number = True, True, 0
-            if shelf.chunk.jobs or shelf.chunk.plans or shelf.entries:
+            shelf.is_replica, shelf.is_damaged, shelf.last_index = True, True, 0
+            if shelf.contents.jobs or shelf.contents.schedules or shelf.entries:
                 salvaged.append(shelf)
         self.node, self.is_damaged = node, True
         self._shelves, self._placement, self._salvaged = {}, set(), salvaged
 
-    def take_found(self) -> Found:
+    def take_found(self) -> JournalContents:
         """Return the journal contents for a starting process. Data salvaged from a damaged journal is returned once."""
         found = self.found()
         if self.is_damaged:
             self.is_damaged = False
-            found.shelves, self._salvaged = self._salvaged, []
+            found.segments, self._salvaged = self._salvaged, []
         return found
 
-    def _take(self, step: Step) -> None:
-        if isinstance(step, Noted):
+    def _take(self, step: JournalOp) -> None:
+        if isinstance(step, ClusterMetadata):
             self._noted = step
-        elif isinstance(step, Shelved):
-            number = -1 if step.is_copy else 0
-            head = Shelf(step.shelf, step.shard_id, step.is_copy, step.behind_ms, step.shard_id.home, 1, number)
+        elif isinstance(step, CreateSegment):
+            number = -1 if step.is_replica else 0
+            head = StoredSegment(
+                step.segment, step.shard_id, step.is_replica, step.behind_ms, step.shard_id.primary, 1, number
+            )
             if step.shard_id.name == "delayed":
                 head.epoch = step.shard_id.term
-            self._shelves[step.shelf] = _Kept(head)
-        elif isinstance(step, Cleared):
-            del self._shelves[step.shelf]
-        elif isinstance(step, Renamed):
-            self._shelves[step.shelf].head.shard_id = step.shard_id
-        elif isinstance(step, Added):
-            self._shelves[step.shelf].head.entries.extend(step.entries)
+            self._shelves[step.segment] = _Kept(head)
+        elif isinstance(step, DeleteSegment):
+            del self._shelves[step.segment]
+        elif isinstance(step, RenameSegment):
+            self._shelves[step.segment].head.shard_id = step.shard_id
+        elif isinstance(step, AppendToSegment):
+            self._shelves[step.segment].head.entries.extend(step.entries)
         else:
-            self._fold(self._shelves[step.shelf], step)
+            self._fold(self._shelves[step.segment], step)
 
-    def _fold(self, kept: _Kept, step: Checkpoint) -> None:
+    def _fold(self, kept: _Kept, step: CompactSegment) -> None:
         head = kept.head
-        head.home, head.epoch, head.number = step.home, step.epoch, step.number
-        head.copies, head.taken, head.entries = step.copies, step.taken, []
-        chunk = head.chunk
+        head.primary, head.epoch, head.last_index = step.primary, step.epoch, step.last_index
+        head.backup_counts, head.imported, head.entries = step.backup_counts, step.imported, []
+        chunk = head.contents
         chunk.headers[step.first_header :] = step.headers
-        kept.portions.update(enumerate(step.portions, step.first_portion))
-        kept.portions = {number: it for number, it in kept.portions.items() if number >= step.needed}
+        kept.portions.update(enumerate(step.chunks, step.first_chunk))
+        kept.portions = {number: it for number, it in kept.portions.items() if number >= step.first_needed_chunk}
         kept.dead = step.dead
-        head.portion = step.first_portion + len(step.portions)
-        chunk.take_plans(step.plans)
-        if step.ended is not None:
-            chunk.ended.extend(step.ended.ended)
-            chunk.ids.extend(step.ended.ids)
-            chunk.tombs.extend(step.ended.tombs)
+        head.next_chunk = step.first_chunk + len(step.chunks)
+        chunk.copy_schedules_from(step.schedules)
+        if step.results is not None:
+            chunk.results.extend(step.results.results)
+            chunk.keyed_ids.extend(step.results.keyed_ids)
+            chunk.tombstones.extend(step.results.tombstones)
 
 
-def _found(kept: _Kept) -> Shelf:
+def _found(kept: _Kept) -> StoredSegment:
     told = kept.head
-    chunk = latest(reversed(kept.portions.values()), kept.dead)
-    chunk.headers = list(told.chunk.headers)
-    chunk.take_plans(told.chunk)
-    chunk.ended, chunk.ids, chunk.tombs = list(told.chunk.ended), list(told.chunk.ids), list(told.chunk.tombs)
-    return Shelf(
-        told.shelf,
+    chunk = merge_chunks(reversed(kept.portions.values()), kept.dead)
+    chunk.headers = list(told.contents.headers)
+    chunk.copy_schedules_from(told.contents)
+    chunk.results, chunk.keyed_ids, chunk.tombstones = (
+        list(told.contents.results),
+        list(told.contents.keyed_ids),
+        list(told.contents.tombstones),
+    )
+    return StoredSegment(
+        told.segment,
         told.shard_id,
-        told.is_copy,
+        told.is_replica,
         told.behind_ms,
-        told.home,
+        told.primary,
         told.epoch,
-        told.number,
-        told.copies,
-        told.taken,
-        portion=told.portion,
-        portions_bytes=sum(len(_pack_portion(it)) for it in kept.portions.values()),
-        chunk=chunk,
+        told.last_index,
+        told.backup_counts,
+        told.imported,
+        next_chunk=told.next_chunk,
+        chunks_bytes=sum(len(_pack_portion(it)) for it in kept.portions.values()),
+        contents=chunk,
         entries=list(told.entries),
     )
 
 
-def _drop_some(shelf: Shelf, rng: Random, share: float) -> None:
+def _drop_some(shelf: StoredSegment, rng: Random, share: float) -> None:
     """Drop a fraction of a segment's rows and entries, and then the rows that depend on them."""
-    chunk = shelf.chunk
+    chunk = shelf.contents
 
-    for rows in (chunk.ready, chunk.delayed, chunk.records, chunk.dead, chunk.parts, chunk.ended, chunk.tombs):
+    for rows in (
+        chunk.ready,
+        chunk.delayed,
+        chunk.records,
+        chunk.dead,
+        chunk.broadcasts,
+        chunk.results,
+        chunk.tombstones,
+    ):
         _thin_out(rows, rng, share)
     _thin_out(shelf.entries, rng, share)
-    shelf.chunk = consistent(chunk)
+    shelf.contents = consistent_subset(chunk)
 
 
 def _thin_out(rows: list[Any], rng: Random, share: float) -> None:

@@ -20,7 +20,7 @@ from typing import Protocol
 
 from ...codec import frames as wire
 from ...core.schema.messages import Frame
-from ...core.schema.values import Life, Listener
+from ...core.schema.values import Incarnation, ProbeResult
 from ...errors import ZheroError
 from ..story import BrokenPromise
 from .wires import Load, Pipe, Ways
@@ -76,7 +76,7 @@ class Network:
         self._listeners: dict[str, Process] = {}
         self._channels: list[Channel] = []
         self._subscriptions: list[Subscription] = []
-        self._heard: dict[int, dict[Life, Channel]] = {}  # id of a process -> sender -> channel last used
+        self._heard: dict[int, dict[Incarnation, Channel]] = {}  # id of a process -> sender -> channel last used
 
     # --- processes ------------------------------------------------------------------------------------------------
 
@@ -142,7 +142,7 @@ class Network:
                 sent = self.through_codec(frame) if sent is None else sent
                 subscription.write(sent)
 
-    def answer(self, process: Process, to: Life, frame: Frame) -> None:
+    def answer(self, process: Process, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a client over the channel that the client last used."""
         channel = self._heard.get(id(process), {}).get(to)
         if channel is None or channel.back is None:
@@ -150,17 +150,17 @@ class Network:
         else:
             channel.back.write(self.through_codec(frame))
 
-    def probe(self, owner: Process, endpoint: str, tell: Callable[[Listener], None]) -> None:
+    def probe(self, owner: Process, endpoint: str, tell: Callable[[ProbeResult], None]) -> None:
         """Try a plain TCP connect to an endpoint, and pass the result to `on_result`."""
         ways = self.ways
         place = place_of(endpoint)
         if (owner.place, place) in ways.refused:
             self.seen["probe refused by a firewall"] += 1
-            ways.later(ways.delay_us(), lambda: tell(Listener.REFUSED))
+            ways.later(ways.delay_us(), lambda: tell(ProbeResult.REFUSED))
             return
         if not ways.reaches_and_back(owner.place, place):
             self.seen["probe without an answer"] += 1
-            ways.later(ways.rng.randint(_PROBE_US // 2, _PROBE_US), lambda: tell(Listener.UNKNOWN))
+            ways.later(ways.rng.randint(_PROBE_US // 2, _PROBE_US), lambda: tell(ProbeResult.UNKNOWN))
             return
 
         def arrive() -> None:
@@ -169,7 +169,7 @@ class Network:
                 refused = ways.rng.random() < 0.5
             self.seen["probe refused" if refused else "probe accepted"] += 1
             near = self.hosts.get(owner.place) == self.hosts.get(place)
-            tell(Listener.UNKNOWN if not refused else Listener.GONE if near else Listener.REFUSED)
+            tell(ProbeResult.UNKNOWN if not refused else ProbeResult.GONE if near else ProbeResult.REFUSED)
 
         ways.later(min(_PROBE_US, 2 * ways.delay_us()), arrive)
 

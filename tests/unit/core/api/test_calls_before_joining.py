@@ -24,7 +24,7 @@ def test_calls_queued_before_joining_are_limited(limits: Limits) -> None:
         assert a.answer is None
     a.ask(Enqueue("t", [(JobId(99), NO_PARAMS)]))
     assert isinstance(a.answer, Refused)
-    assert a.answer.why is Refusal.QUEUE_FULL
+    assert a.answer.reason is Refusal.QUEUE_FULL
 
 
 @pytest.mark.parametrize("call", [StopTask("t" * 1_000_000), Enqueue("t" * 1_000_000, [(JobId(1), NO_PARAMS)])])
@@ -32,7 +32,7 @@ def test_overlong_task_name_is_refused_before_joining(call: Call) -> None:
     a = Cluster().start("a", "absent")
     a.ask(call)
     assert isinstance(a.answer, Refused)
-    assert a.answer.why is Refusal.UNKNOWN_TASK
+    assert a.answer.reason is Refusal.UNKNOWN_TASK
     assert len(a.answer.detail) < 1_000
 
 

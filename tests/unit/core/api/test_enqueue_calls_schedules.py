@@ -6,15 +6,15 @@ import pytest
 
 from tests.conversations.harness import Node
 from tests.unit.cluster import formed
-from zhero.core.schema.requests import Accepted, Cancel, Did, Enqueue, FindJob, Listed, Refusal, Refused
-from zhero.core.schema.values import NO_JOB, NO_PARAMS, PLANS, JobId, State, TaskSpec
+from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, FindJob, JobList, Refusal, Refused
+from zhero.core.schema.values import NO_JOB, NO_PARAMS, SCHEDULE_TASK, JobId, JobState, TaskSpec
 
-SPEC = TaskSpec(PLANS)
+SPEC = TaskSpec(SCHEDULE_TASK)
 
 
 def put(node: Node, name: str, delay_ms: int = 1_000, follows: JobId = NO_JOB) -> JobId | Refused:
     job = node.new_id()
-    call = Enqueue(PLANS, [(job, NO_PARAMS)], delay_ms=delay_ms, key=name, only=True, follows=follows)
+    call = Enqueue(SCHEDULE_TASK, [(job, NO_PARAMS)], delay_ms=delay_ms, key=name, replaces=True, follows=follows)
     answer = node.ask(call)
     assert node.ask(call) in (answer, Accepted([job]))  # Repeating the call changes nothing.
     return job if isinstance(answer, Accepted) else answer  # type: ignore[return-value]
@@ -22,7 +22,7 @@ def put(node: Node, name: str, delay_ms: int = 1_000, follows: JobId = NO_JOB) -
 
 def live(node: Node, name: str) -> list[JobId]:
     answer = node.ask(FindJob(NO_JOB, name))
-    return [it.job for it in answer.jobs if it.state is not State.ABSENT] if isinstance(answer, Listed) else []
+    return [it.job for it in answer.jobs if it.state is not JobState.ABSENT] if isinstance(answer, JobList) else []
 
 
 def test_schedule_replaces_the_one_with_the_same_name() -> None:
@@ -58,7 +58,7 @@ def test_successor_is_refused_after_the_schedule_changed(how: str) -> None:
     if how == "changed":
         changed = [put(node, "a", 5_000)]
     else:
-        assert node.ask(Cancel(first)) is None  # The run report decides the answer.
+        assert node.ask(CancelJob(first)) is None  # The run report decides the answer.
         changed = []
     assert put(node, "a", follows=first) == Refused(Refusal.ALREADY_QUEUED, "a")
     node.finished(first)
@@ -72,7 +72,7 @@ def test_schedule_names_survive_the_death_of_the_owner() -> None:
 
     def plan() -> JobId:
         job = cluster.new_id()
-        call = Enqueue(PLANS, [(job, NO_PARAMS)], delay_ms=60_000, key="it", only=True)
+        call = Enqueue(SCHEDULE_TASK, [(job, NO_PARAMS)], delay_ms=60_000, key="it", replaces=True)
         assert asker.hear(call) == Accepted([job])
         return job
 
@@ -82,8 +82,8 @@ def test_schedule_names_survive_the_death_of_the_owner() -> None:
     cluster.run(10_000)
     second = plan()
     found = asker.hear(FindJob(NO_JOB, "it"))
-    assert isinstance(found, Listed)
+    assert isinstance(found, JobList)
     assert [it.job for it in found.jobs] == [second]
-    assert asker.hear(Cancel(first)) != Did(True)
+    assert asker.hear(CancelJob(first)) != ActionResult(True)
     cluster.run(70_000)
     assert [it.run.job for it in cluster.begun] == [second]

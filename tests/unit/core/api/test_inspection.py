@@ -13,41 +13,41 @@ from zhero.core.limits import Limits
 from zhero.core.schema.effects import Reply, Send
 from zhero.core.schema.facts import TaskMissing
 from zhero.core.schema.requests import (
-    AskStats,
-    AskStatus,
+    AbandonRequest,
+    ActionResult,
     AwaitResult,
-    Cancel,
+    CancelJob,
+    ClientRequest,
+    ClientResponse,
     ClusterStatus,
-    Did,
-    Ended,
     Enqueue,
     FindJob,
-    GiveUp,
-    Listed,
+    GetStats,
+    GetStatus,
+    JobList,
+    JobResult,
     ListJobs,
     Refusal,
     Refused,
-    Request,
-    Response,
-    Retry,
+    RetryDeadLetter,
     Stats,
     StopTask,
 )
 from zhero.core.schema.values import (
     NO_JOB,
     NO_PARAMS,
-    QUEUE_OF,
+    QUEUE_BY_STATE,
+    Disposition,
     Failure,
     JobId,
     JobInfo,
+    JobState,
     Outcome,
-    Place,
-    State,
+    SortKey,
     Status,
     TaskSpec,
-    Verdict,
+    child_job_id,
     keyed_id,
-    part_id,
 )
 
 MAIL, SMS, CLEAN = TaskSpec("mail"), TaskSpec("sms"), TaskSpec("clean", "all")
@@ -58,9 +58,9 @@ NOBODY = JobId(12345)
 def node_with_jobs_in_every_state() -> Node:
     node = Node(MAIL, SMS, CLEAN, TICK, capacity=3)
     dead, running, waiting = node.enqueue("mail", 3)
-    node.finished(dead, Verdict.DEAD)
+    node.finished(dead, Disposition.DEAD)
     node.started(running)
-    node.finished(waiting, Verdict.RETRY, delay_ms=500)
+    node.finished(waiting, Disposition.RETRY, delay_ms=500)
     node.enqueue("sms", 1, delay_ms=100)
     node.enqueue("clean", 1)
     node.enqueue("mail", 2)
@@ -85,7 +85,7 @@ def test_listing_supports_a_task_filter_and_a_limit() -> None:
     assert len(node.jobs("mail")) == 4
     assert [info.task for info in node.jobs("tick")] == ["tick"]
     answer = node.ask(ListJobs("mail", limit=2))
-    assert isinstance(answer, Listed)
+    assert isinstance(answer, JobList)
     assert (len(answer.jobs), answer.total) == (2, 4)
     assert node.jobs("unknown") == []
 
@@ -93,7 +93,7 @@ def test_listing_supports_a_task_filter_and_a_limit() -> None:
 def test_dead_letters_are_listed_separately() -> None:
     node = node_with_jobs_in_every_state()
     (info,) = node.jobs(dead=True)
-    assert (info.state, info.task, info.outcome, info.tries) == (State.DEAD, "mail", BAD, 1)
+    assert (info.state, info.task, info.outcome, info.tries) == (JobState.DEAD, "mail", BAD, 1)
     assert node.find(info.job) == info
     assert node.jobs("sms", dead=True) == []
 
@@ -103,15 +103,15 @@ def test_listing_shows_child_jobs_instead_of_their_broadcast() -> None:
     (job,) = node.enqueue("clean")
     found = node.find(job)
     assert found is not None
-    assert found.state is State.SPREAD
-    assert [info.job for info in node.jobs()] == [part_id(job, ME.life.node)]
+    assert found.state is JobState.BROADCAST
+    assert [info.job for info in node.jobs()] == [child_job_id(job, ME.incarnation.node)]
 
 
 def test_job_state_and_queue_are_shown_at_each_stage() -> None:
     node = Node(MAIL)
     (job,) = node.enqueue("mail", delay_ms=100)
 
-    def hop() -> tuple[State, dict[str, int]]:
+    def hop() -> tuple[JobState, dict[str, int]]:
         info = node.find(job)
         assert info is not None
         return info.state, node.queues()
@@ -124,14 +124,14 @@ def test_job_state_and_queue_are_shown_at_each_stage() -> None:
     node.started(job)
     hops.append(hop())
     assert hops == [
-        (State.DELAYED, {"delayed": 1}),
-        (State.READY, {"global": 1}),
-        (State.LENT, {"local": 1}),
-        (State.RUNNING, {"processing": 1}),
+        (JobState.DELAYED, {"delayed": 1}),
+        (JobState.READY, {"global": 1}),
+        (JobState.ASSIGNED, {"local": 1}),
+        (JobState.RUNNING, {"processing": 1}),
     ]
     info = node.find(job)
     assert info is not None
-    assert (info.node, info.started_at_ms) == (ME.life, START_MS + 101)
+    assert (info.node, info.started_at_ms) == (ME.incarnation, START_MS + 101)
 
 
 def test_unknown_job_is_not_found() -> None:
@@ -140,15 +140,15 @@ def test_unknown_job_is_not_found() -> None:
 
 def parts_of_list(node: Node, dead: bool = False) -> list[list[int]]:
     """List the jobs as a client. Return, for each page, the sizes of its jobs' arguments and tracebacks."""
-    effects = node.say("cli", Request(1, ListJobs(dead=dead)))
+    effects = node.say("cli", ClientRequest(1, ListJobs(dead=dead)))
     parts: list[list[int]] = []
     more = True
     while more:
         messages = [it for effect in effects if isinstance(effect, Send) for it in effect.frame.messages]
         assert len(messages) <= 1  # One page per tick, so that other work can run in between.
         for message in messages:
-            assert isinstance(message, Response)
-            assert isinstance(message.answer, Listed)
+            assert isinstance(message, ClientResponse)
+            assert isinstance(message.answer, JobList)
             more = message.more
             parts.append(
                 [
@@ -176,7 +176,7 @@ def test_long_listing_reaches_a_client_in_bounded_pages() -> None:
 def test_tracebacks_count_towards_the_page_size() -> None:
     node = Node(MAIL, capacity=20, limits=Limits(answer_max_bytes=10_000))
     for job in node.enqueue("mail", 20):
-        node.finished(job, Verdict.DEAD, Outcome(Status.FAILED, failure=Failure("E", "no", "x" * 4000)))
+        node.finished(job, Disposition.DEAD, Outcome(Status.FAILED, failure=Failure("E", "no", "x" * 4000)))
     parts = parts_of_list(node, dead=True)
     assert sum(map(len, parts)) == 20
     assert all(sum(part) <= 10_000 for part in parts)
@@ -188,12 +188,12 @@ def test_repeated_request_during_a_listing_returns_each_job_once() -> None:
     heard: list[JobId] = []
     more = True
     while more:
-        effects = node.say("cli", Request(1, ListJobs()))
+        effects = node.say("cli", ClientRequest(1, ListJobs()))
         node.now_ms += 1
         effects += node.engine.tick(node.now_ms)
         for message in [it for effect in effects if isinstance(effect, Send) for it in effect.frame.messages]:
-            assert isinstance(message, Response)
-            assert isinstance(message.answer, Listed)
+            assert isinstance(message, ClientResponse)
+            assert isinstance(message.answer, JobList)
             heard += [info.job for info in message.answer.jobs]
             more = message.more
     assert heard == jobs
@@ -203,9 +203,9 @@ def test_empty_listing_is_one_page() -> None:
     assert parts_of_list(Node(MAIL)) == [[]]
 
 
-def page(node: Node, limit: int, after: Place | None = None, *, dead: bool = False) -> list[JobInfo]:
+def page(node: Node, limit: int, after: SortKey | None = None, *, dead: bool = False) -> list[JobInfo]:
     answer = node.ask(ListJobs("mail", dead, limit, after))
-    assert isinstance(answer, Listed)
+    assert isinstance(answer, JobList)
     return answer.jobs
 
 
@@ -216,10 +216,10 @@ def test_pagination_orders_jobs_by_due_time() -> None:
         node.enqueue("mail", delay_ms=delay_ms)
         node.enqueue("sms", delay_ms=delay_ms)
     found: list[JobInfo] = []
-    while some := page(node, 2, found[-1].place if found else None):
+    while some := page(node, 2, found[-1].sort_key if found else None):
         found += some
     assert [info.run_at_ms and info.run_at_ms - info.enqueued_at_ms - 1 for info in found] == [0, 0, 100, 300, 500]
-    assert [info.place for info in found] == sorted(info.place for info in found)
+    assert [info.sort_key for info in found] == sorted(info.sort_key for info in found)
 
 
 def test_newest_dead_letter_is_listed_first() -> None:
@@ -227,11 +227,11 @@ def test_newest_dead_letter_is_listed_first() -> None:
     jobs = node.enqueue("mail", 3)
     for job in jobs:
         node.tick(10)
-        node.finished(job, Verdict.DEAD, BAD)
+        node.finished(job, Disposition.DEAD, BAD)
     assert [info.job for info in page(node, 5, dead=True)] == jobs[::-1]
     newest, middle, _ = page(node, 5, dead=True)
     assert newest.ended_at_ms == middle.ended_at_ms + 10
-    assert page(node, 1, newest.place, dead=True) == [middle]
+    assert page(node, 1, newest.sort_key, dead=True) == [middle]
 
 
 @pytest.mark.parametrize("task", [None, "mail"])
@@ -244,7 +244,7 @@ def test_earliest_due_job_is_first_even_if_enqueued_last(task: str | None) -> No
     while not (replies := [it for it in node.engine.tick(node.now_ms) if isinstance(it, Reply)]):
         node.now_ms += 1
     (reply,) = replies
-    assert isinstance(reply.answer, Listed)
+    assert isinstance(reply.answer, JobList)
     assert [info.job for info in reply.answer.jobs] == [first, *later[:2]]
     assert reply.answer.total == len(later) + len(last) + 1
 
@@ -262,7 +262,7 @@ def test_long_listing_is_built_over_several_ticks(limit: int) -> None:
     (reply,) = replies
     assert looks
     assert reply.ref == ref
-    assert isinstance(reply.answer, Listed)
+    assert isinstance(reply.answer, JobList)
     assert [info.job for info in reply.answer.jobs] == (jobs[:limit] if limit else jobs)
     assert reply.answer.total == len(jobs)
     assert node.engine.tick(node.now_ms) == []
@@ -275,12 +275,12 @@ def test_job_is_found_by_custom_id_before_and_after_finishing() -> None:
     (run,) = node.starts
     assert run.header.key == "order-17"
     answer = node.ask(FindJob(NO_JOB, "order-17"))
-    assert isinstance(answer, Listed)
-    assert [(info.job, info.state, info.key) for info in answer.jobs] == [(job, State.LENT, "order-17")]
+    assert isinstance(answer, JobList)
+    assert [(info.job, info.state, info.key) for info in answer.jobs] == [(job, JobState.ASSIGNED, "order-17")]
     node.finished(job)
     answer = node.ask(FindJob(NO_JOB, "order-17"))
-    assert isinstance(answer, Listed)
-    assert [(info.job, info.state, info.key) for info in answer.jobs] == [(job, State.ABSENT, "order-17")]
+    assert isinstance(answer, JobList)
+    assert [(info.job, info.state, info.key) for info in answer.jobs] == [(job, JobState.ABSENT, "order-17")]
     assert node.ask(FindJob(NO_JOB, "order-18")) == Refused(Refusal.UNKNOWN_JOB, "order-18")
 
 
@@ -305,7 +305,7 @@ def test_each_waiting_caller_gets_the_result_once() -> None:
         assert node.ask(AwaitResult(job)) is None
         refs.append(node.last_ref)
     node.finished(job)
-    assert node.answers == dict.fromkeys(refs, Ended(job, GOOD))
+    assert node.answers == dict.fromkeys(refs, JobResult(job, GOOD))
 
 
 def test_caller_that_stopped_waiting_gets_no_result() -> None:
@@ -324,10 +324,10 @@ def test_caller_that_stopped_waiting_gets_no_result() -> None:
 def test_dead_letter_outcome_outlives_the_result_ttl() -> None:
     node = Node(replace(MAIL, result_ttl_ms=100), capacity=1)
     (job,) = node.enqueue("mail")
-    node.finished(job, Verdict.DEAD)
+    node.finished(job, Disposition.DEAD)
     node.tick(60_000)
-    assert node.ask(AwaitResult(job)) == Ended(job, BAD)
-    node.ask(Retry(job))
+    assert node.ask(AwaitResult(job)) == JobResult(job, BAD)
+    node.ask(RetryDeadLetter(job))
     assert node.ask(AwaitResult(job)) is None
 
 
@@ -339,23 +339,23 @@ def test_repeated_client_request_is_answered_once() -> None:
     node = Node(MAIL, capacity=1)
     first, second = node.enqueue("mail", 2)
     for job in (first, first, second):
-        node.say("cli", Request(7, AwaitResult(job)))  # A ref identifies one request, so the last one wins.
+        node.say("cli", ClientRequest(7, AwaitResult(job)))  # A ref identifies one request, so the last one wins.
     node.finished(first)
     assert node.messages == []
     node.finished(second)
-    assert node.messages == [Response(7, Ended(second, GOOD))]
+    assert node.messages == [ClientResponse(7, JobResult(second, GOOD))]
 
 
 def test_equal_refs_of_different_callers_do_not_collide() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     for client in ("one", "two"):
-        node.say(client, Request(2, AwaitResult(job)))
+        node.say(client, ClientRequest(2, AwaitResult(job)))
     node.ask(AwaitResult(job))
-    node.say("one", GiveUp(2))
+    node.say("one", AbandonRequest(2))
     node.finished(job)
-    assert node.messages == [Response(2, Ended(job, GOOD))]
-    assert node.answers == {2: Ended(job, GOOD)}
+    assert node.messages == [ClientResponse(2, JobResult(job, GOOD))]
+    assert node.answers == {2: JobResult(job, GOOD)}
 
 
 def test_number_of_waiting_callers_is_limited() -> None:
@@ -363,7 +363,7 @@ def test_number_of_waiting_callers_is_limited() -> None:
     (job,) = node.enqueue("mail")
     node.ask(AwaitResult(job))
     first = node.last_ref
-    node.ask(Cancel(job))
+    node.ask(CancelJob(job))
     full = Refused(Refusal.QUEUE_FULL, "too many callers wait for results")
     assert node.ask(AwaitResult(job)) == full
     node.give_up(first)
@@ -373,19 +373,19 @@ def test_number_of_waiting_callers_is_limited() -> None:
 @pytest.mark.parametrize(
     ("verdict", "cancelled"),
     [
-        (Verdict.CANCELLED, True),
-        (Verdict.RETRY, True),
-        (Verdict.SNOOZE, True),
-        (Verdict.DONE, False),
-        (Verdict.DEAD, False),
+        (Disposition.CANCELLED, True),
+        (Disposition.RETRY, True),
+        (Disposition.SNOOZE, True),
+        (Disposition.DONE, False),
+        (Disposition.DEAD, False),
     ],
 )
-def test_cancel_answer_depends_on_how_the_run_finished(verdict: Verdict, cancelled: bool) -> None:
+def test_cancel_answer_depends_on_how_the_run_finished(verdict: Disposition, cancelled: bool) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
-    assert node.ask(Cancel(job)) is None
+    assert node.ask(CancelJob(job)) is None
     node.finished(job, verdict, delay_ms=10)
-    assert node.answers == {node.last_ref: Did(cancelled)}
+    assert node.answers == {node.last_ref: ActionResult(cancelled)}
 
 
 # --- statistics and status --------------------------------------------------------------------------------------------
@@ -393,7 +393,7 @@ def test_cancel_answer_depends_on_how_the_run_finished(verdict: Verdict, cancell
 
 def test_statistics_are_counted_per_task() -> None:
     node = node_with_jobs_in_every_state()
-    answer = node.ask(AskStats())
+    answer = node.ask(GetStats())
     assert isinstance(answer, Stats)
     zero = dict.fromkeys(answer.totals, 0)
     assert answer.tasks["mail"] == zero | {"enqueued": 5, "started": 1, "dead": 1, "retried": 1}
@@ -404,16 +404,16 @@ def test_statistics_are_counted_per_task() -> None:
 def test_member_statistics_are_returned_on_request() -> None:
     node = node_with_jobs_in_every_state()
     node.engine.counts_spans_in({"mail": [1.5, 2, 1]})
-    assert node.ask(AskStats()).members == []
-    (mine,) = node.ask(AskStats(each=True)).members
-    assert mine.member.life == ME.life
+    assert node.ask(GetStats()).members == []
+    (mine,) = node.ask(GetStats(per_member=True)).members
+    assert mine.member.incarnation == ME.incarnation
     assert mine.tasks["mail"]["dead"] == 1
-    assert mine.spans == {"mail": [1500, 2, 1]}
+    assert mine.durations == {"mail": [1500, 2, 1]}
 
 
 def test_finished_jobs_are_counted_per_minute() -> None:
     def minutes(task: str) -> list[int]:
-        answer = node.ask(AskStats(task=task))
+        answer = node.ask(GetStats(task=task))
         assert set(answer.tasks) <= {task}
         return answer.minutes
 
@@ -422,7 +422,7 @@ def test_finished_jobs_are_counted_per_minute() -> None:
     node.finished(good)
     node.now_ms += 60_000
     node.engine.beat(node.now_ms)
-    node.finished(bad, Verdict.DEAD)
+    node.finished(bad, Disposition.DEAD)
     node.finished(*node.enqueue("sms"))
     assert (minutes("mail"), minutes("sms"), minutes("")) == ([0, 1, 1, 0], [1, 0, 0, 0], [1, 1, 1, 0])
     node.now_ms += 3 * 60_000
@@ -434,7 +434,7 @@ def test_finished_jobs_are_counted_per_minute() -> None:
 def test_statistics_count_the_child_jobs_of_a_broadcast() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = part_id(job, ME.life.node)
+    part = child_job_id(job, ME.incarnation.node)
     node.started(part)
     node.finished(part)
     assert node.stats() == {"enqueued": 1, "started": 1, "succeeded": 1}
@@ -455,7 +455,7 @@ def test_listing_can_filter_by_queue(limit: int) -> None:
     for queue, count in node.queues().items():
         listed = node.ask(ListJobs(queue=queue, limit=limit))
         assert listed.total == len(listed.jobs) == count
-        assert {QUEUE_OF[info.state].value for info in listed.jobs} == {queue}
+        assert {QUEUE_BY_STATE[info.state].value for info in listed.jobs} == {queue}
     assert node.ask(ListJobs(queue="none", limit=limit)).jobs == []
 
 
@@ -471,25 +471,25 @@ def test_text_search_covers_arguments_and_errors_but_not_secrets(limit: int) -> 
     node.enqueue("mail", 1, params=b"\x81\xa2to\xa3bob")
     secret = node.enqueue("pay", 1, params=b"\x81\xa4card\xa3ann")
     assert found("ann") == [failed, waiting]
-    node.finished(failed, Verdict.DEAD, Outcome(Status.FAILED, failure=Failure("ValueError", "no stamp")))
+    node.finished(failed, Disposition.DEAD, Outcome(Status.FAILED, failure=Failure("ValueError", "no stamp")))
     assert (found("ann"), found("ann", dead=True), found("Error: no st", dead=True)) == ([waiting], [failed], [failed])
     for _ in range(2):
         node.finished(next(reversed(node.runs)))
-    node.finished(*secret, Verdict.DEAD)
+    node.finished(*secret, Disposition.DEAD)
     assert found("ann", dead=True) == [failed]
 
 
 def test_status_shows_members_queues_schedules_and_uptime() -> None:
     node = node_with_jobs_in_every_state()
     node.tick(50)
-    status = node.ask(AskStatus())
+    status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
     (member,) = status.members
     assert (member.member, member.owner, member.slots, member.busy) == (ME, True, 3, 3)
     assert member.tasks == ["clean", "mail", "sms", "tick"]
     assert status.queues == {"global": 1, "local": 2, "delayed": 3, "processing": 1}
     assert (status.dead, status.missing, status.uptime_ms) == (1, [], 50)
-    (plan,) = status.plans
+    (plan,) = status.schedules
     assert (plan.task, plan.frequency_ms, plan.due_in_ms, plan.stopped) == ("tick", 1000, 950, False)
 
 
@@ -497,11 +497,11 @@ def test_schedule_has_a_due_time_only_while_it_waits() -> None:
     node = Node(TICK, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
-    assert node.status().plans[0].due_in_ms is None
+    assert node.status().schedules[0].due_in_ms is None
     node.finished(job)
-    assert node.status().plans[0].due_in_ms == 1000
+    assert node.status().schedules[0].due_in_ms == 1000
     node.ask(StopTask("tick"))
-    (plan,) = node.status().plans
+    (plan,) = node.status().schedules
     assert (plan.due_in_ms, plan.stopped) == (None, True)
 
 
@@ -519,5 +519,5 @@ def test_task_with_ready_jobs_and_no_member_is_reported_missing() -> None:
     node.define()
     assert node.facts == [TaskMissing("mail", 2), TaskMissing("sms", 1)]
     for job in (ready, cancelled, delayed):
-        node.ask(Cancel(job))
+        node.ask(CancelJob(job))
     assert node.status().missing == []

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.unit.cluster import Cluster, Peer, formed
-from zhero.core.schema.requests import Counted, CountJobs, Leave, Listed, ListJobs
+from zhero.core.schema.requests import CountJobs, JobCounts, JobList, Leave, ListJobs
 from zhero.core.schema.values import JobId
 
 
@@ -37,14 +37,14 @@ def test_listing_has_each_job_once_while_its_primary_changes(
     cluster.run(3_000)
     for ref in asked:
         listed = asker.replies[ref]
-        assert isinstance(listed, Listed)
+        assert isinstance(listed, JobList)
         found: list[JobId] = [info.job for info in listed.jobs]
         assert len(set(found)) == len(found) == listed.total
-        assert set(found) == jobs or (listed.silent and set(found) < jobs), (
+        assert set(found) == jobs or (listed.unreachable and set(found) < jobs), (
             asked.index(ref),
             len(found),
-            listed.silent,
+            listed.unreachable,
         )
     counted = asker.hear(CountJobs())
-    assert isinstance(counted, Counted)
+    assert isinstance(counted, JobCounts)
     assert sum(counted.queues.values()) == 40

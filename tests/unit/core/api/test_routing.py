@@ -11,27 +11,27 @@ from zhero.core.api.routing import PATIENCE_MS
 from zhero.core.failover.owner import DOUBTS_MS
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.schema.requests import (
+    AbandonRequest,
     Accepted,
-    Ask,
-    AskStatus,
+    ActionResult,
     AwaitResult,
-    Cancel,
+    CancelJob,
     ClusterStatus,
-    Did,
-    Discard,
-    Ended,
+    DiscardDeadLetter,
     Enqueue,
     FindJob,
-    GiveUp,
+    GetStatus,
+    JobList,
+    JobResult,
     Leave,
-    Listed,
+    PeerRequest,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_PARAMS, Finished, JobId, Outcome, Status, Verdict, keyed_id, round_id
+from zhero.core.schema.values import NO_PARAMS, Disposition, JobId, Outcome, RunReport, Status, keyed_id, occurrence_id
 
 EACH = pytest.mark.parametrize("name", ["a", "b", "c"])
 """Make the call on each of three members: the owner, its backup, and a member that is neither."""
@@ -83,14 +83,14 @@ def test_any_node_can_start_and_stop_a_periodic_task(name: str) -> None:
     cluster.run(2_500)
     tick = Enqueue("tick", [(JobId(1), NO_PARAMS)])
     assert peer.hear(tick) == Refused(Refusal.ALREADY_QUEUED, "tick")
-    assert peer.hear(StopTask("tick")) == Did(True)
-    assert peer.hear(StopTask("tick")) == Did(False)
+    assert peer.hear(StopTask("tick")) == ActionResult(True)
+    assert peer.hear(StopTask("tick")) == ActionResult(False)
     assert isinstance(peer.hear(tick), Accepted)
-    assert peer.hear(StopTask("tick")) == Did(True)
+    assert peer.hear(StopTask("tick")) == ActionResult(True)
     before = len(cluster.begun)
     cluster.run(3_000)
     assert len(cluster.begun) == before
-    assert peer.hear(StartTask("tick")) == Did(True)
+    assert peer.hear(StartTask("tick")) == ActionResult(True)
     cluster.run(3_500)
     assert {it.peer for it in cluster.begun[before:]} == {name}
     assert len(cluster.begun) - before == 3
@@ -104,11 +104,11 @@ def test_any_node_can_await_or_cancel_the_next_occurrence(name: str) -> None:
     cluster.run(1_500)
     number = max(it.run.number for it in cluster.begun if it.run.header.task == "tick") + 1
     peer = cluster.peers[name]
-    ref = peer.ask(AwaitResult(round_id("tick", number)))
+    ref = peer.ask(AwaitResult(occurrence_id("tick", number)))
     cluster.run(2_000)
-    assert isinstance(peer.replies.get(ref), Ended)
+    assert isinstance(peer.replies.get(ref), JobResult)
     number = max(it.run.number for it in cluster.begun if it.run.header.task == "tick") + 1
-    assert peer.hear(Cancel(round_id("tick", number))) == Did(True)
+    assert peer.hear(CancelJob(occurrence_id("tick", number))) == ActionResult(True)
     cluster.run(3_000)
     assert number not in {it.run.number for it in cluster.begun}
 
@@ -131,7 +131,7 @@ def test_enqueue_times_out_if_the_owner_is_blocked() -> None:
     (job,) = b.put("t", delay_ms=100)
     cluster.run(2_100)
     assert isinstance(b.answer, Refused)
-    assert b.answer.why is Refusal.NOT_ACCEPTED
+    assert b.answer.reason is Refusal.NOT_ACCEPTED
     assert not cluster.runs_of([job])
 
 
@@ -150,7 +150,7 @@ def test_delayed_batch_too_large_to_forward_is_refused() -> None:
     jobs = [(cluster.new_id(), bytes(100_000)) for _ in range(20)]
     answer = b.hear(Enqueue("t", jobs, delay_ms=50))
     assert isinstance(answer, Refused)
-    assert answer.why is Refusal.TOO_LARGE
+    assert answer.reason is Refusal.TOO_LARGE
     assert isinstance(a.hear(Enqueue("t", jobs, delay_ms=50)), Accepted)
     assert isinstance(b.hear(Enqueue("t", jobs[:8], delay_ms=50)), Accepted)
     cluster.run(2_000)
@@ -167,7 +167,7 @@ def test_invalid_call_is_refused_without_forwarding() -> None:
     ):
         b.ask(call)
         assert isinstance(b.answer, Refused)
-        assert b.answer.why is why
+        assert b.answer.reason is why
     assert len(cluster.frames) == said
 
 
@@ -184,7 +184,7 @@ def test_any_node_gets_a_result_before_and_after_the_finish(name: str) -> None:
     cluster.run(10)
     assert not any(ref in peer.replies for ref in refs)
     cluster.run(500)
-    assert all(isinstance(peer.replies.get(ref), Ended) for ref in refs)
+    assert all(isinstance(peer.replies.get(ref), JobResult) for ref in refs)
     assert peer.outcomes(jobs) == {"succeeded": 6}
 
 
@@ -199,9 +199,9 @@ def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
     (job,) = b.put("t", delay_ms=60_000 if state == "delayed" else 0)
     cluster.run(100)
     peer = cluster.peers[name]
-    assert peer.hear(Cancel(job), 1_000) == Did(True)
+    assert peer.hear(CancelJob(job), 1_000) == ActionResult(True)
     assert peer.outcomes([job]) == {"cancelled": 1}
-    assert peer.hear(Cancel(job), 1_000) == Did(False)
+    assert peer.hear(CancelJob(job), 1_000) == ActionResult(False)
     assert len(cluster.runs_of([job])) == (state == "running")
     assert not any(it.executing for it in cluster.peers.values())
 
@@ -215,17 +215,17 @@ def test_any_node_can_retry_or_discard_a_dead_letter(name: str) -> None:
     one, other = b.put("t", 2)
     cluster.run(20)
     failed = Outcome(Status.FAILED)
-    b.do(partial(b.engine.finished, [Finished(job, 1, Verdict.DEAD, failed) for job in (one, other)]))
+    b.do(partial(b.engine.finished, [RunReport(job, 1, Disposition.DEAD, failed) for job in (one, other)]))
     peer = cluster.peers[name]
     assert peer.outcomes([one, other]) == {"failed": 2}
-    assert peer.hear(Retry(one)) == Did(True)
-    assert peer.hear(Discard(other)) == Did(True)
-    assert peer.hear(Retry(one)) == Did(False)
+    assert peer.hear(RetryDeadLetter(one)) == ActionResult(True)
+    assert peer.hear(DiscardDeadLetter(other)) == ActionResult(True)
+    assert peer.hear(RetryDeadLetter(one)) == ActionResult(False)
     cluster.run(20)
     assert [(run.job, run.attempt, run.tries) for run in b.runs[2:]] == [(one, 2, 1)]
-    answer = peer.hear(Discard(other))
+    answer = peer.hear(DiscardDeadLetter(other))
     assert isinstance(answer, Refused)
-    assert answer.why is Refusal.UNKNOWN_JOB
+    assert answer.reason is Refusal.UNKNOWN_JOB
 
 
 @EACH
@@ -235,11 +235,11 @@ def test_any_node_can_cancel_a_broadcast(name: str) -> None:
     cluster.run(100)
     assert len(cluster.begun) == 3
     peer = cluster.peers[name]
-    assert peer.hear(Cancel(job), 1_000) == Did(True)
+    assert peer.hear(CancelJob(job), 1_000) == ActionResult(True)
     answer = peer.hear(AwaitResult(job))
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.CANCELLED
-    assert [it.outcome.status for it in answer.parts or ()] == [Status.CANCELLED] * 3
+    assert [it.outcome.status for it in answer.children or ()] == [Status.CANCELLED] * 3
 
 
 @EACH
@@ -247,9 +247,9 @@ def test_unknown_job_is_refused_promptly_in_a_stable_cluster(name: str) -> None:
     cluster, _, _, _ = three()
     peer = cluster.peers[name]
     job = JobId(12345)
-    for call in (AwaitResult(job), Retry(job), Discard(job)):
+    for call in (AwaitResult(job), RetryDeadLetter(job), DiscardDeadLetter(job)):
         assert peer.hear(call, 50) == Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
-    assert peer.hear(Cancel(job), 50) == Did(False)
+    assert peer.hear(CancelJob(job), 50) == ActionResult(False)
 
 
 def test_job_is_not_reported_unknown_during_a_failover() -> None:
@@ -262,7 +262,7 @@ def test_job_is_not_reported_unknown_during_a_failover() -> None:
     assert ref not in c.replies
     cluster.run(8_000)
     answer = c.replies.get(ref)
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
 
 
@@ -283,7 +283,7 @@ def test_blocked_member_does_not_delay_known_results() -> None:
     cluster.run(100)
     c.age_from_ms = cluster.now_ms
     cluster.run(2_000)
-    assert isinstance(a.hear(AwaitResult(job), 100), Ended)
+    assert isinstance(a.hear(AwaitResult(job), 100), JobResult)
 
 
 @pytest.mark.parametrize("blocked_ms", [8_000, 20_000])  # Until the run has finished, and longer.
@@ -304,7 +304,7 @@ def test_moved_job_is_found_despite_a_blocked_member(blocked_ms: int) -> None:
     a.age_from_ms = None
     cluster.run(12_000)
     answer = c.replies.get(ref)
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
 
 
 def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
@@ -322,7 +322,7 @@ def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
     cluster.run(PATIENCE_MS + 5_000)
     b.age_from_ms = None
     cluster.until(lambda: ref in a.replies, 30_000)
-    assert isinstance(a.replies[ref], Ended)
+    assert isinstance(a.replies[ref], JobResult)
 
 
 def test_unrelated_death_does_not_repeat_a_result_request() -> None:
@@ -332,10 +332,10 @@ def test_unrelated_death_does_not_repeat_a_result_request() -> None:
     for job in jobs:
         c.ask(AwaitResult(job))
     cluster.run(20)
-    asked = len(cluster.said(Ask))
+    asked = len(cluster.said(PeerRequest))
     cluster.kill("d")
     cluster.run(2_000)
-    assert len(cluster.said(Ask)) == asked
+    assert len(cluster.said(PeerRequest)) == asked
     cluster.run(8_000)
     assert c.outcomes(jobs) == {"succeeded": 3}
 
@@ -347,20 +347,20 @@ def test_abandoned_request_is_withdrawn_from_the_primary() -> None:
     ref = a.ask(AwaitResult(job))
     cluster.run(20)
     a.engine.give_up(ref)
-    a.ask(AskStatus())  # This call flushes the next frame.
+    a.ask(GetStatus())  # This call flushes the next frame.
     cluster.run(20)
-    assert GiveUp(cluster.said(Ask)[0].ref) in cluster.said(GiveUp)
+    assert AbandonRequest(cluster.said(PeerRequest)[0].ref) in cluster.said(AbandonRequest)
     cluster.run(3_000)
     assert ref not in a.replies
 
 
 def test_cluster_query_is_sent_to_each_member_once() -> None:
     cluster, a, _, _ = three()
-    said = len(cluster.said(Ask))
-    status = a.hear(AskStatus())
+    said = len(cluster.said(PeerRequest))
+    status = a.hear(GetStatus())
     assert isinstance(status, ClusterStatus)
-    assert len(cluster.said(Ask)) - said == 2
-    assert status.silent == []
+    assert len(cluster.said(PeerRequest)) - said == 2
+    assert status.unreachable == []
 
 
 def test_repeated_query_ignores_earlier_answers() -> None:
@@ -374,8 +374,8 @@ def test_repeated_query_ignores_earlier_answers() -> None:
     a.do(find)
     cluster.until(lambda: 1_000 in a.replies, PROFILES["lan"].answer_ms - 400)
     answer = a.replies[1_000]
-    assert isinstance(answer, Listed)
-    assert ([it.job for it in answer.jobs], answer.silent) == ([job], ["b"])
+    assert isinstance(answer, JobList)
+    assert ([it.job for it in answer.jobs], answer.unreachable) == ([job], ["b"])
 
 
 def test_job_of_a_new_member_is_not_reported_unknown() -> None:
@@ -391,4 +391,4 @@ def test_job_of_a_new_member_is_not_reported_unknown() -> None:
     cluster.heal()
     ref = asker.ask(AwaitResult(job))
     cluster.until(lambda: ref in asker.replies)
-    assert isinstance(asker.replies[ref], Ended)
+    assert isinstance(asker.replies[ref], JobResult)

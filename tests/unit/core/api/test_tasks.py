@@ -9,8 +9,8 @@ import pytest
 from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, formed
 from zhero.core.membership import roster
 from zhero.core.schema.facts import TaskMixed
-from zhero.core.schema.gossip import AskTasks
-from zhero.core.schema.requests import AskStatus, ClusterStatus, Leave
+from zhero.core.schema.gossip import GetTaskTable
+from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
 from zhero.core.schema.values import JobId, TaskSpec
 
 SLOW = replace(TICK, frequency_ms=5_000)
@@ -26,7 +26,7 @@ def plan_ms(cluster: Cluster) -> int:
 
 def mixed(peer: Peer) -> list[str]:
     """Return the tasks that the peer's status reports as defined differently."""
-    status = peer.hear(AskStatus())
+    status = peer.hear(GetStatus())
     assert isinstance(status, ClusterStatus)
     return status.mixed
 
@@ -119,6 +119,6 @@ def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytes
     cluster.run(5_000)
     a = cluster.peers["a"]
     assert "tick" in next(it.tasks for it in a.engine.members(a.clock_ms) if it.member.name == "b")
-    asked = len(cluster.said(AskTasks))
+    asked = len(cluster.said(GetTaskTable))
     cluster.run(30_000)
-    assert len(cluster.said(AskTasks)) == asked
+    assert len(cluster.said(GetTaskTable)) == asked

@@ -13,9 +13,9 @@ from zhero.codec.values import encode
 from zhero.core.membership import membership
 from zhero.core.schema.entries import Replaced
 from zhero.core.schema.facts import JobMerged
-from zhero.core.schema.messages import Entries
-from zhero.core.schema.requests import Accepted, Cancel, Enqueue, Leave, Left, PauseJobs, Refusal, Refused
-from zhero.core.schema.values import JobId, Limit, TaskSpec, UniqueRule, Verdict, job_text
+from zhero.core.schema.messages import AppendEntries
+from zhero.core.schema.requests import Accepted, CancelJob, Enqueue, Leave, LeaveResult, PauseJobs, Refusal, Refused
+from zhero.core.schema.values import Disposition, JobId, LimitSpec, TaskSpec, UniqueRule, format_job_id
 
 KEEP = TaskSpec("keep", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",)))
 RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))
@@ -95,7 +95,7 @@ def test_keep_returns_the_first_job_until_it_finishes() -> None:
     assert not existed
     assert put(node, "keep", customer=7, text="b") == (first, True)
     assert put(node, "keep", customer=8) != (first, True)
-    node.finished(first, Verdict.RETRY, BAD, delay_ms=100)
+    node.finished(first, Disposition.RETRY, BAD, delay_ms=100)
     assert put(node, "keep", customer=7) == (first, True)
     node.tick(1_000)
     assert params_of(node, first) == params(customer=7, text="a")
@@ -123,7 +123,7 @@ def test_repeated_call_is_not_treated_as_a_duplicate() -> None:
 def test_job_being_cancelled_does_not_block_duplicates() -> None:
     node = Node(KEEP, capacity=10)
     first, _ = put(node, "keep", customer=7)
-    node.ask(Cancel(first))
+    node.ask(CancelJob(first))
     assert put(node, "keep", customer=7)[1] is False
 
 
@@ -131,7 +131,7 @@ def test_raise_refuses_a_duplicate_with_the_first_jobs_id() -> None:
     node = Node(RAISE, capacity=10)
     first, _ = put(node, "raise", customer=7)
     second = Enqueue("raise", [(node.new_id(), params(customer=7))])
-    assert node.ask(second) == Refused(Refusal.ALREADY_QUEUED, job_text(first))
+    assert node.ask(second) == Refused(Refusal.ALREADY_QUEUED, format_job_id(first))
     node.finished(first)
     assert node.ask(second) == Accepted([second.jobs[0][0]])
 
@@ -167,8 +167,8 @@ def test_finished_job_blocks_duplicates_within_its_window() -> None:
     assert put(node, "per", customer=7) == (second, True)
 
 
-@pytest.mark.parametrize("verdict", [Verdict.DEAD, Verdict.CANCELLED])
-def test_failed_or_cancelled_job_does_not_block_duplicates(verdict: Verdict) -> None:
+@pytest.mark.parametrize("verdict", [Disposition.DEAD, Disposition.CANCELLED])
+def test_failed_or_cancelled_job_does_not_block_duplicates(verdict: Disposition) -> None:
     node = Node(PER, capacity=10)
     first, _ = put(node, "per", customer=7)
     node.finished(first, verdict, BAD)
@@ -242,7 +242,7 @@ def test_replace_creates_a_new_job_while_the_first_runs() -> None:
 def test_replace_keeps_the_retry_delay() -> None:
     node = Node(REPLACE, capacity=10)
     first, _ = put(node, "replace", customer=7, text="a")
-    node.finished(first, Verdict.RETRY, BAD, delay_ms=10_000)
+    node.finished(first, Disposition.RETRY, BAD, delay_ms=10_000)
     assert put(node, "replace", customer=7, text="b") == (first, True)
     node.tick(9_999)
     assert node.starts == []
@@ -284,11 +284,11 @@ def test_follow_up_waits_for_all_retries() -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = put(node, "again", customer=7, number=0)
     second, _ = put(node, "again", customer=7, number=1)
-    node.finished(first, Verdict.RETRY, BAD, delay_ms=100)
+    node.finished(first, Disposition.RETRY, BAD, delay_ms=100)
     assert put(node, "again", customer=7, number=2) == (second, True)
     node.tick(101)
     assert node.runs.keys() == {first}
-    node.finished(first, Verdict.DEAD, BAD)
+    node.finished(first, Disposition.DEAD, BAD)
     assert params_of(node, second) == params(customer=7, number=2)
 
 
@@ -309,7 +309,7 @@ def test_delayed_follow_up_waits_for_its_delay_and_predecessor(is_cancelled: boo
     first, _ = put(node, "again", customer=7)
     second, _ = put(node, "again", 1_000, customer=7)
     if is_cancelled:
-        node.ask(Cancel(second))
+        node.ask(CancelJob(second))
     node.tick(1_001)
     assert node.runs.keys() == {first}
     node.finished(first)
@@ -323,13 +323,13 @@ def test_paused_follow_up_starts_after_resume() -> None:
     node.ask(PauseJobs("again", params(customer=7)))
     node.finished(first)
     assert node.runs.keys() == {first}
-    node.ask(PauseJobs("again", params(customer=7), lifted=True))
+    node.ask(PauseJobs("again", params(customer=7), is_lifted=True))
     assert node.runs.keys() == {first, second}
 
 
 # --- with limits ------------------------------------------------------------------------------------------------------
 
-PER_DAY = (Limit("day", 1, "day"),)
+PER_DAY = (LimitSpec("day", 1, "day"),)
 
 
 def test_replaced_job_waits_for_the_limit_of_its_new_arguments() -> None:
@@ -346,7 +346,7 @@ def test_replaced_job_waits_for_the_limit_of_its_new_arguments() -> None:
 
 
 def test_blocked_follow_up_holds_no_permit() -> None:
-    node = Node(replace(AGAIN, limits=(Limit("all", 2),)), capacity=10)
+    node = Node(replace(AGAIN, limits=(LimitSpec("all", 2),)), capacity=10)
     first, _ = put(node, "again", customer=7)
     second, _ = put(node, "again", customer=7)
     other, _ = put(node, "again", customer=8)
@@ -410,7 +410,7 @@ def test_deduplication_survives_a_handoff() -> None:
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
     first = became(one, enqueue(one, "per", customer=7))
     cluster.run(500)
-    assert isinstance(owner.hear(Leave(10_000)), Left)
+    assert isinstance(owner.hear(Leave(10_000)), LeaveResult)
     cluster.until(lambda: one.owns or other.owns)
     cluster.run(1_000)
     assert became(other, enqueue(other, "per", customer=7)) == first
@@ -492,7 +492,7 @@ def test_follow_up_arguments_and_order_survive_a_restart() -> None:
 
 def entries_said(cluster: Cluster) -> set[type[object]]:
     """Return the types of the entries that were sent to backups."""
-    return {type(entry) for it in cluster.said(Entries) if isinstance(it, Entries) for entry in it.entries}
+    return {type(entry) for it in cluster.said(AppendEntries) if isinstance(it, AppendEntries) for entry in it.entries}
 
 
 @pytest.mark.parametrize(("protocol", "count"), [(0, 2), (1, 1)])

@@ -12,9 +12,9 @@ from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
 from zhero.core.membership.membership import Membership
 from zhero.core.schema.effects import Persist
-from zhero.core.schema.entries import Lent, Put
-from zhero.core.schema.messages import CheckLoans, Entries, GiveBack, Grant, WindowUpdate
-from zhero.core.schema.requests import Accepted, Cancel, Counted, CountJobs, Did, Enqueue, Leave
+from zhero.core.schema.entries import Assigned, Put
+from zhero.core.schema.messages import AppendEntries, AssignJobs, CheckAssignments, ReturnJobs, WindowUpdate
+from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, CountJobs, Enqueue, JobCounts, Leave
 from zhero.core.schema.values import NO_PARAMS, TaskSpec
 
 
@@ -87,7 +87,7 @@ def test_job_returned_for_lack_of_slots_uses_no_attempt() -> None:
     cluster = formed("a", "b", "c", works_ms=200)
     everything = [job for peer in cluster.peers.values() for job in peer.put("t", 12)]  # each node floods the others
     cluster.until(lambda: len(cluster.runs_of(everything)) == 36)
-    assert cluster.said(GiveBack)
+    assert cluster.said(ReturnJobs)
     assert {it.run.attempt for it in cluster.runs_of(everything)} == {1}
     assert cluster.peers["a"].outcomes(everything) == {"succeeded": 36}
 
@@ -102,7 +102,7 @@ def test_job_returned_during_handoff_uses_no_attempt(heir: str) -> None:
     b.do(partial(b.engine.capacity, 0))
     (job,) = a.put("t")
     cluster.run(3)
-    assert cluster.said(GiveBack)
+    assert cluster.said(ReturnJobs)
     a.ask(Leave(5_000))  # the returned job arrives while the shard is frozen
     cluster.run(20)
     b.do(partial(b.engine.capacity, 4))
@@ -194,7 +194,7 @@ def test_no_window_updates_while_all_workers_have_capacity() -> None:
     cluster.run(1_000)
     assert len(cluster.runs_of(jobs)) == 6
     assert not cluster.said(WindowUpdate)
-    assert len(cluster.said(Grant)) <= 4
+    assert len(cluster.said(AssignJobs)) <= 4
     assert len(cluster.frames) - before < 40
 
 
@@ -205,11 +205,11 @@ def test_cancelling_a_job_stops_its_remote_run() -> None:
     cluster.run(100)
     assert isinstance(a.answer, Accepted)
     lent = next(iter(b.executing))
-    assert a.hear(Cancel(lent)) == Did(True)
+    assert a.hear(CancelJob(lent)) == ActionResult(True)
     assert lent not in b.executing
     assert a.outcomes([lent]) == {"cancelled": 1}
     counted = a.hear(CountJobs())
-    assert isinstance(counted, Counted)
+    assert isinstance(counted, JobCounts)
     assert counted.queues["processing"] == len(jobs) - 1
 
 
@@ -224,10 +224,10 @@ def test_enqueues_in_one_loop_iteration_share_one_frame() -> None:
     a.do_in_one_turn([partial(a.engine.call, 10_000 + n, call, more=True) for n, call in enumerate(calls)])
     said.append(len(cluster.frames))
     assert said[1] - said[0] == 1
-    (entries,) = [it for it in cluster.frames[-1].numbered if isinstance(it, Entries)]
-    assert [type(entry) for entry in entries.entries] == [Put, Lent]  # one merged put, and one assignment
-    (grant,) = cluster.said(Grant)[-1:]
-    assert grant is cluster.frames[-1].numbered[-1]  # the assignment follows the log entries
+    (entries,) = [it for it in cluster.frames[-1].reliable if isinstance(it, AppendEntries)]
+    assert [type(entry) for entry in entries.entries] == [Put, Assigned]  # one merged put, and one assignment
+    (grant,) = cluster.said(AssignJobs)[-1:]
+    assert grant is cluster.frames[-1].reliable[-1]  # the assignment follows the log entries
     cluster.until(lambda: all(10_000 + n in a.replies for n in range(100)), 10)
     assert b.outcomes(jobs) == {"succeeded": 100}
 
@@ -243,7 +243,7 @@ def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 40, 60_000)
     assert not cluster.repeats(jobs)
     assert len(cluster.said(WindowUpdate)) <= 40
-    assert len(cluster.said(GiveBack)) <= 2  # only before flow control started
+    assert len(cluster.said(ReturnJobs)) <= 2  # only before flow control started
 
 
 @pytest.mark.parametrize("doubts", [False, True])
@@ -274,7 +274,7 @@ def test_unsent_assignment_is_not_checked_as_lost(monkeypatch: pytest.MonkeyPatc
     (begun,) = cluster.runs_of([job])
     assert (begun.peer, begun.run.attempt) == (executor, 1)
     assert home.outcomes([job]) == {"succeeded": 1}
-    assert not cluster.said(CheckLoans)
+    assert not cluster.said(CheckAssignments)
 
 
 def test_assignments_from_a_fenced_shard_are_returned() -> None:
@@ -286,5 +286,5 @@ def test_assignments_from_a_fenced_shard_are_returned() -> None:
     b.engine._loans.answer_loans(c.life, 1, shard_id, None, kept=False)  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
-    assert cluster.said(GiveBack)
+    assert cluster.said(ReturnJobs)
     assert cluster.shares(jobs) == {"c": 20}

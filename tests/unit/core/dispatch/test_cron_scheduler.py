@@ -10,22 +10,22 @@ import pytest
 from tests.conversations.harness import Node
 from tests.unit.cluster import Cluster
 from zhero.core.dispatch.calendar import AHEAD_MAX_MS, EARLY_MS
-from zhero.core.schema.facts import RoundLeftOut, TaskScheduled, TaskUnscheduled
+from zhero.core.schema.facts import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
 from zhero.core.schema.requests import (
     Accepted,
-    AskStatus,
+    ActionResult,
     AwaitResult,
-    Cancel,
+    CancelJob,
     ClusterStatus,
-    Did,
-    Ended,
     Enqueue,
+    GetStatus,
+    JobResult,
     Refusal,
     Refused,
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_PARAMS, Outcome, Run, Status, TaskSpec, Verdict, round_id
+from zhero.core.schema.values import NO_PARAMS, Disposition, Outcome, Run, Status, TaskSpec, occurrence_id
 from zhero.errors import TaskInvalid
 
 START_MS = 1_790_000_012_345
@@ -66,7 +66,7 @@ def test_each_cron_time_has_one_occurrence_numbered_by_that_time() -> None:
         assert node.starts == []
         go_to(node, instant)
         (run,) = node.starts
-        assert (run.job, run.number) == (round_id("report", instant), instant)
+        assert (run.job, run.number) == (occurrence_id("report", instant), instant)
         node.finished(run.job)
 
 
@@ -85,7 +85,7 @@ def test_occurrence_later_than_max_late_is_skipped(late_ms: int, runs: bool) -> 
     node = node_with(replace(REPORT, max_late_ms=5_000))
     node.tick(FIRST + late_ms - node.now_ms)
     assert [run.number for run in node.starts] == [FIRST] * runs
-    assert [it.instant for it in node.facts if isinstance(it, RoundLeftOut)] == [FIRST] * (not runs)
+    assert [it.scheduled_at_ms for it in node.facts if isinstance(it, OccurrenceSkipped)] == [FIRST] * (not runs)
     for run in node.starts:
         node.finished(run.job)
     assert next_run(node).number == FIRST + MINUTE_MS
@@ -100,8 +100,8 @@ def test_cron_times_during_the_previous_run_are_skipped() -> None:
     assert node.starts == []
     node.finished(run.job)
     assert node.starts == []
-    (left_out,) = (it for it in node.facts if isinstance(it, RoundLeftOut))
-    assert left_out == RoundLeftOut("report", FIRST + 3 * MINUTE_MS, "the previous run was still running")
+    (left_out,) = (it for it in node.facts if isinstance(it, OccurrenceSkipped))
+    assert left_out == OccurrenceSkipped("report", FIRST + 3 * MINUTE_MS, "the previous run was still running")
     go_to(node, FIRST + 4 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 4 * MINUTE_MS]
 
@@ -110,7 +110,7 @@ def test_retry_keeps_its_occurrence_number() -> None:
     node = node_with(REPORT)
     go_to(node, FIRST)
     (run,) = node.starts
-    node.finished(run.job, Verdict.RETRY, delay_ms=2 * MINUTE_MS)
+    node.finished(run.job, Disposition.RETRY, delay_ms=2 * MINUTE_MS)
     node.tick(2 * MINUTE_MS + 1)
     (again,) = node.starts
     assert (again.job, again.number, again.attempt) == (run.job, FIRST, 2)
@@ -216,11 +216,11 @@ def test_schedule_resumes_after_clock_was_far_ahead() -> None:
 
 def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
     node = node_with(REPORT)
-    job = round_id("report", FIRST)
+    job = occurrence_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
     waiter = node.last_ref
-    assert node.ask(Cancel(job)) == Did(True)
-    assert node.answers[waiter] == Ended(job, Outcome(Status.CANCELLED))
+    assert node.ask(CancelJob(job)) == ActionResult(True)
+    assert node.answers[waiter] == JobResult(job, Outcome(Status.CANCELLED))
     go_to(node, FIRST)
     assert node.starts == []
     go_to(node, FIRST + MINUTE_MS)
@@ -229,24 +229,24 @@ def test_cancelling_next_cron_occurrence_notifies_waiting_callers() -> None:
 
 def test_caller_awaiting_a_superseded_occurrence_gets_cancelled_status() -> None:
     node = node_with(REPORT)
-    job = round_id("report", FIRST)
+    job = occurrence_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
     waiter = node.last_ref
     node.tick(FIRST + 5 * MINUTE_MS - node.now_ms + EARLY_MS)
-    assert node.answers[waiter] == Ended(job, Outcome(Status.CANCELLED))
+    assert node.answers[waiter] == JobResult(job, Outcome(Status.CANCELLED))
 
 
 def test_restarted_cron_schedule_continues_with_next_time() -> None:
     node = node_with(REPORT)
-    assert node.ask(StopTask("report")) == Did(True)
+    assert node.ask(StopTask("report")) == ActionResult(True)
     go_to(node, FIRST + 10 * MINUTE_MS)
     assert node.starts == []
-    assert node.ask(StartTask("report")) == Did(True)
+    assert node.ask(StartTask("report")) == ActionResult(True)
     assert node.starts == []
     assert node.ask(Enqueue("report", [(node.new_id(), NO_PARAMS)])) == Refused(Refusal.ALREADY_QUEUED, "report")
-    assert node.ask(StopTask("report")) == Did(True)
+    assert node.ask(StopTask("report")) == ActionResult(True)
     answer = node.ask(Enqueue("report", [(node.new_id(), NO_PARAMS)], delay_ms=5 * MINUTE_MS))
-    assert answer == Accepted([round_id("report", FIRST + 16 * MINUTE_MS)])
+    assert answer == Accepted([occurrence_id("report", FIRST + 16 * MINUTE_MS)])
     go_to(node, FIRST + 16 * MINUTE_MS)
     assert [run.number for run in node.starts] == [FIRST + 16 * MINUTE_MS]
 
@@ -255,10 +255,10 @@ def test_event_and_status_show_the_next_cron_time() -> None:
     node = node_with()
     node.define(REPORT)
     assert node.facts == [TaskScheduled("report", FIRST + EARLY_MS - START_MS - 1, REPORT.cron, FIRST)]
-    status = node.ask(AskStatus())
+    status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
-    (plan,) = status.plans
-    assert (plan.cron, plan.instant, plan.due_in_ms) == (REPORT.cron, FIRST, FIRST + EARLY_MS - START_MS - 1)
+    (plan,) = status.schedules
+    assert (plan.cron, plan.next_at_ms, plan.due_in_ms) == (REPORT.cron, FIRST, FIRST + EARLY_MS - START_MS - 1)
 
 
 def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
@@ -327,7 +327,7 @@ def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     assert sum(peer.owns for peer in cluster.peers.values()) == 2
     last = [it.run for it in cluster.begun if it.run.number == FIRST + MINUTE_MS]
     assert len(last) == 2
-    assert {run.job for run in last} == {round_id("report", FIRST + MINUTE_MS)}
+    assert {run.job for run in last} == {occurrence_id("report", FIRST + MINUTE_MS)}
     cluster.heal()
     cluster.run(40_000)
     assert sum(peer.owns for peer in cluster.peers.values()) == 1

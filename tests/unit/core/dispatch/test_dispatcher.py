@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conversations.harness import Node
-from zhero.core.schema.values import TaskSpec, Verdict
+from zhero.core.schema.values import Disposition, TaskSpec
 
 MAIL, SMS = TaskSpec("mail"), TaskSpec("sms")
 
@@ -23,7 +23,7 @@ def test_each_finished_run_frees_one_slot() -> None:
     first, second, third, fourth, _ = node.enqueue("mail", 5)
     node.finished(first)
     assert node.started_jobs == [third]
-    node.finished(second, Verdict.RETRY, delay_ms=10)
+    node.finished(second, Disposition.RETRY, delay_ms=10)
     assert node.started_jobs == [fourth]
 
 
@@ -90,7 +90,7 @@ def test_flood_does_not_delay_a_job_that_becomes_due() -> None:
 def test_run_carries_arguments_attempt_and_tries() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail", params=b"\x81\xa1n\x07")
-    node.finished(job, Verdict.SNOOZE, delay_ms=1)
+    node.finished(job, Disposition.SNOOZE, delay_ms=1)
     node.tick(2)
     (run,) = node.starts
     assert (run.job, run.params, run.attempt, run.tries, run.number) == (job, b"\x81\xa1n\x07", 2, 1, 0)

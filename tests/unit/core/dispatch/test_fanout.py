@@ -9,35 +9,43 @@ import pytest
 from tests.conversations.harness import BAD, GOOD, ME, Node
 from tests.unit.cluster import ALL, Cluster, Peer, T, formed
 from zhero.core.limits import Limits
-from zhero.core.schema.requests import AwaitResult, Cancel, Did, Ended, Enqueue, PartEnded, Retry
+from zhero.core.schema.requests import (
+    ActionResult,
+    AwaitResult,
+    CancelJob,
+    ChildResult,
+    Enqueue,
+    JobResult,
+    RetryDeadLetter,
+)
 from zhero.core.schema.values import (
+    ENCODED_NONE,
     NO_PARAMS,
-    NOTHING,
+    Disposition,
     Failure,
     JobId,
+    JobState,
     Outcome,
-    State,
     Status,
     TaskSpec,
-    Verdict,
+    child_job_id,
     keyed_id,
-    part_id,
 )
 
 CLEAN = TaskSpec("clean", "all")
 SWEEP = TaskSpec("sweep", "all", frequency_ms=1000)
 
 
-def answered(node: Node, ref: int) -> Ended:
+def answered(node: Node, ref: int) -> JobResult:
     answer = node.answers[ref]
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     return answer
 
 
 def test_broadcast_runs_once_on_each_eligible_member() -> None:
     node = Node(CLEAN, capacity=3)
     (job,) = node.enqueue("clean")
-    assert node.started_jobs == [part_id(job, ME.life.node)]
+    assert node.started_jobs == [child_job_id(job, ME.incarnation.node)]
     assert node.starts[0].header.scope == "all"
     assert node.starts[0].params == b"\x80"
 
@@ -45,29 +53,29 @@ def test_broadcast_runs_once_on_each_eligible_member() -> None:
 @pytest.mark.parametrize(
     ("verdict", "outcome", "whole"),
     [
-        (Verdict.DONE, GOOD, Outcome(Status.SUCCEEDED, NOTHING)),
-        (Verdict.DEAD, BAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no"))),
-        (Verdict.DEAD, Outcome(Status.TIMED_OUT), Outcome(Status.FAILED)),
-        (Verdict.CANCELLED, Outcome(Status.CANCELLED), Outcome(Status.CANCELLED)),
+        (Disposition.DONE, GOOD, Outcome(Status.SUCCEEDED, ENCODED_NONE)),
+        (Disposition.DEAD, BAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no"))),
+        (Disposition.DEAD, Outcome(Status.TIMED_OUT), Outcome(Status.FAILED)),
+        (Disposition.CANCELLED, Outcome(Status.CANCELLED), Outcome(Status.CANCELLED)),
     ],
 )
 def test_broadcast_finishes_with_last_child_and_lists_members(
-    verdict: Verdict, outcome: Outcome, whole: Outcome
+    verdict: Disposition, outcome: Outcome, whole: Outcome
 ) -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
     node.ask(AwaitResult(job))
-    node.finished(part_id(job, ME.life.node), verdict, outcome)
-    assert answered(node, node.last_ref) == Ended(job, whole, [PartEnded(ME, outcome)])
+    node.finished(child_job_id(job, ME.incarnation.node), verdict, outcome)
+    assert answered(node, node.last_ref) == JobResult(job, whole, [ChildResult(ME, outcome)])
     assert node.queues() == {}
-    assert node.ask(AwaitResult(job)) == Ended(job, whole, [PartEnded(ME, outcome)])
+    assert node.ask(AwaitResult(job)) == JobResult(job, whole, [ChildResult(ME, outcome)])
 
 
 def test_member_without_slots_is_reported_as_skipped() -> None:
     node = Node(CLEAN)
     (job,) = node.enqueue("clean")
     skipped = Outcome(Status.SKIPPED)
-    assert node.ask(AwaitResult(job)) == Ended(job, skipped, [PartEnded(ME, skipped)])
+    assert node.ask(AwaitResult(job)) == JobResult(job, skipped, [ChildResult(ME, skipped)])
 
 
 def test_broadcast_waits_until_a_member_has_the_task() -> None:
@@ -76,24 +84,24 @@ def test_broadcast_waits_until_a_member_has_the_task() -> None:
     node.define(TaskSpec("mail"))
     node.tick(101)
     assert node.starts == []
-    assert [info.state for info in node.jobs()] == [State.READY]
+    assert [info.state for info in node.jobs()] == [JobState.READY]
     node.define(CLEAN)
-    assert node.started_jobs == [part_id(job, ME.life.node)]
+    assert node.started_jobs == [child_job_id(job, ME.incarnation.node)]
 
 
 def test_one_report_can_finish_several_broadcasts() -> None:
     node = Node(CLEAN, capacity=5)
     jobs = node.enqueue("clean", 3)
-    node.report(*(node.verdict(part_id(job, ME.life.node)) for job in jobs))
+    node.report(*(node.verdict(child_job_id(job, ME.incarnation.node)) for job in jobs))
     assert node.jobs() == []
-    assert all(node.ask(AwaitResult(job)) == Ended(job, GOOD, [PartEnded(ME, GOOD)]) for job in jobs)
+    assert all(node.ask(AwaitResult(job)) == JobResult(job, GOOD, [ChildResult(ME, GOOD)]) for job in jobs)
 
 
 def test_member_busy_with_previous_occurrence_skips_the_next() -> None:
     node = Node(SWEEP, capacity=5)
     node.tick(1001)
     (part,) = node.started_jobs
-    for verdict in (Verdict.RETRY, Verdict.DONE):
+    for verdict in (Disposition.RETRY, Disposition.DONE):
         node.tick(1001)
         assert node.started_jobs in ([], [part])  # only a retry of the same child job may start
         node.finished(part, verdict, delay_ms=1500)
@@ -111,7 +119,7 @@ def test_enqueued_broadcast_is_not_skipped_on_busy_member() -> None:
 def test_cancelling_a_broadcast_cancels_waiting_children() -> None:
     node = Node(CLEAN, capacity=1)
     _, second = node.enqueue("clean", 2)
-    assert node.ask(Cancel(second)) == Did(True)
+    assert node.ask(CancelJob(second)) == ActionResult(True)
     assert node.stops == []
     assert node.queues() == {"local": 1}
 
@@ -119,11 +127,11 @@ def test_cancelling_a_broadcast_cancels_waiting_children() -> None:
 def test_cancelling_a_broadcast_fails_if_a_child_cannot_stop() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = part_id(job, ME.life.node)
-    assert node.ask(Cancel(job)) is None
+    part = child_job_id(job, ME.incarnation.node)
+    assert node.ask(CancelJob(job)) is None
     assert node.stops == [part]
     node.cannot_stop(part)
-    assert node.answers == {node.last_ref: Did(False)}
+    assert node.answers == {node.last_ref: ActionResult(False)}
     node.finished(part)
     assert node.answers == {}
 
@@ -131,13 +139,13 @@ def test_cancelling_a_broadcast_fails_if_a_child_cannot_stop() -> None:
 def test_retrying_a_dead_child_does_not_change_broadcast_result() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = part_id(job, ME.life.node)
-    node.finished(part, Verdict.DEAD)
+    part = child_job_id(job, ME.incarnation.node)
+    node.finished(part, Disposition.DEAD)
     before = node.ask(AwaitResult(job))
-    assert node.ask(Retry(part)) == Did(True)
+    assert node.ask(RetryDeadLetter(part)) == ActionResult(True)
     node.finished(part)
     assert node.ask(AwaitResult(job)) == before
-    assert node.ask(AwaitResult(part)) == Ended(part, GOOD)
+    assert node.ask(AwaitResult(part)) == JobResult(part, GOOD)
 
 
 def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
@@ -148,7 +156,7 @@ def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
     (job,) = node.enqueue("sweep", delay_ms=1)
     node.tick(2)
     # an enqueued broadcast runs although an occurrence is pending
-    assert node.started_jobs == [part_id(job, ME.life.node)]
+    assert node.started_jobs == [child_job_id(job, ME.incarnation.node)]
     node.finished(of_round)
     node.define(SWEEP)
     node.tick(1001)
@@ -158,16 +166,16 @@ def test_only_scheduled_runs_cause_other_scheduled_runs_to_be_skipped() -> None:
 def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
     node = Node(replace(CLEAN, result_ttl_ms=100), capacity=5, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("clean", "march")
-    part = part_id(job, ME.life.node)
+    part = child_job_id(job, ME.incarnation.node)
     call = Enqueue("clean", [(job, NO_PARAMS)], keyed=True)
     node.ask(call)
-    node.finished(part, Verdict.DEAD)
-    node.ask(Retry(part))
+    node.finished(part, Disposition.DEAD)
+    node.ask(RetryDeadLetter(part))
     node.tick(70_000)  # the keyed id has expired, but the child of the first broadcast is still running
     node.ask(call)
     assert node.starts == []
     skipped = Outcome(Status.SKIPPED)
-    assert node.ask(AwaitResult(job)) == Ended(job, skipped, [PartEnded(ME, skipped)])
+    assert node.ask(AwaitResult(job)) == JobResult(job, skipped, [ChildResult(ME, skipped)])
     node.finished(part)
     assert node.stats()["succeeded"] == 1
 
@@ -178,9 +186,9 @@ def test_repeated_broadcast_skips_member_still_retrying_old_child() -> None:
 def statuses(peer: Peer, job: JobId) -> dict[str, Status]:
     """Wait for a broadcast to finish, and return the status of its child jobs by member name."""
     ended = peer.hear(AwaitResult(job))
-    assert isinstance(ended, Ended)
-    assert ended.parts is not None
-    return {part.member.name: part.outcome.status for part in ended.parts}
+    assert isinstance(ended, JobResult)
+    assert ended.children is not None
+    return {part.member.name: part.outcome.status for part in ended.children}
 
 
 def beside_a_blocked_one() -> tuple[Cluster, Peer, Peer]:
@@ -234,30 +242,30 @@ def test_waiting_child_is_skipped_when_member_drops_the_task() -> None:
     bob.define(T)
     cluster.run(100)
     (run,) = ann.runs
-    assert run.job == part_id(first, ann.life.node)
-    assert list(ann.engine.shards.own.shard.parts[second].ended) == [bob.life]
-    assert bob.life not in ann.engine.shards.own.shard.parts[first].ended  # this child was already assigned
+    assert run.job == child_job_id(first, ann.life.node)
+    assert list(ann.engine.shards.own.shard.parts[second].finished) == [bob.life]
+    assert bob.life not in ann.engine.shards.own.shard.parts[first].finished  # this child was already assigned
 
 
 def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = part_id(job, ME.life.node)
-    node.finished(part, Verdict.RETRY, delay_ms=100)
+    part = child_job_id(job, ME.incarnation.node)
+    node.finished(part, Disposition.RETRY, delay_ms=100)
     node.define(TaskSpec("mail"))
-    assert [info.state for info in node.jobs()] == [State.DELAYED]
+    assert [info.state for info in node.jobs()] == [JobState.DELAYED]
     node.tick(101)
     lost = Outcome(Status.LOST)
-    assert node.ask(AwaitResult(job)) == Ended(job, Outcome(Status.FAILED), [PartEnded(ME, lost)])
+    assert node.ask(AwaitResult(job)) == JobResult(job, Outcome(Status.FAILED), [ChildResult(ME, lost)])
 
 
 def test_retried_dead_child_waits_for_its_task() -> None:
     node = Node(CLEAN, capacity=1)
     (job,) = node.enqueue("clean")
-    part = part_id(job, ME.life.node)
-    node.finished(part, Verdict.DEAD)
+    part = child_job_id(job, ME.incarnation.node)
+    node.finished(part, Disposition.DEAD)
     node.define(TaskSpec("mail"))
-    assert node.ask(Retry(part)) == Did(True)
-    assert [info.state for info in node.jobs()] == [State.READY]
+    assert node.ask(RetryDeadLetter(part)) == ActionResult(True)
+    assert [info.state for info in node.jobs()] == [JobState.READY]
     node.define(CLEAN)
     assert node.started_jobs == [part]  # started by the new definition

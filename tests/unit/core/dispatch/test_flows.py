@@ -11,32 +11,41 @@ from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import AT_ONCE_COUNT
 from zhero.core.membership import membership
-from zhero.core.schema.requests import Accepted, AwaitResult, Ended, Enqueue, NewStep, Refusal, Refused, Retry
+from zhero.core.schema.requests import (
+    Accepted,
+    AwaitResult,
+    Enqueue,
+    JobResult,
+    NewStep,
+    Refusal,
+    Refused,
+    RetryDeadLetter,
+)
 from zhero.core.schema.values import (
-    FLOWS,
     NO_JOB,
-    Given,
+    WORKFLOW_TASK,
+    Disposition,
     JobId,
+    JobState,
     Outcome,
     Run,
-    State,
     Status,
-    Step,
+    StepInput,
+    StepSpec,
     TaskSpec,
-    Verdict,
     step_id,
 )
 
-FLOW = TaskSpec(FLOWS, result_ttl_ms=3_600_000)
+FLOW = TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000)
 
 
 def step(number: int, *needs: int, task: str = "t", **fields: Any) -> NewStep:
-    return NewStep(task, encode({}, "params"), Step(NO_JOB, number, needs, **fields))
+    return NewStep(task, encode({}, "params"), StepSpec(NO_JOB, number, needs, **fields))
 
 
 def call(cluster: Cluster, *steps: NewStep, **fields: Any) -> tuple[JobId, Enqueue]:
     flow = cluster.new_id()
-    return flow, Enqueue(FLOWS, [(flow, encode({"flow": "f"}, "params"))], steps=[*steps], **fields)
+    return flow, Enqueue(WORKFLOW_TASK, [(flow, encode({"flow": "f"}, "params"))], steps=[*steps], **fields)
 
 
 def owner_of(cluster: Cluster) -> Peer:
@@ -45,7 +54,7 @@ def owner_of(cluster: Cluster) -> Peer:
 
 def result_of(peer: Peer, flow: JobId) -> Outcome:
     answer = peer.hear(AwaitResult(flow), 120_000)
-    assert isinstance(answer, Ended), answer
+    assert isinstance(answer, JobResult), answer
     return answer.outcome
 
 
@@ -56,11 +65,11 @@ def result_of(peer: Peer, flow: JobId) -> Outcome:
         ([step(1, task="nobody_has_this")], Refusal.UNKNOWN_TASK),
         ([step(1, task="all")], Refusal.PARAMS_INVALID),
         ([step(1, task="tick")], Refusal.PARAMS_INVALID),
-        ([step(1, task=FLOWS)], Refusal.PARAMS_INVALID),
+        ([step(1, task=WORKFLOW_TASK)], Refusal.PARAMS_INVALID),
         ([step(1, 2), step(2)], Refusal.PARAMS_INVALID),
         ([step(1, 1)], Refusal.PARAMS_INVALID),
         ([step(2)], Refusal.PARAMS_INVALID),
-        ([step(1), step(2, given=(Given("x", (1,)),))], Refusal.PARAMS_INVALID),
+        ([step(1), step(2, given=(StepInput("x", (1,)),))], Refusal.PARAMS_INVALID),
         ([step(1), step(2, 1, each="x")], Refusal.PARAMS_INVALID),
         ([step(1, element=True)], Refusal.PARAMS_INVALID),
         ([step(1, delay_ms=-1)], Refusal.PARAMS_INVALID),
@@ -72,18 +81,18 @@ def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], why: Refusal
     peer = cluster.peers["a"]
     answer = peer.hear(call(cluster, *steps)[1])
     assert isinstance(answer, Refused)
-    assert answer.why is why
+    assert answer.reason is why
     assert not any(log.shard.steps.jobs for log in peer.engine.shards)
 
 
 def test_workflow_larger_than_a_frame_is_accepted_only_on_owner() -> None:
     cluster = formed("a", "b", specs=(FLOW,))
-    large = [NewStep("t", encode({"x": "y" * 600_000}, "params"), Step(NO_JOB, number)) for number in (1, 2)]
+    large = [NewStep("t", encode({"x": "y" * 600_000}, "params"), StepSpec(NO_JOB, number)) for number in (1, 2)]
     owner = owner_of(cluster)
     (other,) = [peer for peer in cluster.peers.values() if peer is not owner]
     answer = other.hear(call(cluster, *large)[1])
     assert isinstance(answer, Refused)
-    assert answer.why is Refusal.TOO_LARGE
+    assert answer.reason is Refusal.TOO_LARGE
     assert isinstance(owner.hear(call(cluster, *large)[1]), Accepted)
 
 
@@ -98,16 +107,19 @@ def test_workflow_is_refused_until_old_members_are_upgraded(monkeypatch: pytest.
 def test_large_mapped_step_continues_after_failover() -> None:
     count = 3 * AT_ONCE_COUNT + 1
 
-    def work(run: Run) -> tuple[Verdict, Outcome]:
+    def work(run: Run) -> tuple[Disposition, Outcome]:
         params = decode(run.params)
         value: Any = params["x"] + 1 if "x" in params else sum(params["xs"]) if "xs" in params else [*range(count)]
-        return Verdict.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
+        return Disposition.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
 
     cluster = formed("a", "b", "c", specs=(FLOW,), slots=20)
     cluster.work = work
     owner = owner_of(cluster)
     flow, asked = call(
-        cluster, step(1), step(2, 1, given=(Given("x", (1,)),), each="x"), step(3, 2, given=(Given("xs", (2,)),))
+        cluster,
+        step(1),
+        step(2, 1, given=(StepInput("x", (1,)),), each="x"),
+        step(3, 2, given=(StepInput("xs", (2,)),)),
     )
     assert isinstance(owner.hear(asked), Accepted)
     delayed = owner.engine.shards.delayed
@@ -136,17 +148,17 @@ def test_doubtful_at_most_once_step_continues_after_manual_retry() -> None:
     heir = next(peer for peer in others if peer.owns)
     delayed, once = heir.engine.shards.delayed, step_id(flow, 2)
     assert delayed is not None
-    cluster.until(lambda: delayed.shard.state(once) is State.DOUBTFUL, 60_000)
+    cluster.until(lambda: delayed.shard.state(once) is JobState.DOUBTFUL, 60_000)
     owner.running = False
-    heir.hear(Retry(once))
+    heir.hear(RetryDeadLetter(once))
     assert result_of(heir, flow).status is Status.SUCCEEDED
     assert len(cluster.runs_of([once])) == 1
 
 
 def test_cleanup_step_waits_for_the_cleanup_it_depends_on() -> None:
-    def work(run: Run) -> tuple[Verdict, Outcome]:
+    def work(run: Run) -> tuple[Disposition, Outcome]:
         status = Status.FAILED if run.header.step is not None and run.header.step.number == 1 else Status.SUCCEEDED
-        return (Verdict.DEAD if status is Status.FAILED else Verdict.DONE), Outcome(status, b"\xc0")
+        return (Disposition.DEAD if status is Status.FAILED else Disposition.DONE), Outcome(status, b"\xc0")
 
     cluster = formed("a", specs=(FLOW,))
     cluster.work = work

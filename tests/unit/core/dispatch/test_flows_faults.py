@@ -15,37 +15,40 @@ import pytest
 
 from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
 from zhero.codec.values import decode, encode
-from zhero.core.schema.requests import Accepted, AwaitResult, Ended, Enqueue, Leave, NewStep
+from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
 from zhero.core.schema.values import (
-    FLOWS,
     NO_JOB,
+    WORKFLOW_TASK,
+    Disposition,
     Failure,
-    Given,
     JobId,
+    JobState,
     Outcome,
     Run,
-    State,
     Status,
-    Step,
+    StepInput,
+    StepSpec,
     TaskSpec,
-    Verdict,
 )
 
-SPECS = (TaskSpec(FLOWS, result_ttl_ms=3_600_000), *[TaskSpec(it, result_ttl_ms=3_600_000) for it in ("add", "list")])
+SPECS = (
+    TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000),
+    *[TaskSpec(it, result_ttl_ms=3_600_000) for it in ("add", "list")],
+)
 WORKS_MS = 100
 TROUBLES_COUNT = 3
 
 
-def work(run: Run) -> tuple[Verdict, Outcome]:
+def work(run: Run) -> tuple[Disposition, Outcome]:
     """Run a test task: `add` returns the sum of its arguments, and `list` returns a list whose length depends on it."""
     if run.header.task not in ("add", "list"):
-        return Verdict.DONE, Outcome(Status.SUCCEEDED, b"\xc0")
+        return Disposition.DONE, Outcome(Status.SUCCEEDED, b"\xc0")
     params = decode(run.params)
     if params.get("fails"):
-        return Verdict.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "planned failure"))
+        return Disposition.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "planned failure"))
     total = params.get("own", 0) + params.get("x", 0) + sum(params.get("xs", ()))
     value = list(range(total % 5)) if run.header.task == "list" else total
-    return Verdict.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
+    return Disposition.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
 
 
 @dataclass
@@ -69,13 +72,13 @@ class Graph:
             (source,) = rng.sample(lists, 1)
             is_each = rng.random() < 0.6
             name = "x" if is_each else "xs"
-            step = Step(NO_JOB, number, (source,), (Given(name, (source,)),), name if is_each else "")
+            step = StepSpec(NO_JOB, number, (source,), (StepInput(name, (source,)),), name if is_each else "")
             found = self.values[source - 1]
             value: Any = [own + it for it in found] if is_each else own + sum(found)
             self._put("add", params, step, value)
             return
         needs = tuple(sorted(rng.sample(numbers, min(len(numbers), rng.randint(0, 3)))))
-        given = (Given("xs", needs, is_list=True),) if needs else ()
+        given = (StepInput("xs", needs, is_list=True),) if needs else ()
         before = [self.values[it - 1] for it in needs]
         value = None if None in before else own + sum(before)
         if may_fail and rng.random() < 0.1:
@@ -83,9 +86,9 @@ class Graph:
         task = rng.choice(("add", "add", "list"))
         if task == "list" and value is not None:
             value = list(range(value % 5))
-        self._put(task, params, Step(NO_JOB, number, needs, given), value)
+        self._put(task, params, StepSpec(NO_JOB, number, needs, given), value)
 
-    def _put(self, task: str, params: dict[str, Any], step: Step, value: Any) -> None:
+    def _put(self, task: str, params: dict[str, Any], step: StepSpec, value: Any) -> None:
         self.steps.append(NewStep(task, encode(params, "params"), step))
         self.values.append(value)
 
@@ -152,7 +155,7 @@ def tell_story(rng: Random, trouble: Callable[[Cluster, Random], None]) -> tuple
     for number in range(60):
         peer = rng.choice(live(cluster))
         flow, made = cluster.new_id(), graph(rng)
-        ref = peer.ask(Enqueue(FLOWS, [(flow, encode({"flow": "f"}, "params"))], steps=made.steps))
+        ref = peer.ask(Enqueue(WORKFLOW_TASK, [(flow, encode({"flow": "f"}, "params"))], steps=made.steps))
         asked.append((peer, ref, flow, made))
         cluster.run(rng.choice((5, 50, 300)))
         if number % 20 == 10:
@@ -173,7 +176,7 @@ def test_workflow_results_are_unaffected_by_faults(seed: int, trouble: Callable[
     asks = live(cluster)[0]
     for flow, made in flows.items():
         answer = asks.hear(AwaitResult(flow))
-        assert isinstance(answer, Ended), (flow, answer)
+        assert isinstance(answer, JobResult), (flow, answer)
         if made.result is None:
             assert answer.outcome.status is Status.FAILED
             assert "planned failure" in answer.outcome.failure.message
@@ -187,5 +190,5 @@ def test_workflow_results_are_unaffected_by_faults(seed: int, trouble: Callable[
     for peer in live(cluster):
         for log in peer.engine.shards:
             shard = log.shard
-            assert {flow for flow in shard.steps.jobs if shard.state(flow) is not State.DEAD} == set()
+            assert {flow for flow in shard.steps.jobs if shard.state(flow) is not JobState.DEAD} == set()
             assert set(shard.records) <= {job for jobs in shard.steps.jobs.values() for job in jobs}

@@ -6,15 +6,15 @@ from functools import partial
 
 from tests.conversations.harness import BAD, Node
 from tests.unit.cluster import Peer, T, formed
-from zhero.core.schema.requests import FindJob, Listed
-from zhero.core.schema.values import JobId, Progress, Verdict
+from zhero.core.schema.requests import FindJob, JobList
+from zhero.core.schema.values import Disposition, JobId, Progress
 
 HALF = Progress(1, 2, "half")
 
 
 def progress_of(peer: Peer, job: JobId) -> Progress | None:
     found = peer.hear(FindJob(job))
-    assert isinstance(found, Listed)
+    assert isinstance(found, JobList)
     return found.jobs[0].progress
 
 
@@ -50,9 +50,9 @@ def test_progress_is_cleared_for_a_retry() -> None:
     node.started(job)
     node.engine.progressed({job: HALF}, node.now_ms)
     found = node.ask(FindJob(job))
-    assert isinstance(found, Listed)
+    assert isinstance(found, JobList)
     assert found.jobs[0].progress == HALF
-    node.finished(job, Verdict.RETRY, BAD, delay_ms=100)
+    node.finished(job, Disposition.RETRY, BAD, delay_ms=100)
     found = node.ask(FindJob(job))
-    assert isinstance(found, Listed)
+    assert isinstance(found, JobList)
     assert found.jobs[0].progress is None

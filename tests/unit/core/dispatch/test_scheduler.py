@@ -12,20 +12,30 @@ from zhero.core.schema.effects import Reply
 from zhero.core.schema.facts import TaskScheduled, TaskUnscheduled
 from zhero.core.schema.requests import (
     Accepted,
+    ActionResult,
     AwaitResult,
-    Cancel,
-    Did,
-    Ended,
+    CancelJob,
     Enqueue,
+    JobResult,
     Leave,
-    Left,
+    LeaveResult,
     Refusal,
     Refused,
-    Retry,
+    RetryDeadLetter,
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import NO_PARAMS, Finished, Outcome, State, Status, TaskSpec, Verdict, part_id, round_id
+from zhero.core.schema.values import (
+    NO_PARAMS,
+    Disposition,
+    JobState,
+    Outcome,
+    RunReport,
+    Status,
+    TaskSpec,
+    child_job_id,
+    occurrence_id,
+)
 
 MAIL = TaskSpec("mail")
 TICK = TaskSpec("tick", frequency_ms=1000)
@@ -58,14 +68,14 @@ def test_many_due_jobs_are_promoted_over_consecutive_loop_iterations() -> None:
     (log,) = (log for log in node.engine.shards if log.name == "delayed")
     node.tick(101)
     turns = 1
-    while log.shard.count(State.DELAYED):
+    while log.shard.count(JobState.DELAYED):
         deadline_ms = node.engine.deadline_ms()
         assert deadline_ms is not None
         assert deadline_ms <= node.now_ms
         node.tick(0)
         turns += 1
     assert turns > 2
-    assert log.shard.count(State.READY) == count
+    assert log.shard.count(JobState.READY) == count
 
 
 @pytest.mark.parametrize("delay_ms", [1, 2, 10, 999, 86_400_000])
@@ -87,8 +97,8 @@ def test_overdue_jobs_run_in_due_order() -> None:
     assert node.started_jobs == [jobs[delay_ms] for delay_ms in sorted(delays_ms)]
 
 
-@pytest.mark.parametrize("verdict", [Verdict.RETRY, Verdict.SNOOZE])
-def test_retry_and_snooze_wait_at_least_the_requested_delay(verdict: Verdict) -> None:
+@pytest.mark.parametrize("verdict", [Disposition.RETRY, Disposition.SNOOZE])
+def test_retry_and_snooze_wait_at_least_the_requested_delay(verdict: Disposition) -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, verdict, delay_ms=300)
@@ -133,7 +143,7 @@ def test_occurrence_numbers_only_grow_and_determine_job_ids() -> None:
     for number in (1, 2, 3):
         node.tick(1001)
         (run,) = node.starts
-        assert (run.job, run.number) == (round_id("tick", base + number), base + number)
+        assert (run.job, run.number) == (occurrence_id("tick", base + number), base + number)
         node.finished(run.job)
     node.ask(StopTask("tick"))
     node.tick(60_000)
@@ -184,7 +194,7 @@ def test_enqueueing_a_scheduled_periodic_task_is_refused() -> None:
     node.tick(1001)
     (job,) = node.started_jobs
     assert node.ask(call) == Refused(Refusal.ALREADY_QUEUED, "tick")
-    node.finished(job, Verdict.RETRY, delay_ms=100)
+    node.finished(job, Disposition.RETRY, delay_ms=100)
     assert node.ask(call) == Refused(Refusal.ALREADY_QUEUED, "tick")
 
 
@@ -215,9 +225,9 @@ def test_restart_delay_requested_during_a_run_is_respected(fixed_rate: bool) -> 
 
 def test_stopping_a_task_twice_emits_one_event() -> None:
     node = Node(TICK, capacity=1)
-    assert node.ask(StopTask("tick")) == Did(True)
+    assert node.ask(StopTask("tick")) == ActionResult(True)
     assert node.facts == [TaskUnscheduled("tick", "stopped on request")]
-    assert node.ask(StopTask("tick")) == Did(False)
+    assert node.ask(StopTask("tick")) == ActionResult(False)
     assert node.facts == []
 
 
@@ -226,8 +236,8 @@ def test_next_occurrence_can_be_awaited_and_cancelled() -> None:
     (info,) = node.jobs()
     assert node.ask(AwaitResult(info.job)) is None
     waiting = node.last_ref
-    assert node.ask(Cancel(info.job)) == Did(True)
-    assert node.answers[waiting] == Ended(info.job, Outcome(Status.CANCELLED))
+    assert node.ask(CancelJob(info.job)) == ActionResult(True)
+    assert node.answers[waiting] == JobResult(info.job, Outcome(Status.CANCELLED))
     (following,) = node.jobs()
     assert following.number == info.number + 1
     assert following.run_at_ms == info.run_at_ms + 1000
@@ -239,7 +249,7 @@ def test_stopping_a_task_notifies_callers_awaiting_next_occurrence() -> None:
     node.ask(AwaitResult(info.job))
     waiting = node.last_ref
     node.ask(StopTask("tick"))
-    assert node.answers[waiting] == Ended(info.job, Outcome(Status.CANCELLED))
+    assert node.answers[waiting] == JobResult(info.job, Outcome(Status.CANCELLED))
 
 
 # --- failed runs ------------------------------------------------------------------------------------------------------
@@ -253,8 +263,8 @@ BAD = [Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED]
 def test_failure_stops_schedule_only_without_reenqueue_on_error(spec: TaskSpec, status: Status) -> None:
     node = Node(spec, capacity=1)
     node.tick(1001)
-    node.finished(node.starts[0].job, Verdict.DEAD, Outcome(status))
-    (plan,) = node.status().plans
+    node.finished(node.starts[0].job, Disposition.DEAD, Outcome(status))
+    (plan,) = node.status().schedules
     assert plan.stopped is (spec is ONCE)
 
 
@@ -262,22 +272,22 @@ def test_schedule_stopped_by_failure_notifies_waiting_callers() -> None:
     node = Node(replace(ONCE, scope="all"), capacity=1)
     node.tick(1001)
     (run,) = node.starts
-    (following,) = [info.job for info in node.jobs() if info.state is State.DELAYED]
+    (following,) = [info.job for info in node.jobs() if info.state is JobState.DELAYED]
     assert node.ask(AwaitResult(following)) is None
-    failed = Finished(run.job, run.attempt, Verdict.DEAD, Outcome(Status.FAILED))
+    failed = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED))
     node.engine.finished([failed], node.now_ms, more=True)
-    assert Reply(node.last_ref, Ended(following, Outcome(Status.CANCELLED))) in node.engine.settle(node.now_ms)
+    assert Reply(node.last_ref, JobResult(following, Outcome(Status.CANCELLED))) in node.engine.settle(node.now_ms)
 
 
 def test_cancel_and_retry_do_not_stop_the_schedule() -> None:
     node = Node(ONCE, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
-    node.finished(job, Verdict.RETRY, delay_ms=10)
+    node.finished(job, Disposition.RETRY, delay_ms=10)
     node.tick(11)
-    node.ask(Cancel(job))
-    node.finished(job, Verdict.CANCELLED)
-    assert not node.status().plans[0].stopped
+    node.ask(CancelJob(job))
+    node.finished(job, Disposition.CANCELLED)
+    assert not node.status().schedules[0].stopped
 
 
 def test_failed_child_of_older_occurrence_stops_periodic_broadcast() -> None:
@@ -285,21 +295,21 @@ def test_failed_child_of_older_occurrence_stops_periodic_broadcast() -> None:
     node.tick(1001)
     (part,) = node.started_jobs
     node.tick(1001)  # the next occurrence is dispatched in the meantime
-    node.finished(part, Verdict.DEAD, CRASHED)
-    assert node.status().plans[0].stopped
+    node.finished(part, Disposition.DEAD, CRASHED)
+    assert node.status().schedules[0].stopped
 
 
 def test_retrying_a_dead_letter_does_not_affect_the_schedule() -> None:
     node = Node(ONCE, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
-    node.finished(job, Verdict.DEAD)
+    node.finished(job, Disposition.DEAD)
     node.ask(StartTask("tick"))
     due_ms = node.engine.deadline_ms()
-    node.ask(Retry(job))
+    node.ask(RetryDeadLetter(job))
     assert node.starts[0].number == 0
-    node.finished(job, Verdict.DEAD)
-    assert not node.status().plans[0].stopped
+    node.finished(job, Disposition.DEAD)
+    assert not node.status().schedules[0].stopped
     assert node.engine.deadline_ms() == due_ms
 
 
@@ -330,7 +340,7 @@ def test_removing_a_definition_does_not_affect_running_occurrence() -> None:
     node.finished(job)
     assert node.jobs() == []
     node.define(TICK, MAIL)
-    assert [info.state for info in node.jobs()] == [State.DELAYED]
+    assert [info.state for info in node.jobs()] == [JobState.DELAYED]
 
 
 def test_stopped_schedule_stays_stopped_when_definition_returns() -> None:
@@ -351,17 +361,17 @@ def test_leaving_node_runs_delayed_jobs_but_no_new_occurrences() -> None:
     assert node.started_jobs == [job]
     node.finished(running)
     node.finished(job)
-    assert list(node.answers.values()) == [Left(0)]
+    assert list(node.answers.values()) == [LeaveResult(0)]
 
 
 def test_next_occurrence_is_listed_as_a_delayed_job() -> None:
     node = Node(TaskSpec("sweep", "all", 1000, priority=3), capacity=1)
     (info,) = node.jobs()
-    assert (info.state, info.task, info.scope, info.priority) == (State.DELAYED, "sweep", "all", 3)
+    assert (info.state, info.task, info.scope, info.priority) == (JobState.DELAYED, "sweep", "all", 3)
     assert node.find(info.job) == info
     assert node.queues() == {"delayed": 1}
     node.tick(1001)
-    assert node.started_jobs == [part_id(info.job, ME.life.node)]
+    assert node.started_jobs == [child_job_id(info.job, ME.incarnation.node)]
 
 
 def test_enqueue_restarts_a_stopped_schedule() -> None:

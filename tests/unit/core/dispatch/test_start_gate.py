@@ -12,8 +12,8 @@ from tests.unit.test_replication import backup_of, lends_all
 from zhero.core.membership import membership
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.messages import Grant, Received
-from zhero.core.schema.requests import Accepted, AwaitResult, Cancel, Did, Leave, Left
+from zhero.core.schema.messages import AssignJobs, ReplicaAck
+from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Leave, LeaveResult
 from zhero.core.schema.values import JobId
 
 SLOW_MS = 300
@@ -45,7 +45,7 @@ def test_ack_is_sent_before_the_job_starts() -> None:
     cluster.run(10)
     said, started = b.engine.persisted(1 << 40, b.clock_ms)
     assert isinstance(said, Send)
-    assert [type(it) for it in said.frame.numbered] == [Received]
+    assert [type(it) for it in said.frame.reliable] == [ReplicaAck]
     assert isinstance(started, Start)
 
 
@@ -89,11 +89,11 @@ def test_cancelling_one_waiting_run_leaves_the_others_waiting() -> None:
     cluster, a, b = lends_all("a", "b", disks=True)
     b.writes_ms = SLOW_MS
     jobs = a.put("t", 3)
-    ref = a.ask(Cancel(jobs[1]))
+    ref = a.ask(CancelJob(jobs[1]))
     cluster.run(10)
     assert held(b) == [jobs[1]]  # passed to the executor together with a `Stop`
     cluster.until(lambda: ref in a.replies)
-    assert a.replies[ref] == Did(True)
+    assert a.replies[ref] == ActionResult(True)
     assert a.outcomes(jobs) == {"succeeded": 2, "cancelled": 1}
     assert not cluster.repeats(jobs)
 
@@ -112,7 +112,7 @@ def test_waiting_run_starts_when_a_stuck_backup_is_replaced() -> None:
     stuck = backup_of(cluster, a)
     stuck.writes = False
     jobs = a.put("t") + a.put("t")
-    assert any(isinstance(it, Grant) and it.after for it in cluster.said(Grant))
+    assert any(isinstance(it, AssignJobs) and it.after_index for it in cluster.said(AssignJobs))
     assert a.outcomes(jobs) == {"succeeded": 2}
     assert held(stuck)
     assert not cluster.repeats(jobs)
@@ -148,7 +148,7 @@ def test_waiting_run_does_not_start_after_worker_has_left() -> None:
     b.writes_ms = SLOW_MS
     jobs = a.put("t")
     cluster.run(1)
-    assert isinstance(b.hear(Leave(0)), Left)
+    assert isinstance(b.hear(Leave(0)), LeaveResult)
     a.do(partial(a.engine.capacity, 1))
     cluster.run(3 * SLOW_MS)
     assert cluster.shares(jobs) == {"a": 1}
@@ -161,5 +161,5 @@ def test_older_backup_gets_no_assignment_before_its_ack(monkeypatch: pytest.Monk
     b.writes_ms = SLOW_MS
     jobs = a.put("t")
     cluster.run(SLOW_MS)
-    assert not cluster.said(Grant)
+    assert not cluster.said(AssignJobs)
     assert a.outcomes(jobs) == {"succeeded": 1}

@@ -15,41 +15,41 @@ from zhero.core.failover.transfer import Transfer
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send
-from zhero.core.schema.facts import JobEnded, PeerDied, PeerSuspected, Reborn
-from zhero.core.schema.gossip import Sync
-from zhero.core.schema.messages import Frame, Message, Offer, OfferRefused
+from zhero.core.schema.facts import JobFinished, PeerDied, PeerSuspected, Rejoined
+from zhero.core.schema.gossip import SyncMembers
+from zhero.core.schema.messages import Frame, HandoffChunk, HandoffRefused, Message
 from zhero.core.schema.requests import (
-    TO_ALL,
+    NOTIFICATION_REF,
     Accepted,
-    AskStatus,
     AwaitResult,
+    ClientRequest,
+    ClientResponse,
     ClusterStatus,
-    Ended,
     Enqueue,
+    GetStatus,
     Hello,
+    JobResult,
     Leave,
-    Left,
+    LeaveResult,
     Refusal,
     Refused,
-    Request,
-    Response,
-    Retry,
+    RetryDeadLetter,
     StopTask,
     Welcome,
 )
 from zhero.core.schema.values import (
     NO_PARAMS,
     SUCCEEDED,
+    Disposition,
     Failure,
-    Finished,
+    Incarnation,
     JobId,
-    Life,
     NodeId,
     Outcome,
+    RunReport,
     Status,
     TaskSpec,
-    Verdict,
-    part_id,
+    child_job_id,
 )
 from zhero.sim.surroundings.disk import Disk
 
@@ -92,7 +92,7 @@ def test_leaving_node_hands_off_all_jobs_without_repeats(name: str, works_ms: in
     cluster.run(30)
     ref = peer.ask(Leave(10_000))
     cluster.until(lambda: ref in peer.replies)
-    assert peer.replies[ref] == Left(0)
+    assert peer.replies[ref] == LeaveResult(0)
     cluster.kill(name)
     cluster.run(12_000)
     one, other = living(cluster)
@@ -125,7 +125,7 @@ def test_immediate_leave_counts_only_unreplicated_jobs_as_lost(others: str, lost
     jobs = a.put("t", 4) + a.put("t", 2, delay_ms=60_000)
     cluster.run(500)
     left = a.hear(Leave(0))
-    assert left == Left(lost)
+    assert left == LeaveResult(lost)
     cluster.kill("a")
     for name in others:
         cluster.peers[name].works_ms = 10
@@ -140,7 +140,7 @@ def test_immediate_leave_skips_handoff_of_replicated_shard() -> None:
     ran_at_b = {it.run.job for it in cluster.runs_of(jobs) if it.peer == "b"}
     b.hear(Leave(0))
     cluster.kill("b")
-    assert not cluster.said(Offer)  # otherwise both the successor and the backup would become its primary
+    assert not cluster.said(HandoffChunk)  # otherwise both the successor and the backup would become its primary
     assert a.outcomes(jobs, 60_000) == {"succeeded": 60}
     assert cluster.repeats(jobs) == ran_at_b
 
@@ -180,7 +180,7 @@ def test_node_that_left_reports_no_finished_jobs() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
     a.hear(Leave(0))
     cluster.run(1_500)  # its process is still running
-    assert not a.told(JobEnded)
+    assert not a.told(JobFinished)
     assert b.outcomes(jobs).total() == len(jobs)
 
 
@@ -194,7 +194,7 @@ def test_successor_answers_callers_waiting_on_leaving_node() -> None:
     b.ask(Leave(8_000))
     cluster.run(10_000)
     answers = [c.replies.get(ref) for ref in refs]
-    assert all(isinstance(it, Ended) and it.outcome.status is Status.SUCCEEDED for it in answers), answers
+    assert all(isinstance(it, JobResult) and it.outcome.status is Status.SUCCEEDED for it in answers), answers
 
 
 def test_result_request_arriving_with_handoff_is_answered(
@@ -217,15 +217,15 @@ def test_result_request_arriving_with_handoff_is_answered(
     ref = a.ask(AwaitResult(job))
     cluster.run(20)
     monkeypatch.undo()
-    (leaves, *offered), first = held[0][2].numbered, held[0][2]
-    cluster.carry(a, held[0][1], replace(first, numbered=[leaves]))
+    (leaves, *offered), first = held[0][2].reliable, held[0][2]
+    cluster.carry(a, held[0][1], replace(first, reliable=[leaves]))
     cluster.run(5)
-    cluster.carry(a, held[0][1], replace(first, numbered=offered, first=first.first + 1))
+    cluster.carry(a, held[0][1], replace(first, reliable=offered, first_sequence=first.first_sequence + 1))
     for given in held[1:]:
         cluster.carry(*given)
     cluster.until(lambda: ref in a.replies)
     answer = a.replies[ref]
-    assert isinstance(answer, Ended), answer
+    assert isinstance(answer, JobResult), answer
     assert answer.outcome.status is Status.SUCCEEDED
 
 
@@ -237,7 +237,7 @@ def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
         peer = cluster.peers[name]
         ref = peer.ask(Leave(20_000))
         cluster.until(lambda peer=peer, ref=ref: ref in peer.replies, 21_000)
-        assert peer.replies[ref] == Left(0)
+        assert peer.replies[ref] == LeaveResult(0)
         cluster.kill(name)
         cluster.run(1_000)
     cluster.run(20_000)
@@ -282,7 +282,7 @@ def test_jobs_survive_primary_kill_while_its_backup_leaves(home: str, backup: st
     cluster.run(3_000)
     heir.age_from_ms = None
     cluster.until(lambda: ref in leaver.replies, 30_000)
-    assert leaver.replies[ref] == Left(0)
+    assert leaver.replies[ref] == LeaveResult(0)
     cluster.kill(backup)
     cluster.run(60_000)
     assert heir.outcomes(jobs) == {"succeeded": 65}
@@ -349,8 +349,8 @@ def test_handoff_to_complete_replica_sends_no_jobs(count: int) -> None:
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies)
     cluster.kill("b")
-    said = [it for frame in cluster.frames if frame.sender == b.life for it in frame.numbered]
-    assert sum(len(it.chunk.jobs) for it in said if isinstance(it, Offer)) == 0
+    said = [it for frame in cluster.frames if frame.sender == b.life for it in frame.reliable]
+    assert sum(len(it.chunk.jobs) for it in said if isinstance(it, HandoffChunk)) == 0
     assert live_jobs(cluster) == len(jobs)
 
 
@@ -365,7 +365,7 @@ def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies)
     cluster.kill("b")
-    assert cluster.said(OfferRefused)
+    assert cluster.said(HandoffRefused)
     assert live_jobs(cluster) == 30
 
 
@@ -419,7 +419,7 @@ def test_rejoined_primary_takes_back_unsent_assignments(name: str, after_ms: int
     cluster.run(3_000)
     third.age_from_ms = None
     cluster.run(20_000)
-    assert home.told(Reborn)
+    assert home.told(Rejoined)
     assert home.outcomes(jobs) == {"succeeded": 6}
     assert [it.run.attempt for it in cluster.runs_of(jobs)] == [1] * 6
 
@@ -438,8 +438,8 @@ def test_long_pause_ends_with_one_owner_and_all_jobs_done(name: str, works_ms: i
     assert any(fact.member.name == name for fact in cluster.peers["c"].told(PeerDied))
     peer.stopped = False
     cluster.run(60_000)
-    assert peer.told(Reborn)
-    assert peer.life.life == 1
+    assert peer.told(Rejoined)
+    assert peer.life.rejoin_count == 1
     owner(cluster)
     for it in living(cluster):
         assert it.outcomes(jobs) == {"succeeded": 80}
@@ -461,7 +461,7 @@ def test_node_rejoining_during_takeover_accepts_new_primary() -> None:
     cluster.cut("a", "b", both=False)
     a.stopped = False
     cluster.until(lambda: b.owns, 5_000)
-    assert a.told(Reborn)
+    assert a.told(Rejoined)
     cluster.run(50)
     cluster.heal()
     c.age_from_ms = None
@@ -494,7 +494,7 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
 
 
 def _end(peer: Peer, job: JobId, attempt: int) -> None:
-    peer.do(partial(peer.engine.finished, [Finished(job, attempt, Verdict.DONE, SUCCEEDED)]))
+    peer.do(partial(peer.engine.finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
 
 
 def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
@@ -519,7 +519,7 @@ def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> No
     a.stopped = True
     cluster.run(15_000)
     a.stopped = False
-    cluster.until(lambda: bool(a.told(Reborn)))
+    cluster.until(lambda: bool(a.told(Rejoined)))
     cluster.run(again)
     assert isinstance(a.hear(Enqueue("t", [(job, NO_PARAMS) for job in jobs])), Accepted)
     cluster.run(5_000)
@@ -542,7 +542,7 @@ def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:
     a.age_from_ms = None
     cluster.run(10_000)
     assert owner(cluster) is not a
-    assert a.life.life == 0
+    assert a.life.rejoin_count == 0
     assert max(rounds(cluster).values()) == 1
     numbers = sorted(rounds(cluster))
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
@@ -574,9 +574,9 @@ def test_healed_partition_has_one_owner_and_one_schedule(names: str) -> None:
     ticks = [it.run.number for it in cluster.begun if it.run.header.task == "tick" and it.at_ms > began_ms]
     assert 8 <= len(ticks) <= 10
     assert len(set(ticks)) == len(ticks)
-    status = one.hear(AskStatus())
+    status = one.hear(GetStatus())
     assert isinstance(status, ClusterStatus)
-    assert len(status.plans) == 1
+    assert len(status.schedules) == 1
     assert live_jobs(cluster) <= 1
 
 
@@ -650,7 +650,7 @@ def test_healing_partition_does_not_restart_running_jobs(half: str) -> None:
     assert {it.run.job for it in cluster.begun} == set(jobs)
     cluster.heal()
     cluster.run(15_000)
-    assert any(peer.told(Reborn) for peer in living(cluster))
+    assert any(peer.told(Rejoined) for peer in living(cluster))
     assert not cluster.repeats(jobs)
     assert living(cluster)[0].outcomes(jobs) == {"succeeded": 20}
     assert live_jobs(cluster) == 0
@@ -705,7 +705,7 @@ def test_broadcast_runs_once_per_target_while_partition_heals() -> None:
     cluster.run(20_000)
     for name, job in jobs.items():
         side = "ad" if name in "ad" else "bce"
-        parts = [part_id(job, peer.life.node) for peer in living(cluster)]
+        parts = [child_job_id(job, peer.life.node) for peer in living(cluster)]
         assert sorted(it.peer for it in cluster.runs_of(parts)) == list(side)
 
 
@@ -721,7 +721,7 @@ def test_rejoined_worker_stops_jobs_that_were_reassigned() -> None:
     cluster.run(1_000)
     b.stopped = False
     cluster.until(lambda: held.isdisjoint(b.executing), 5_000)
-    assert b.told(Reborn)
+    assert b.told(Rejoined)
     assert a.outcomes(jobs, 200_000) == {"succeeded": 6}
 
 
@@ -753,7 +753,7 @@ def test_member_rejoining_three_times_loses_no_jobs() -> None:
         cluster.peers["b"].stopped = False
         cluster.run(4_000)
     cluster.run(20_000)
-    assert cluster.peers["b"].life.life == 3
+    assert cluster.peers["b"].life.rejoin_count == 3
     for peer in living(cluster):
         assert peer.outcomes(jobs) == {"succeeded": 180}
     assert live_jobs(cluster) == 0
@@ -771,7 +771,7 @@ def test_flapping_link_causes_no_failover() -> None:
         cluster.heal()
         cluster.run(1_000)
     assert not any(peer.told(PeerDied) for peer in living(cluster))
-    assert not cluster.said(Sync)
+    assert not cluster.said(SyncMembers)
     assert living(cluster)[0].outcomes(jobs) == {"succeeded": 120}
     assert not cluster.repeats(jobs)
 
@@ -783,8 +783,8 @@ def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
     whole = cluster.new_id()
     a.ask(Enqueue("all", [(whole, NO_PARAMS)]))
     cluster.run(50)
-    part = part_id(whole, c.life.node)
-    dead = Finished(part, 1, Verdict.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no")))
+    part = child_job_id(whole, c.life.node)
+    dead = RunReport(part, 1, Disposition.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no")))
     c.do(partial(c.engine.finished, [dead]))
     cluster.run(50)
     assert part in a.engine.shards.own.shard.dead
@@ -793,7 +793,7 @@ def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
     cluster.kill("c")
     cluster.run(1_000)
     a.stopped = False
-    a.ask(Retry(part))
+    a.ask(RetryDeadLetter(part))
     assert part in a.engine.shards.own.shard
     cluster.run(40_000)
     assert b.outcomes([part]) == {"lost": 1}
@@ -816,7 +816,7 @@ def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
     assert begun >= 5
     a.stopped = False
     cluster.run(15_000)
-    assert a.told(Reborn)
+    assert a.told(Rejoined)
     assert len(cluster.begun) == begun
     assert live_jobs(cluster) == 0
     assert jobs
@@ -892,7 +892,7 @@ def test_requests_to_leaving_owner_are_answered_before_it_exits() -> None:
 def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
     cluster = formed("a", "b")
     a = cluster.peers["a"]
-    client = Life(NodeId(b"c" * 16), 1, 0)
+    client = Incarnation(NodeId(b"c" * 16), 1, 0)
 
     def told(*said: Message) -> list[Message]:
         sent: list[Message] = []
@@ -914,9 +914,13 @@ def test_leaving_node_notifies_clients_and_briefly_keeps_replying() -> None:
     left = a.ask(Leave(8_000))
     cluster.run(100)
     assert left not in a.replies
-    answers = [it for it in told(Request(1, Enqueue("t", [(cluster.new_id(), NO_PARAMS)]))) if isinstance(it, Response)]
-    refused = {it.ref: it.answer.why for it in answers if isinstance(it.answer, Refused)}
-    assert refused == {TO_ALL: Refusal.LEAVING, 1: Refusal.LEAVING}
+    answers = [
+        it
+        for it in told(ClientRequest(1, Enqueue("t", [(cluster.new_id(), NO_PARAMS)])))
+        if isinstance(it, ClientResponse)
+    ]
+    refused = {it.ref: it.answer.reason for it in answers if isinstance(it.answer, Refused)}
+    assert refused == {NOTIFICATION_REF: Refusal.LEAVING, 1: Refusal.LEAVING}
     cluster.until(lambda: left in a.replies, 1_000)
 
 
@@ -933,7 +937,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: 
     cluster.run(20)
     for peer in leave:
         peer.ask(Leave(10_000))
-    cluster.until(lambda: all(isinstance(peer.answer, Left) for peer in leave))
+    cluster.until(lambda: all(isinstance(peer.answer, LeaveResult) for peer in leave))
     cluster.run(way_ms + 1)
     for peer in leave:
         cluster.kill(peer.name)
@@ -968,7 +972,7 @@ def test_successor_serves_large_delayed_shard_only_when_complete(
         cluster.kill((giver if killed == "source" else heir).name)
     if killed != "source":
         cluster.until(lambda: ref in giver.replies, 12_000)
-        assert giver.replies[ref] == Left(0)
+        assert giver.replies[ref] == LeaveResult(0)
         cluster.kill(giver.name)
     cluster.run(60_000)
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
@@ -987,7 +991,7 @@ def test_recovery_node_receives_no_handoff(visits: bool) -> None:
     jobs = home.put("t", 5, delay_ms=60_000)
     visitor = cluster.start("v", "a", slots=0, has_disk=True, visits=visits)
     cluster.run(3_000)
-    assert home.hear(Leave(10_000), 12_000) == Left(0)
+    assert home.hear(Leave(10_000), 12_000) == LeaveResult(0)
     cluster.run(1_000)
     assert visitor.engine.shards.jobs_count == (0 if visits else len(jobs))
     cluster.kill("a")

@@ -6,11 +6,11 @@ from functools import partial
 
 from tests.unit.cluster import Cluster, Peer, formed
 from zhero.core.failover.doubts import BRINGS_MS
-from zhero.core.schema.facts import Doubted
-from zhero.core.schema.gossip import Rumours
+from zhero.core.schema.facts import JobsInDoubt
+from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import Cancel, Did, FindJob, Listed, Retry
-from zhero.core.schema.values import JobId, Rumour, Standing, State
+from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, RetryDeadLetter
+from zhero.core.schema.values import JobId, JobState, MemberState, MemberUpdate
 
 
 def split(cluster: Cluster, *alone: str) -> None:
@@ -40,24 +40,24 @@ def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
     jobs = cluster.peers["a"].put("once", count)
     cluster.run(500)
     split(cluster, "a")
-    cluster.until(lambda: any(peer.told(Doubted) for peer in cluster.peers.values()), 60_000)
-    (heir,) = [peer for peer in cluster.peers.values() if peer.told(Doubted)]
+    cluster.until(lambda: any(peer.told(JobsInDoubt) for peer in cluster.peers.values()), 60_000)
+    (heir,) = [peer for peer in cluster.peers.values() if peer.told(JobsInDoubt)]
     free(cluster)
     cluster.run(2_000)
     return heir, jobs
 
 
-def state(peer: Peer, job: JobId) -> State | None:
+def state(peer: Peer, job: JobId) -> JobState | None:
     """Return the state that a lookup of the job reports."""
     answer = peer.hear(FindJob(job))
-    assert isinstance(answer, Listed)
+    assert isinstance(answer, JobList)
     return answer.jobs[0].state if answer.jobs else None
 
 
 def test_only_isolated_primary_starts_jobs_in_doubt() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     heir, jobs = taken_over(cluster, 20)
-    assert heir.told(Doubted) == [Doubted("a", 20)]
+    assert heir.told(JobsInDoubt) == [JobsInDoubt("a", 20)]
     cluster.run(60_000)
     assert {it.peer for it in cluster.runs_of(jobs)} == {"a"}
     cluster.heal()
@@ -92,14 +92,14 @@ def test_operator_can_retry_or_cancel_jobs_in_doubt() -> None:
     cluster.run(60_000)
     free(cluster)
     cluster.run(5_000)
-    (heir,) = [peer for peer in cluster.peers.values() if peer.told(Doubted)]
+    (heir,) = [peer for peer in cluster.peers.values() if peer.told(JobsInDoubt)]
     assert not cluster.runs_of([one, other, third])
-    assert state(heir, one) is State.DOUBTFUL
-    assert heir.hear(Retry(one)) == Did(True)
-    assert heir.hear(Cancel(other)) == Did(True)
+    assert state(heir, one) is JobState.DOUBTFUL
+    assert heir.hear(RetryDeadLetter(one)) == ActionResult(True)
+    assert heir.hear(CancelJob(other)) == ActionResult(True)
     cluster.run(1_000)
     assert heir.outcomes([one, other]) == {"succeeded": 1, "cancelled": 1}
-    assert state(heir, third) is State.DOUBTFUL
+    assert state(heir, third) is JobState.DOUBTFUL
 
 
 def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
@@ -109,13 +109,13 @@ def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
     cluster.run(500)
     cluster.peers["a"].stopped = True
     cluster.run(60_000)
-    (heir,) = [peer for peer in cluster.peers.values() if peer.told(Doubted)]
+    (heir,) = [peer for peer in cluster.peers.values() if peer.told(JobsInDoubt)]
     free(cluster)
     node = cluster.peers["a"].life.node
     cluster.peers["a"].running = False
     cluster.start("a", "b", "c", node=node)
     cluster.run(BRINGS_MS // 2)
-    assert state(heir, jobs[0]) is State.DOUBTFUL
+    assert state(heir, jobs[0]) is JobState.DOUBTFUL
     cluster.run(BRINGS_MS)
     assert heir.outcomes(jobs) == {"lost": 3}
     assert not cluster.runs_of(jobs)
@@ -126,8 +126,8 @@ def test_rejoin_does_not_count_as_confirmed_crash() -> None:
     cluster = formed("a", "b", "c")
     a, b = cluster.peers["a"], cluster.peers["b"]
     before = a.life
-    dead = Rumour(a.engine.me, Standing.DEAD, 0, 1)
-    a.do(lambda now_ms: a.engine.receive(Frame(b.life, before, [Rumours([dead])]), now_ms))
+    dead = MemberUpdate(a.engine.me, MemberState.DEAD, 0, 1)
+    a.do(lambda now_ms: a.engine.receive(Frame(b.life, before, [MemberUpdates([dead])]), now_ms))
     cluster.run(2_000)
     assert a.life != before
     roster = b.engine._roster  # pyright: ignore[reportPrivateUsage]

@@ -15,9 +15,9 @@ from zhero.core.membership.roster import Roster
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.facts import OwnerChanged
-from zhero.core.schema.messages import Copied, Owns, ShardMoved
-from zhero.core.schema.requests import AskStatus, ClusterStatus, Leave
-from zhero.core.schema.values import Life, Member, NodeId, Rumour, ShardId, Standing
+from zhero.core.schema.messages import OwnerAnnouncement, ShardMoved, SnapshotChunk
+from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
+from zhero.core.schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, ShardId
 
 
 def owners(cluster: Cluster) -> set[str]:
@@ -37,7 +37,7 @@ def test_single_node_is_owner_from_the_start() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     assert a.owns
-    assert [(fact.epoch, fact.mine) for fact in a.told(OwnerChanged)] == [(1, True)]
+    assert [(fact.epoch, fact.is_self) for fact in a.told(OwnerChanged)] == [(1, True)]
 
 
 def test_node_claims_no_ownership_while_looking_for_seeds() -> None:
@@ -183,22 +183,22 @@ def test_backup_of_owner_is_next_oldest_member() -> None:
     cluster.kill("b")
     cluster.run(4_000)
     assert list(log.followers) == [cluster.peers["c"].life]
-    assert cluster.said(Copied)
+    assert cluster.said(SnapshotChunk)
 
 
 def test_all_members_report_the_same_owner() -> None:
     cluster = formed("a", "b", "c")
     for peer in cluster.peers.values():
-        status = peer.hear(AskStatus())
+        status = peer.hear(GetStatus())
         assert isinstance(status, ClusterStatus)
         assert [it.member.name for it in status.members if it.owner] == ["a"]
 
 
-def hearer(*others: Member) -> tuple[Roster, dict[ShardId, ShardId], Ownership]:
+def hearer(*others: MemberInfo) -> tuple[Roster, dict[ShardId, ShardId], Ownership]:
     """Return the ownership state of a member that knows the given members and is not the owner."""
     roster = Roster(member(1))
     for it in others:
-        roster.add(Rumour(it, Standing.ALIVE, 1, 1), 0)
+        roster.add(MemberUpdate(it, MemberState.ALIVE, 1, 1), 0)
     moved: dict[ShardId, ShardId] = {}
     shards = Shards(ShardLog(Shard("own", roster.mine.life, 1, Limits())))
     roster.mine.joined = 9
@@ -206,31 +206,31 @@ def hearer(*others: Member) -> tuple[Roster, dict[ShardId, ShardId], Ownership]:
     return roster, moved, Ownership(roster, shards, majority, Limits(), Outbox(), moved, lambda now_ms: None)
 
 
-def member(n: int) -> Member:
-    return Member(Life(NodeId(bytes([n]) * 16), 1, 0), f"n{n}", f"tcp://n{n}:1", n, "0", "")
+def member(n: int) -> MemberInfo:
+    return MemberInfo(Incarnation(NodeId(bytes([n]) * 16), 1, 0), f"n{n}", f"tcp://n{n}:1", n, "0", "")
 
 
 def test_late_announcement_from_former_owner_is_ignored() -> None:
     """Messages from two members arrive in any order, so the successor's announcement can come before the source's."""
     gave, took = member(2), member(3)
     _, moved, ownership = hearer(gave, took)
-    before, into = ShardId("delayed", gave.life, 1), ShardId("delayed", took.life, 1)
-    ownership.on_owns(took.life, Owns(into), 1)
+    before, into = ShardId("delayed", gave.incarnation, 1), ShardId("delayed", took.incarnation, 1)
+    ownership.on_owns(took.incarnation, OwnerAnnouncement(into), 1)
     moved[before] = into
     ownership.on_shard_moved(before, into, 2)
-    ownership.on_owns(gave.life, Owns(before), 3)  # this shard would otherwise win the comparison
-    assert ownership.owner == took.life
+    ownership.on_owns(gave.incarnation, OwnerAnnouncement(before), 3)  # this shard would otherwise win the comparison
+    assert ownership.owner == took.incarnation
 
 
 def test_losing_owner_remains_owner_if_winner_dies_first() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     roster, _, ownership = hearer(best, other)
-    ownership.on_owns(best.life, Owns(ShardId("delayed", best.life, 2)), 1)
-    ownership.on_owns(other.life, Owns(ShardId("delayed", other.life, 1)), 2)
-    assert ownership.owner == best.life
-    row = roster.get(best.life)
+    ownership.on_owns(best.incarnation, OwnerAnnouncement(ShardId("delayed", best.incarnation, 2)), 1)
+    ownership.on_owns(other.incarnation, OwnerAnnouncement(ShardId("delayed", other.incarnation, 1)), 2)
+    assert ownership.owner == best.incarnation
+    row = roster.get(best.incarnation)
     assert row is not None
-    roster.remove(row, Standing.DEAD, 3)
-    ownership.on_gone(best.life, 3)
-    assert ownership.owner == other.life
+    roster.remove(row, MemberState.DEAD, 3)
+    ownership.on_gone(best.incarnation, 3)
+    assert ownership.owner == other.incarnation

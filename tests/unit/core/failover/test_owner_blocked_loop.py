@@ -10,7 +10,7 @@ from zhero.core.failover.owner import DOUBTS_MS, SUPERSEDED_MS
 from zhero.core.failover.takeover import Takeover
 from zhero.core.schema.entries import Done
 from zhero.core.schema.messages import ShardMoved
-from zhero.core.schema.requests import AwaitResult, Cancel, Did, Ended, Leave
+from zhero.core.schema.requests import ActionResult, AwaitResult, CancelJob, JobResult, Leave
 from zhero.core.schema.values import Status
 
 
@@ -38,15 +38,15 @@ def test_superseded_owner_changes_nothing_before_verifying() -> None:
     assert job in stale.shard
     decided: list[object] = []
     stale.tap = lambda number, entry: decided.append(entry)
-    ref = a.ask(Cancel(job))  # handled before the messages that arrived during the block
+    ref = a.ask(CancelJob(job))  # handled before the messages that arrived during the block
     wake(a)
     cluster.until(lambda: ref in a.replies)
-    assert a.replies[ref] == Did(False)
+    assert a.replies[ref] == ActionResult(False)
     assert not [it for it in decided if isinstance(it, Done)]
     cluster.run(2_000)
     assert a.engine.shards.delayed is None
     answer = a.hear(AwaitResult(job))
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
     assert len(cluster.runs_of([job])) == 1
 
@@ -191,7 +191,7 @@ def test_blocked_backup_reads_messages_before_superseding_owner(sleeps_ms: int) 
     assert not [it for it in cluster.said(ShardMoved) if it.shard_id != it.into]
     assert a.owns
     assert not b.engine.shards.delayed
-    assert a.hear(Cancel(job)) == Did(True)
+    assert a.hear(CancelJob(job)) == ActionResult(True)
 
 
 def _is_taking_over(peer: Peer) -> bool:

@@ -15,10 +15,10 @@ from zhero.core.failover.takeover import RETURN_MS, Takeover
 from zhero.core.jobs.snapshot import export_all, export_plans
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import Roster
-from zhero.core.schema.facts import TookOver
-from zhero.core.schema.messages import Offer
+from zhero.core.schema.facts import TakeoverCompleted
+from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted
-from zhero.core.schema.values import JobId, Life, Member, NodeId, ShardId
+from zhero.core.schema.values import Incarnation, JobId, MemberInfo, NodeId, ShardId
 from zhero.sim.surroundings.disk import Disk
 
 SLOW_MS = 60_000
@@ -70,13 +70,13 @@ def test_primaries_holding_each_others_longer_replica_do_not_deadlock() -> None:
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 6, 10_000)
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 6}
     assert cluster.repeats(jobs) == set()
-    assert a.told(TookOver) + b.told(TookOver) == []
+    assert a.told(TakeoverCompleted) + b.told(TakeoverCompleted) == []
 
 
 def test_primary_recovers_lost_journal_entries_from_backup() -> None:
     cluster, a, b, jobs = home_with_less()
     cluster.until(lambda: homes(cluster, jobs) == {"a"}, 5_000)
-    assert b.told(TookOver) == []
+    assert b.told(TakeoverCompleted) == []
     assert a.engine.shards.jobs_count == 20
     crash(cluster, "a", "b")
     cluster.begun.clear()
@@ -98,7 +98,7 @@ def test_backup_keeps_replica_until_primary_has_journaled_it() -> None:
 
 def test_primary_dying_before_it_resumes_is_taken_over() -> None:
     cluster, a, b, jobs = home_with_less()
-    cluster.until(lambda: any(isinstance(it, Offer) for it in cluster.said(Offer)), 5_000)
+    cluster.until(lambda: any(isinstance(it, HandoffChunk) for it in cluster.said(HandoffChunk)), 5_000)
     cluster.kill("a")
     b.works_ms = 20
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
@@ -112,7 +112,7 @@ def test_old_release_primary_ignoring_returned_replica_is_taken_over(
     monkeypatch.setattr(Rejoin, "claim", lambda *args: False)
     cluster, a, b, jobs = home_with_less()
     cluster.until(lambda: homes(cluster, jobs) == {"b"}, RETURN_MS + 5_000)
-    assert len(b.told(TookOver)) == 1
+    assert len(b.told(TakeoverCompleted)) == 1
     a.works_ms = b.works_ms = 20
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
 
@@ -136,7 +136,7 @@ def test_restarted_primary_waiting_for_peers_is_not_taken_over() -> None:
     a = start(cluster, "a", "b", works_ms=1_000)
     cluster.until(lambda: homes(cluster, jobs) == {"a"}, 4_000)  # `a` stops waiting for `c` when `b` does
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
-    assert [fact for fact in b.told(TookOver) if fact.jobs] == []
+    assert [fact for fact in b.told(TakeoverCompleted) if fact.jobs] == []
     assert cluster.repeats(jobs) == set()
 
 
@@ -161,21 +161,21 @@ def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
     assert a.engine.shards.jobs_count + b.engine.shards.jobs_count >= 25
 
 
-def returned(pieces: list[Offer]) -> Returns:
+def returned(pieces: list[HandoffChunk]) -> Returns:
     """Return the state of a node that has received these chunks."""
-    returns = Returns(Roster(Member(replace_boot(A), "a", "", 1, "0")), Limits())
+    returns = Returns(Roster(MemberInfo(replace_boot(A), "a", "", 1, "0")), Limits())
     for piece in pieces:
         returns.on_offer(B, piece)
     return returns
 
 
-def replace_boot(life: Life) -> Life:
-    return Life(life.node, life.boot + 1, 0)
+def replace_boot(life: Incarnation) -> Incarnation:
+    return Incarnation(life.node, life.boot + 1, 0)
 
 
 def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
     shard, shard_id = slice_of(A, 1, 3), ShardId("own", A, 1)
-    piece = Offer(shard_id, next(export_all(shard)), False, 0, 3)
+    piece = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
     last = replace(piece, chunk=export_plans(shard), last=True)
     assert returned([piece]).take(shard_id) is None
     whole = returned([piece, last]).take(shard_id)

@@ -10,23 +10,33 @@ import pytest
 
 from tests.unit.cluster import ALL, ONCE, TICK, Cluster, Peer, T, formed
 from zhero.core.limits import Limits
-from zhero.core.schema.facts import JobEnded, OwnerChanged, TookOver
-from zhero.core.schema.messages import LoansHeld
+from zhero.core.schema.facts import JobFinished, OwnerChanged, TakeoverCompleted
+from zhero.core.schema.messages import ActiveAssignments
 from zhero.core.schema.requests import (
     Accepted,
     AwaitResult,
-    Counted,
     CountJobs,
-    Ended,
     Enqueue,
     FindJob,
+    JobCounts,
+    JobList,
+    JobResult,
     Leave,
-    Listed,
     ListJobs,
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import NO_PARAMS, Finished, JobId, Outcome, State, Status, TaskSpec, Verdict, part_id
+from zhero.core.schema.values import (
+    NO_PARAMS,
+    Disposition,
+    JobId,
+    JobState,
+    Outcome,
+    RunReport,
+    Status,
+    TaskSpec,
+    child_job_id,
+)
 
 
 def survivors(cluster: Cluster) -> list[Peer]:
@@ -85,7 +95,7 @@ def test_exactly_one_survivor_takes_over_and_reports_it() -> None:
     cluster.run(100)
     cluster.kill("b")
     cluster.run(3_000)
-    told = [fact for peer in survivors(cluster) for fact in peer.told(TookOver)]
+    told = [fact for peer in survivors(cluster) for fact in peer.told(TakeoverCompleted)]
     assert [fact.name for fact in told] == ["b"]
     assert 0 < told[0].jobs <= 60
     homes = [peer for peer in survivors(cluster) if any(job in peer.engine.shards.own.shard for job in jobs)]
@@ -103,15 +113,15 @@ def test_jobs_awaiting_takeover_are_listed_as_under_replicated() -> None:
     cluster.kill("a")
     cluster.until(lambda: len(keeper.view) == 2)
     assert not any(job in keeper.engine.shards.own.shard for job in jobs)
-    (mine,) = (it for it in keeper.engine.members(keeper.clock_ms) if it.mine)
+    (mine,) = (it for it in keeper.engine.members(keeper.clock_ms) if it.is_self)
     assert mine.degraded == 60
     refs = [keeper.ask(call) for call in (CountJobs(), ListJobs(), FindJob(jobs[0]))]
     other.stopped = False
     cluster.until(lambda: all(ref in keeper.replies for ref in refs))
     counted, listed, found = (keeper.replies[ref] for ref in refs)
-    assert isinstance(counted, Counted)
-    assert isinstance(listed, Listed)
-    assert isinstance(found, Listed)
+    assert isinstance(counted, JobCounts)
+    assert isinstance(listed, JobList)
+    assert isinstance(found, JobList)
     assert sum(counted.queues.values()) == listed.total == 60
     assert {it.job for it in listed.jobs} == set(jobs)
     cluster.run(10_000)
@@ -128,7 +138,7 @@ def test_new_primary_answers_caller_waiting_for_result() -> None:
     cluster.kill("a")
     cluster.run(15_000)
     answer = c.replies[ref]
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.SUCCEEDED
 
 
@@ -159,7 +169,7 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
         cluster.run(2_000)
     assert len(cluster.runs_of([job])) == 3
     answer = a.hear(AwaitResult(job))
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.CRASHED
     assert answer.outcome.failure is not None
     assert "3 members died" in answer.outcome.failure.message
@@ -229,9 +239,9 @@ def test_broadcast_loses_only_the_child_of_killed_member() -> None:
     assert {it.peer for it in cluster.begun} == {"a", "b", "c"}
     cluster.kill("c")
     answer = a.hear(AwaitResult(job))
-    assert isinstance(answer, Ended)
+    assert isinstance(answer, JobResult)
     assert answer.outcome.status is Status.FAILED
-    assert {it.member.name: it.outcome.status for it in answer.parts or ()} == {
+    assert {it.member.name: it.outcome.status for it in answer.children or ()} == {
         "a": Status.SUCCEEDED,
         "b": Status.SUCCEEDED,
         "c": Status.LOST,
@@ -247,13 +257,13 @@ def test_broadcast_children_run_once_after_primary_is_killed() -> None:
     cluster.run(5_000)
     one, _ = survivors(cluster)
     answer = one.hear(AwaitResult(job))
-    assert isinstance(answer, Ended)
-    assert {it.member.name: it.outcome.status for it in answer.parts or ()} == {
+    assert isinstance(answer, JobResult)
+    assert {it.member.name: it.outcome.status for it in answer.children or ()} == {
         "a": Status.LOST,
         "b": Status.SUCCEEDED,
         "c": Status.SUCCEEDED,
     }
-    parts = [part_id(job, peer.life.node) for peer in cluster.peers.values()]
+    parts = [child_job_id(job, peer.life.node) for peer in cluster.peers.values()]
     assert len(cluster.runs_of(parts)) == 3
 
 
@@ -272,8 +282,8 @@ def test_isolated_broadcast_target_succeeds_only_if_back_in_time(after_ms: int, 
     cluster.heal()
     cluster.run(60_000)
     answer = a.replies[ref]
-    assert isinstance(answer, Ended)
-    assert {it.member.name: it.outcome.status for it in answer.parts or ()} == {
+    assert isinstance(answer, JobResult)
+    assert {it.member.name: it.outcome.status for it in answer.children or ()} == {
         "a": Status.SUCCEEDED,
         "b": Status.SUCCEEDED,
         "c": status,
@@ -294,8 +304,8 @@ def test_restarted_broadcast_target_gets_no_second_child_job() -> None:
     again.define(ALL)
     cluster.run(10_000)
     answer = a.replies[ref]
-    assert isinstance(answer, Ended)
-    assert [it.outcome.status for it in answer.parts or () if it.member.name == "c"] == [Status.LOST]
+    assert isinstance(answer, JobResult)
+    assert [it.outcome.status for it in answer.children or () if it.member.name == "c"] == [Status.LOST]
     assert sorted(it.peer for it in cluster.begun) == ["a", "b", "c"]
 
 
@@ -339,7 +349,7 @@ def test_all_members_learn_of_new_owner_quickly() -> None:
     assert {peer.engine.owner for peer in survivors(cluster)} == {new.life}
     for peer in survivors(cluster):
         last = peer.told(OwnerChanged)[-1]
-        assert (last.owner.name, last.mine, last.epoch) == (new.name, peer is new, 2)
+        assert (last.owner.name, last.is_self, last.epoch) == (new.name, peer is new, 2)
 
 
 def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
@@ -356,7 +366,7 @@ def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
     one, *_ = survivors(cluster)
     for job in jobs:
         answer = one.hear(AwaitResult(job))
-        assert isinstance(answer, Ended) or (isinstance(answer, Refused) and answer.why is Refusal.UNKNOWN_JOB)
+        assert isinstance(answer, JobResult) or (isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB)
     (job,) = one.put("t")
     assert one.outcomes([job]) == {"succeeded": 1}
 
@@ -394,11 +404,11 @@ def test_retry_delay_and_dead_letter_survive_takeover() -> None:
     cluster.run(1_500)
     one, other = survivors(cluster)
     listed = one.hear(FindJob(waits))
-    assert isinstance(listed, Listed)
-    assert [info.state for info in listed.jobs] == [State.DELAYED]
+    assert isinstance(listed, JobList)
+    assert [info.state for info in listed.jobs] == [JobState.DELAYED]
     listed = other.hear(FindJob(dies))
-    assert isinstance(listed, Listed)
-    assert [info.state for info in listed.jobs] == [State.DEAD]
+    assert isinstance(listed, JobList)
+    assert [info.state for info in listed.jobs] == [JobState.DEAD]
     for peer in (one, other):
         peer.do(partial(peer.engine.capacity, 4))
     cluster.run(3_000)
@@ -407,8 +417,8 @@ def test_retry_delay_and_dead_letter_survive_takeover() -> None:
 
 
 def _finish(peer: Peer, job: JobId, retry_in_ms: int = 0) -> None:
-    verdict = Verdict.RETRY if retry_in_ms else Verdict.DEAD
-    report = Finished(job, 1, verdict, Outcome(Status.FAILED), retry_in_ms)
+    verdict = Disposition.RETRY if retry_in_ms else Disposition.DEAD
+    report = RunReport(job, 1, verdict, Outcome(Status.FAILED), retry_in_ms)
     peer.do(partial(peer.engine.finished, [report]))
 
 
@@ -436,7 +446,7 @@ def test_each_job_emits_one_finished_event_across_takeover() -> None:
     cluster.run(20)
     cluster.kill("a")
     cluster.run(10_000)
-    told = [fact.job for peer in cluster.peers.values() for fact in peer.told(JobEnded)]
+    told = [fact.job for peer in cluster.peers.values() for fact in peer.told(JobFinished)]
     assert sorted(told) == sorted(jobs)
 
 
@@ -520,10 +530,12 @@ def test_returning_primary_learns_that_large_shard_was_imported() -> None:
     jobs = a.put("t", 200)
     cluster.run(100)
     a.stopped = True
-    cluster.until(lambda: bool(b.told(TookOver)), 60_000)
+    cluster.until(lambda: bool(b.told(TakeoverCompleted)), 60_000)
     a.stopped = False
     cluster.run(20_000)
-    assert any(it.into == b.engine.shards.own.id for it in cluster.said(LoansHeld) if isinstance(it, LoansHeld))
+    assert any(
+        it.into == b.engine.shards.own.id for it in cluster.said(ActiveAssignments) if isinstance(it, ActiveAssignments)
+    )
     for peer in (a, b):
         assert peer.outcomes(jobs) == {"succeeded": 200}
     assert len(cluster.repeats(jobs)) <= 4  # the jobs that were running on a
@@ -573,7 +585,7 @@ def test_large_delayed_shard_is_imported_in_due_time_order() -> None:
     heir = half_way(cluster, late + soon)
     assert heir.engine.shards.delayed is not None
     assert not any(job in heir.engine.shards.delayed.shard for job in late)
-    assert heir.hear(CountJobs()) == Counted({"global": 0, "local": 0, "delayed": 400, "processing": 0})
+    assert heir.hear(CountJobs()) == JobCounts({"global": 0, "local": 0, "delayed": 400, "processing": 0})
     cluster.run(70_000)
     assert [len(cluster.runs_of(jobs)) for jobs in (soon, late)] == [200, 200]
     assert quiet(cluster)
@@ -623,7 +635,7 @@ def test_old_replicas_remain_until_import_is_replicated(count: int) -> None:
     cluster.run(1_000)
     cluster.kill("a")
     heir.engine.shards.own.followers.pop(last.life, None)  # force a new snapshot
-    cluster.until(lambda: bool(heir.told(TookOver)))
+    cluster.until(lambda: bool(heir.told(TakeoverCompleted)))
     cluster.kill(heir.name)
     last.do(partial(last.engine.capacity, 4))
     cluster.run(30_000)
@@ -639,7 +651,7 @@ def test_at_most_once_jobs_are_imported_in_one_step() -> None:
     a.put("once", 100)
     cluster.run(100)
     cluster.kill("a")
-    while not any(peer.told(TookOver) for peer in survivors(cluster)):
+    while not any(peer.told(TakeoverCompleted) for peer in survivors(cluster)):
         cluster.run(1)
         held = [len(peer.engine.shards.own.shard) for peer in survivors(cluster)]
         assert sorted(held) in ([0, 0], [0, 100])

@@ -16,10 +16,10 @@ from zhero.codec.values import encode
 from zhero.core.journal import writer
 from zhero.core.schema.effects import Start
 from zhero.core.schema.entries import Replaced
-from zhero.core.schema.requests import Accepted, AskStatus, Cancel, ClusterStatus, Did, Leave, PauseJobs
-from zhero.core.schema.values import Finished, JobId, Limit, Outcome, Status, TaskSpec, Verdict
+from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, ClusterStatus, GetStatus, Leave, PauseJobs
+from zhero.core.schema.values import Disposition, JobId, LimitSpec, Outcome, RunReport, Status, TaskSpec
 
-THREE = TaskSpec("three", limits=(Limit("three()", running=3),))
+THREE = TaskSpec("three", limits=(LimitSpec("three()", running=3),))
 WORKS_MS = 20
 
 
@@ -64,7 +64,7 @@ def test_blocked_jobs_do_not_delay_other_tasks() -> None:
 
 
 def test_each_argument_value_has_its_own_limit() -> None:
-    each = Limit("sync(customer)", running=1, by="customer", default=encode(0, "customer"))
+    each = LimitSpec("sync(customer)", running=1, by="customer", default=encode(0, "customer"))
     cluster = limited(TaskSpec("sync", limits=(each,)))
     peer = cluster.peers["b"]
     jobs = {customer: [peer.put("sync", params=of(customer))[0] for _ in range(10)] for customer in range(5)}
@@ -77,7 +77,7 @@ def test_each_argument_value_has_its_own_limit() -> None:
 
 
 def test_flood_from_one_customer_does_not_starve_others() -> None:
-    limits = Limit("all", running=2), Limit("sync(customer)", running=2, by="customer")
+    limits = LimitSpec("all", running=2), LimitSpec("sync(customer)", running=2, by="customer")
     cluster = limited(TaskSpec("sync", limits=limits))
     flood = cluster.peers["a"].put("sync", 100, params=of(1))
     cluster.run(30)
@@ -89,24 +89,24 @@ def test_flood_from_one_customer_does_not_starve_others() -> None:
 
 
 def test_paused_task_takes_no_permits_of_a_shared_limit() -> None:
-    shared = Limit("stripe", running=2)
+    shared = LimitSpec("stripe", running=2)
     charge, refund = (TaskSpec(name, limits=(shared,)) for name in ("charge", "refund"))
     cluster = limited(charge, refund)
     peer = cluster.peers["a"]
-    assert peer.hear(PauseJobs("charge")) == Did(True)
+    assert peer.hear(PauseJobs("charge")) == ActionResult(True)
     paused = peer.put("charge", 20)
     cluster.run(50)
     free = peer.put("refund", 20)
     assert peer.outcomes(free) == {"succeeded": 20}
     assert cluster.runs_of(paused) == []
     free += peer.put("refund", 20)
-    assert peer.hear(PauseJobs("charge", lifted=True)) == Did(True)
+    assert peer.hear(PauseJobs("charge", is_lifted=True)) == ActionResult(True)
     assert peer.outcomes([*paused, *free]) == {"succeeded": 60}
     assert most_at_once(cluster.runs_of([*paused, *free])) == 2
 
 
 def test_several_limits_apply_together() -> None:
-    limits = Limit("a", running=3), Limit("b", running=2, by="customer"), Limit("c", running=4)
+    limits = LimitSpec("a", running=3), LimitSpec("b", running=2, by="customer"), LimitSpec("c", running=4)
     cluster = limited(TaskSpec("sync", limits=limits), TaskSpec("other", limits=limits[2:]))
     peer = cluster.peers["c"]
     jobs = {customer: peer.put("sync", 15, params=of(customer)) for customer in range(2)}
@@ -119,12 +119,12 @@ def test_several_limits_apply_together() -> None:
 
 
 def test_cancelled_job_releases_its_permit() -> None:
-    cluster = limited(TaskSpec("one", limits=(Limit("one()", running=1),)), works_ms=500)
+    cluster = limited(TaskSpec("one", limits=(LimitSpec("one()", running=1),)), works_ms=500)
     peer = cluster.peers["a"]
     jobs = [peer.put("one")[0] for _ in range(4)]
     cluster.run(50)
-    assert peer.hear(Cancel(jobs[1])) == Did(True)  # a waiting job
-    assert peer.hear(Cancel(jobs[0])) == Did(True)  # the running job
+    assert peer.hear(CancelJob(jobs[1])) == ActionResult(True)  # a waiting job
+    assert peer.hear(CancelJob(jobs[0])) == ActionResult(True)  # the running job
     cluster.run(50)
     assert [it.run.job for it in cluster.runs_of(jobs)] == [jobs[0], jobs[2]]
     assert peer.outcomes(jobs) == {"cancelled": 2, "succeeded": 2}
@@ -161,7 +161,7 @@ def _one_after_another(cluster: Cluster, jobs: list[JobId]) -> bool:
 
 
 def test_limited_jobs_run_in_fifo_order() -> None:
-    cluster = limited(TaskSpec("one", limits=(Limit("one()", running=1),)))
+    cluster = limited(TaskSpec("one", limits=(LimitSpec("one()", running=1),)))
     jobs = [job for _ in range(5) for job in cluster.peers["b"].put("one", 3)]
     assert isinstance(cluster.peers["b"].answer, Accepted) or cluster.run(50) is None
     cluster.peers["b"].outcomes(jobs)
@@ -175,7 +175,7 @@ def test_changed_limit_applies_to_waiting_jobs() -> None:
     cluster.run(250)
     before = len(cluster.runs_of(jobs))
     for peer in cluster.peers.values():
-        peer.define(T, TaskSpec("three", limits=(Limit("three()", running=7),)))
+        peer.define(T, TaskSpec("three", limits=(LimitSpec("three()", running=7),)))
     cluster.peers["a"].outcomes(jobs)
     assert before <= 9
     assert most_at_once(cluster.runs_of(jobs)[:before], 100) == 3
@@ -187,7 +187,7 @@ def test_status_counts_jobs_blocked_by_each_limit() -> None:
     cluster.peers["a"].put("three", 10)
     cluster.run(100)
     for peer in cluster.peers.values():
-        status = peer.hear(AskStatus())
+        status = peer.hear(GetStatus())
         assert isinstance(status, ClusterStatus)
         assert status.limited == {"three()": 7}
 
@@ -197,26 +197,26 @@ def test_status_counts_jobs_blocked_by_each_limit() -> None:
 
 def test_retry_blocks_later_ordered_jobs_of_same_customer_only() -> None:
     node = Node(
-        TaskSpec("sync", limits=(Limit("sync(customer)", 1, "customer", in_order=True),)),
+        TaskSpec("sync", limits=(LimitSpec("sync(customer)", 1, "customer", in_order=True),)),
         capacity=10,
     )
     first, second, third = [node.enqueue("sync", params=of(1))[0] for _ in range(3)]
     (other,) = node.enqueue("sync", params=of(2))
     assert [it.job for effect in node.all_effects if isinstance(effect, Start) for it in effect.runs] == [first, other]
-    node.finished(first, Verdict.RETRY, delay_ms=1_000)
+    node.finished(first, Disposition.RETRY, delay_ms=1_000)
     assert node.starts == []
     node.finished(other)
     node.tick(1_001)
     assert node.started_jobs == [first]
-    node.finished(first, Verdict.DEAD)
+    node.finished(first, Disposition.DEAD)
     assert node.started_jobs == [second]
-    node.finished(second, Verdict.SNOOZE, delay_ms=1_000)
-    assert node.ask(Cancel(second)) == Did(True)
+    node.finished(second, Disposition.SNOOZE, delay_ms=1_000)
+    assert node.ask(CancelJob(second)) == ActionResult(True)
     assert node.started_jobs == [third]
 
 
 def test_order_holds_when_members_die() -> None:
-    cluster = limited(TaskSpec("one", limits=(Limit("one()", 1, in_order=True),)), works_ms=100)
+    cluster = limited(TaskSpec("one", limits=(LimitSpec("one()", 1, in_order=True),)), works_ms=100)
     jobs = [job for _ in range(10) for job in cluster.peers["a"].put("one", 3)]
     for name in ("b", "c"):
         cluster.until(lambda name=name: bool(cluster.begun) and cluster.begun[-1].peer == name)
@@ -235,7 +235,7 @@ def most_in(begun: Iterable[Begun], span_ms: int) -> int:
 
 
 def test_rate_limit_spaces_starts_and_is_never_exceeded() -> None:
-    cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=50, per_ms=1_000),)))
+    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("call", 100)]
     begun_ms = cluster.now_ms
     cluster.peers["a"].outcomes(jobs, 20_000)
@@ -245,7 +245,7 @@ def test_rate_limit_spaces_starts_and_is_never_exceeded() -> None:
 
 
 def test_burst_starts_together_and_then_the_rate_applies() -> None:
-    cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=10, per_ms=1_000, burst=5),)))
+    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=10, per_ms=1_000, burst=5),)))
     jobs = cluster.peers["a"].put("call", 20)
     cluster.run(50)
     assert len(cluster.runs_of(jobs)) == 5
@@ -254,7 +254,7 @@ def test_burst_starts_together_and_then_the_rate_applies() -> None:
 
 
 def test_unused_burst_is_available_to_later_jobs() -> None:
-    node = Node(TaskSpec("call", limits=(Limit("call()", starts=1, per_ms=60_000, burst=3),)), capacity=9)
+    node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=60_000, burst=3),)), capacity=9)
     for _ in range(3):
         (job,) = node.enqueue("call")
         assert node.started_jobs == [job]
@@ -266,10 +266,10 @@ def test_unused_burst_is_available_to_later_jobs() -> None:
 
 
 def test_retry_counts_against_the_rate_limit() -> None:
-    node = Node(TaskSpec("call", limits=(Limit("call()", starts=1, per_ms=1_000),)), capacity=10)
+    node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=1_000),)), capacity=10)
     first, second = node.enqueue("call", 2)
     assert node.started_jobs == [first]
-    node.finished(first, Verdict.RETRY, delay_ms=10)
+    node.finished(first, Disposition.RETRY, delay_ms=10)
     node.tick(500)
     assert node.starts == []
     node.tick_until_due()
@@ -283,7 +283,7 @@ def test_retry_counts_against_the_rate_limit() -> None:
 @pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
 @pytest.mark.parametrize("leaves", [False, True])
 def test_rate_limit_holds_across_change_of_owner(starts: int, per_ms: int, leaves: bool) -> None:
-    cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=starts, per_ms=per_ms),)), names="abcd")
+    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=starts, per_ms=per_ms),)), names="abcd")
     jobs = cluster.peers["d"].put("call", 4 * starts + 2)
     for count in (2, starts + 2):
         cluster.until(lambda count=count: len(cluster.runs_of(jobs)) >= count, 60_000)
@@ -298,12 +298,12 @@ def test_rate_limit_holds_across_change_of_owner(starts: int, per_ms: int, leave
 
 
 def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
-    api = Limit("api", starts=100, per_ms=1_000)
+    api = LimitSpec("api", starts=100, per_ms=1_000)
     node = Node(
-        TaskSpec("call", limits=(api, Limit("call()", running=5))), TaskSpec("other", limits=(api,)), capacity=9
+        TaskSpec("call", limits=(api, LimitSpec("call()", running=5))), TaskSpec("other", limits=(api,)), capacity=9
     )
     (job,) = node.enqueue("call")
-    node.report(replace(node.verdict(job, Verdict.SNOOZE, delay_ms=30_000), rests=True))
+    node.report(replace(node.verdict(job, Disposition.SNOOZE, delay_ms=30_000), pauses_limits=True))
     jobs = [*node.enqueue("other"), *node.enqueue("call")]
     node.tick(29_900)
     assert node.starts == []
@@ -317,9 +317,9 @@ def test_too_many_blocks_the_shared_rate_limit_and_uses_no_retry() -> None:
 
 
 def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
-    node = Node(TaskSpec("sync", limits=(Limit("sync(customer)", 2, "customer"),)), capacity=9)
+    node = Node(TaskSpec("sync", limits=(LimitSpec("sync(customer)", 2, "customer"),)), capacity=9)
     (job,) = node.enqueue("sync", params=of(1))
-    node.report(replace(node.verdict(job, Verdict.SNOOZE, delay_ms=5_000), rests=True))
+    node.report(replace(node.verdict(job, Disposition.SNOOZE, delay_ms=5_000), pauses_limits=True))
     same, other = node.enqueue("sync", params=of(1)), node.enqueue("sync", params=of(2))
     assert [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs] == [job, *other]
     node.tick(5_001)
@@ -327,13 +327,13 @@ def test_too_many_without_rate_limit_blocks_only_that_customer() -> None:
 
 
 def test_blocked_limit_survives_failover() -> None:
-    cluster = limited(TaskSpec("call", limits=(Limit("call()", starts=50, per_ms=1_000),)), works_ms=1_000)
+    cluster = limited(TaskSpec("call", limits=(LimitSpec("call()", starts=50, per_ms=1_000),)), works_ms=1_000)
     owner = next(peer for peer in cluster.peers.values() if peer.owns)
     stays = next(peer for peer in cluster.peers.values() if not peer.owns)
     (job,) = stays.put("call")
     cluster.until(lambda: len(cluster.runs_of([job])) == 1)
     runner = cluster.peers[cluster.runs_of([job])[0].peer]
-    report = Finished(job, 1, Verdict.SNOOZE, Outcome(Status.FAILED), 20_000, rests=True)
+    report = RunReport(job, 1, Disposition.SNOOZE, Outcome(Status.FAILED), 20_000, pauses_limits=True)
     del runner.executing[job]
     runner.do(partial(runner.engine.finished, [report]))
     since_ms = cluster.now_ms
@@ -345,7 +345,7 @@ def test_blocked_limit_survives_failover() -> None:
 
 
 def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
-    shared = Limit("shared", running=4)
+    shared = LimitSpec("shared", running=4)
     node = Node(*[TaskSpec(name, limits=(shared,)) for name in ("left", "right")], capacity=20)
     jobs = {task: node.enqueue(task, 12) for task in ("left", "right")}
     begun = [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs]
@@ -360,7 +360,7 @@ def test_order_holds_when_more_jobs_are_admitted_than_permits_exist() -> None:
 
 
 def test_rate_limit_applies_to_jobs_queued_before_any_start() -> None:
-    node = Node(TaskSpec("call", limits=(Limit("call()", starts=1, per_ms=60_000),)))
+    node = Node(TaskSpec("call", limits=(LimitSpec("call()", starts=1, per_ms=60_000),)))
     jobs = [node.enqueue("call")[0] for _ in range(4)]
     node.capacity(10)
     begun = node.started_jobs
@@ -373,7 +373,7 @@ def test_rate_limit_applies_to_jobs_queued_before_any_start() -> None:
 
 # --- slow rate limits across restarts ---------------------------------------------------------------------------------
 
-HOURLY = TaskSpec("hourly", limits=(Limit("hourly()", starts=1, per_ms=3_600_000),))
+HOURLY = TaskSpec("hourly", limits=(LimitSpec("hourly()", starts=1, per_ms=3_600_000),))
 
 
 def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -389,7 +389,7 @@ def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.M
 
 def test_slow_rate_limit_survives_restart_after_a_job_is_replaced() -> None:
     """Workflow steps get their arguments from `Replaced`. Found by seed 91280008 with `--limits --flows --cron`."""
-    slow = TaskSpec("slow", limits=(Limit("slow()", starts=1, per_ms=5_000),))
+    slow = TaskSpec("slow", limits=(LimitSpec("slow()", starts=1, per_ms=5_000),))
     cluster = formed("a", disks=True, specs=(slow,))
     a = cluster.peers["a"]
     jobs = a.put("slow", 3)

@@ -11,9 +11,9 @@ import pytest
 from zhero.core.jobs import due
 from zhero.core.jobs.due import DueQueue
 from zhero.core.jobs.ready import LOWEST_EVERY, ReadyLines, ReadyQueue
-from zhero.core.schema.values import Header, JobId, Life, NodeId
+from zhero.core.schema.values import Header, Incarnation, JobId, NodeId
 
-ME, OTHER = (Life(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
+ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
 
 
 class Everything(Container[str]):
@@ -172,7 +172,7 @@ def test_pinned_queue_fills_capacity_that_shared_queue_leaves(lines: ReadyLines)
 
 
 @pytest.mark.parametrize("target", [ME, None])
-def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyLines, target: Life | None) -> None:
+def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyLines, target: Incarnation | None) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
     lines.push(Header("b", "any", 0), ids(8), None)
@@ -184,16 +184,16 @@ def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyLines,
 def test_unrunnable_child_job_blocks_no_other_job(lines: ReadyLines) -> None:
     lines.push(CLEAN, ids(1), ME)
     lines.push(MAIL, ids(2), None)
-    assert lines.take(9, ME, {MAIL.work}) == [2]
-    assert lines.waiting() == {CLEAN.work: 1}
+    assert lines.take(9, ME, {MAIL.work_key}) == [2]
+    assert lines.waiting() == {CLEAN.work_key: 1}
     assert lines.take(9, ME, ALL) == [1]
 
 
 def test_broadcast_job_is_never_dispatched_to_a_worker(lines: ReadyLines) -> None:
     lines.push(CLEAN, ids(1, 2), None)
     assert lines.take(9, ME, ALL) == []
-    assert lines.take_to_spread({MAIL.work}) == []
-    assert lines.waiting() == {CLEAN.work: 2}
+    assert lines.take_to_spread({MAIL.work_key}) == []
+    assert lines.waiting() == {CLEAN.work_key: 2}
     assert lines.take_to_spread(ALL) == [1, 2]
     assert lines.take_to_spread(ALL) == []
 

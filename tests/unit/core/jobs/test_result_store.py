@@ -9,10 +9,10 @@ import pytest
 from zhero.core.jobs.history import History
 from zhero.core.limits import TOMBSTONE_MS, Limits
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, JobId, Life, NodeId, Outcome, Status
+from zhero.core.schema.values import SUCCEEDED, Incarnation, JobId, NodeId, Outcome, Status
 
 FAILED = Outcome(Status.FAILED)
-ME = Life(NodeId(b"n" * 16), 1, 0)
+ME = Incarnation(NodeId(b"n" * 16), 1, 0)
 A, B, C, D = (JobId(number) for number in range(1, 5))
 
 
@@ -168,5 +168,5 @@ def test_bulk_export_matches_export_of_single_jobs(has_parts: bool) -> None:
     for job in asked:
         memory.tell(job, each)
     memory.tell_all(asked, many)
-    assert (len(many.ended), len(many.ids), len(many.tombs)) == (6, 2, 1)
+    assert (len(many.results), len(many.keyed_ids), len(many.tombstones)) == (6, 2, 1)
     assert many == each

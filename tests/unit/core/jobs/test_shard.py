@@ -13,41 +13,41 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import (
     Adopted,
-    Advanced,
-    CancelAsked,
+    Assigned,
+    BroadcastStarted,
+    CancelRequested,
     DeadLettered,
     Done,
     Due,
     Entry,
     Imported,
-    Lent,
-    Planned,
-    PlanStopped,
     Put,
     RetryAt,
-    Returned,
     Revived,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    ScheduleStopped,
+    Unassigned,
 )
-from zhero.core.schema.records import Chunk, EndedAlike, Remembered
+from zhero.core.schema.records import Chunk, FinishedBatch, StoredResult
 from zhero.core.schema.values import (
     NO_JOB,
     SUCCEEDED,
     Failure,
     Header,
+    Incarnation,
     JobId,
-    Life,
+    JobState,
     NodeId,
     Outcome,
     ShardId,
-    State,
     Status,
-    part_id,
-    round_id,
+    child_job_id,
+    occurrence_id,
 )
 from zhero.errors import Bug
 
-ME, OTHER = (Life(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
+ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
 MAIL, CLEAN, TICK = Header("mail"), Header("clean", "all"), Header("tick")
 FAILED, CANCELLED = Outcome(Status.FAILED), Outcome(Status.CANCELLED)
 ALL = {(name, "") for name in ("mail", "clean", "tick")}
@@ -80,19 +80,26 @@ def test_queued_job_info_has_all_enqueued_fields() -> None:
     info = shard.info(A)
     assert info is not None
     assert (info.job, info.task, info.scope, info.priority, info.params) == (A, "mail", "any", 7, b"\x81\xa1a\x01")
-    assert (info.state, info.enqueued_at_ms, info.run_at_ms) == (State.DELAYED, 1_700_000_000_123, 1_700_000_005_000)
-    assert (info.attempt, info.tries, info.home, info.node, info.parent, info.outcome) == (0, 0, ME, None, NO_JOB, None)
+    assert (info.state, info.enqueued_at_ms, info.run_at_ms) == (JobState.DELAYED, 1_700_000_000_123, 1_700_000_005_000)
+    assert (info.attempt, info.tries, info.primary, info.node, info.parent, info.outcome) == (
+        0,
+        0,
+        ME,
+        None,
+        NO_JOB,
+        None,
+    )
 
 
 def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
     shard = a_slice()
     shard.apply(put(A, at_ms=5, due_at_ms=9, params=b"params"))
     shard.apply(Due([A]))
-    shard.apply(Lent([A], ME))
+    shard.apply(Assigned([A], ME))
     shard.note_started(A, 12)
-    shard.apply(RetryAt(A, FAILED, 30, counted=True))
+    shard.apply(RetryAt(A, FAILED, 30, uses_retry=True))
     shard.apply(Due([A]))
-    shard.apply(Lent([A], ME))
+    shard.apply(Assigned([A], ME))
     shard.apply(DeadLettered(A, FAILED, 40))
     shard.apply(Revived(A))
     info = shard.info(A)
@@ -102,13 +109,13 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
 
 
 @pytest.mark.parametrize(
-    "entry", [DeadLettered(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Returned([A]), RetryAt(A, FAILED, 9, True)]
+    "entry", [DeadLettered(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Unassigned([A]), RetryAt(A, FAILED, 9, True)]
 )
 def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None:
     shard = a_slice()
     shard.apply(put(A))
     with pytest.raises(Bug):  # as in a damaged journal that lost the entry for B
-        shard.apply(Lent([A, B], OTHER))
+        shard.apply(Assigned([A, B], OTHER))
     shard.check()
     assert shard.lent == {OTHER: 1}
     shard.apply(entry)
@@ -122,12 +129,12 @@ def test_carried_headers_are_freed_with_their_jobs() -> None:
     shard.apply(put(C, header=traced, due_at_ms=9, params=b"123"))
     assert shard.take(9, ME, ALL) == [A, B]
     assert shard.bytes == 5 + 5 + 3 + 3 * len("traceab")
-    shard.apply(Lent([A, B], ME))
+    shard.apply(Assigned([A, B], ME))
     assert shard.record_of(A).header is shard.record_of(C).header is traced
     assert shard.headers.from_number(0) == []  # the header table never shrinks, so it must not get this header
     shard.apply(Done([A, B], [SUCCEEDED, CANCELLED], 4))
     shard.apply(Due([C]))
-    shard.apply(Lent([C], ME))
+    shard.apply(Assigned([C], ME))
     shard.apply(Done([C], [SUCCEEDED], 5))
     assert (len(shard), shard.bytes) == (0, 0)
 
@@ -137,14 +144,14 @@ def test_size_and_state_counts_track_every_transition() -> None:
     shard.apply(put(A, B, params=b"12345"))
     shard.apply(put(C, due_at_ms=9, params=b"123"))
     assert (len(shard), shard.bytes) == (3, 13)
-    assert (shard.count(State.READY), shard.count(State.DELAYED)) == (2, 1)
-    shard.apply(Lent([A, B], ME))
+    assert (shard.count(JobState.READY), shard.count(JobState.DELAYED)) == (2, 1)
+    shard.apply(Assigned([A, B], ME))
     shard.note_started(A, 2)
-    assert (shard.count(State.READY), shard.count(State.LENT), shard.count(State.RUNNING)) == (0, 1, 1)
+    assert (shard.count(JobState.READY), shard.count(JobState.ASSIGNED), shard.count(JobState.RUNNING)) == (0, 1, 1)
     shard.apply(DeadLettered(A, FAILED, 3))
-    assert (len(shard), shard.bytes, shard.count(State.DEAD)) == (2, 8, 1)
+    assert (len(shard), shard.bytes, shard.count(JobState.DEAD)) == (2, 8, 1)
     shard.apply(Revived(A))
-    assert (len(shard), shard.bytes, shard.count(State.DEAD)) == (3, 13, 0)
+    assert (len(shard), shard.bytes, shard.count(JobState.DEAD)) == (3, 13, 0)
     shard.apply(Done([B, C], [SUCCEEDED, CANCELLED], 4))
     assert (len(shard), shard.bytes, list(shard.live())) == (1, 5, [A])
 
@@ -153,7 +160,7 @@ def test_attempts_count_all_starts_and_tries_only_counted_ones() -> None:
     shard = a_slice()
     shard.apply(put(A))
     for counted in (True, False, True):
-        shard.apply(Lent([A], ME))
+        shard.apply(Assigned([A], ME))
         shard.apply(RetryAt(A, FAILED, 5, counted))
         shard.apply(Due([A]))
     info = shard.info(A)
@@ -165,23 +172,23 @@ def test_attempt_reported_by_two_primaries_counts_once() -> None:
     """One primary logged a failure of attempt 1, and a takeover then finds that attempt on another worker."""
     shard = a_slice()
     shard.apply(put(A))
-    shard.apply(Lent([A], ME))
-    shard.apply(RetryAt(A, FAILED, 5, counted=True))
+    shard.apply(Assigned([A], ME))
+    shard.apply(RetryAt(A, FAILED, 5, uses_retry=True))
     shard.apply(Adopted([A], [1], OTHER))
     info = shard.info(A)
     assert info is not None
-    assert (info.state, info.attempt, info.tries, info.node) == (State.LENT, 1, 0, OTHER)
+    assert (info.state, info.attempt, info.tries, info.node) == (JobState.ASSIGNED, 1, 0, OTHER)
 
 
 def test_returned_job_uses_no_attempt_and_goes_first() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C))
     assert shard.take(2, ME, ALL) == [A, B]
-    shard.apply(Lent([A, B], OTHER))
-    shard.apply(Returned([B]))
+    shard.apply(Assigned([A, B], OTHER))
+    shard.apply(Unassigned([B]))
     info = shard.info(B)
     assert info is not None
-    assert (info.attempt, info.node, info.state) == (0, None, State.READY)
+    assert (info.attempt, info.node, info.state) == (0, None, JobState.READY)
     assert shard.take(3, ME, ALL) == [B, C]
 
 
@@ -205,7 +212,7 @@ def test_cancelled_job_is_not_dispatched() -> None:
     shard.apply(Done([A], [CANCELLED], 5))
     assert shard.waiting_tasks() == {("mail", ""): 1}
     assert shard.take(9, ME, ALL) == [B]
-    shard.apply(Lent([B], ME))
+    shard.apply(Assigned([B], ME))
     assert shard.waiting_tasks() == {}
 
 
@@ -213,15 +220,15 @@ def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(queue, "STALE_MAX", 20)
     shard = Shard("own", ME, 1, Limits(results_max_count=10))
     shard.apply(Put(CLEAN, [(A, b"")], 1))
-    shard.apply(Spread(A, [ME], [], 1))
+    shard.apply(BroadcastStarted(A, [ME], [], 1))
     tracemalloc.start()
     for number in range(100, 1100):
         job = JobId(number)
         shard.apply(put(job))
         shard.apply(Done([job], [CANCELLED], 1))
         shard.apply(put(job, header=CLEAN))
-        shard.apply(Spread(job, [ME], [], 1))
-        shard.apply(Done([part_id(job, ME.node)], [CANCELLED], 1))
+        shard.apply(BroadcastStarted(job, [ME], [], 1))
+        shard.apply(Done([child_job_id(job, ME.node)], [CANCELLED], 1))
         shard.apply(Done([job], [CANCELLED], 1))
         shard.apply(put(job, due_at_ms=10**9))
         shard.apply(Done([job], [CANCELLED], 1))
@@ -241,7 +248,7 @@ def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.Monk
         job = JobId(number)
         copy.apply(put(job, due_at_ms=5))
         copy.apply(Due([job]))
-        copy.apply(Lent([job], ME))
+        copy.apply(Assigned([job], ME))
         copy.apply(Done([job], [SUCCEEDED], 5))
         copy.endings.clear()
     taken_bytes, _ = tracemalloc.get_traced_memory()
@@ -257,7 +264,7 @@ def test_jobs_due_together_keep_their_order() -> None:
     shard.apply(put(C, header=other, due_at_ms=5))
     shard.apply(put(D, due_at_ms=5))
     shard.apply(Due([A, C, B, D]))
-    assert shard.count(State.READY) == 4
+    assert shard.count(JobState.READY) == 4
     assert shard.take(9, ME, {("mail", "")}) == [A, B, D]
     assert shard.take(9, ME, {("other", "")}) == [C]
 
@@ -268,11 +275,11 @@ def test_jobs_due_together_keep_their_order() -> None:
 def test_finished_job_is_reported_with_its_record() -> None:
     shard = a_slice()
     shard.apply(put(A))
-    shard.apply(Lent([A], ME))
+    shard.apply(Assigned([A], ME))
     shard.note_started(A, 7)
     shard.apply(Done([A], [SUCCEEDED], 9))
     (ending,) = shard.endings
-    assert isinstance(ending, EndedAlike)
+    assert isinstance(ending, FinishedBatch)
     assert [(it.job, it.started_at_ms) for it in ending.records] == [(A, 7)]
     assert (ending.outcomes, ending.at_ms) == ([SUCCEEDED], 9)
     assert shard.memory.outcome(A) is SUCCEEDED
@@ -283,11 +290,11 @@ def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
     shard.apply(put(A, B))
     shard.apply(replace(put(C), keyed=True))
     shard.apply(put(D, header=Header("other", result_ttl_ms=0)))
-    shard.apply(Lent([A, C, D], ME))
-    shard.apply(Lent([B], OTHER))
+    shard.apply(Assigned([A, C, D], ME))
+    shard.apply(Assigned([B], OTHER))
     shard.note_started(A, 7)
     shard.apply(Done([A, B, C, D], [SUCCEEDED, SUCCEEDED, FAILED, FAILED], 9))
-    told = [(*it.outcomes, it.jobs) for it in shard.endings if isinstance(it, EndedAlike)]
+    told = [(*it.outcomes, it.jobs) for it in shard.endings if isinstance(it, FinishedBatch)]
     # A and B ran on different workers
     assert told == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]
     assert (len(shard), shard.bytes, shard.lent) == (0, 0, {})
@@ -303,7 +310,7 @@ def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
 def test_jobs_finishing_together_keep_their_own_results(has_begun, last) -> None:
     shard = a_slice(results_max_count=3)
     shard.apply(put(A, B, C, D))
-    shard.apply(Lent([A, B, C, D], ME))
+    shard.apply(Assigned([A, B, C, D], ME))
     if has_begun:
         shard.note_started(A, 7)
     outcomes = [*[replace(SUCCEEDED, result=bytes([it])) for it in range(3)], last]
@@ -314,7 +321,7 @@ def test_jobs_finishing_together_keep_their_own_results(has_begun, last) -> None
     told = Chunk()
     for job in (A, B, C, D):
         shard.memory.tell(job, told)
-    assert [(it.job, it.outcome) for it in told.ended] == [(C, outcomes[2]), (D, last)]
+    assert [(it.job, it.outcome) for it in told.results] == [(C, outcomes[2]), (D, last)]
     shard.check()
 
 
@@ -322,15 +329,15 @@ def test_jobs_that_finish_first_attempt_need_no_records() -> None:
     shard = a_slice()
     shard.apply(put(A, B))
     shard.apply(put(C, D))
-    shard.apply(Lent([A, B], ME))
-    shard.apply(Lent([C, D], ME))
-    assert [shard.state(job) for job in (A, D)] == [State.LENT, State.LENT]
+    shard.apply(Assigned([A, B], ME))
+    shard.apply(Assigned([C, D], ME))
+    assert [shard.state(job) for job in (A, D)] == [JobState.ASSIGNED, JobState.ASSIGNED]
     assert (list(shard.claims), list(shard.peek()), shard.lent) == ([A, B, C, D], [A, B, C, D], {ME: 4})
     shard.check()
     shard.apply(Done([A, B, C], [SUCCEEDED] * 3, 9))
     (ending,) = shard.endings
-    assert isinstance(ending, EndedAlike)
-    assert (ending.jobs, ending.executor, ending.records) == ([A, B, C], ME, [])
+    assert isinstance(ending, FinishedBatch)
+    assert (ending.jobs, ending.worker, ending.records) == ([A, B, C], ME, [])
     assert (list(shard.claims), shard.lent, shard.memory.outcome(C)) == ([D], {ME: 1}, SUCCEEDED)
     shard.check()
 
@@ -338,14 +345,14 @@ def test_jobs_that_finish_first_attempt_need_no_records() -> None:
 def test_job_record_is_created_on_demand() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C))
-    shard.apply(Lent([B, A], ME))
+    shard.apply(Assigned([B, A], ME))
     looked = shard.peek()
     assert list(shard.claims) == [B, A]  # peeking creates no records
-    shard.apply(Returned([A]))
+    shard.apply(Unassigned([A]))
     assert not shard.claims
     assert shard.records[B] == looked[B]
-    assert (shard.records[A].state, shard.records[A].attempt, shard.lent) == (State.READY, 0, {ME: 1})
-    shard.apply(Lent([C], OTHER))
+    assert (shard.records[A].state, shard.records[A].attempt, shard.lent) == (JobState.READY, 0, {ME: 1})
+    shard.apply(Assigned([C], OTHER))
     assert list(shard.records) == [B, A, C]
     shard.apply(Done([B, C], [SUCCEEDED] * 2, 9))
     assert len(shard) == 1
@@ -355,7 +362,7 @@ def test_job_record_is_created_on_demand() -> None:
 def test_finishing_a_job_twice_in_one_entry_is_a_bug() -> None:
     shard = a_slice()
     shard.apply(put(A))
-    shard.apply(Lent([A], ME))
+    shard.apply(Assigned([A], ME))
     with pytest.raises(Bug, match="should have been ignored"):
         shard.apply(Done([A, A], [SUCCEEDED, SUCCEEDED], 9))
 
@@ -379,11 +386,11 @@ def test_job_without_stored_result_leaves_a_tombstone() -> None:
 def test_oldest_dead_letter_is_evicted_and_reported() -> None:
     shard = a_slice(dead_max_count=2)
     shard.apply(put(A, B, C))
-    shard.apply(Lent([A, B, C], ME))
+    shard.apply(Assigned([A, B, C], ME))
     for job in (B, A, C):
         shard.apply(DeadLettered(job, FAILED, 1))
     assert list(shard.dead) == [A, C]
-    displaced = [ending.displaced and ending.displaced.job for ending in shard.endings]
+    displaced = [ending.evicted and ending.evicted.job for ending in shard.endings]
     assert displaced == [None, None, B]
 
 
@@ -392,7 +399,7 @@ def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
     shard.apply(Put(MAIL, [(A, b"")], 1, keyed=True))
     shard.apply(put(B))
     assert shard.keyed == {A}
-    shard.apply(Lent([A, B], ME))
+    shard.apply(Assigned([A, B], ME))
     shard.apply(DeadLettered(A, FAILED, 10))
     shard.apply(DeadLettered(B, FAILED, 10))
     for job in (A, B):
@@ -410,17 +417,17 @@ def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
 # --- broadcasts -------------------------------------------------------------------------------------------------------
 
 
-def spread(shard: Shard, job: JobId = A, members: tuple[Life, ...] = (ME, OTHER)) -> list[JobId]:
+def spread(shard: Shard, job: JobId = A, members: tuple[Incarnation, ...] = (ME, OTHER)) -> list[JobId]:
     shard.apply(put(job, header=CLEAN, params=b"12"))
     assert shard.take_to_spread(ALL) == [job]
-    shard.apply(Spread(job, list(members), [], 2))
-    return [part_id(job, member.node) for member in members]
+    shard.apply(BroadcastStarted(job, list(members), [], 2))
+    return [child_job_id(job, member.node) for member in members]
 
 
 def test_child_job_is_dispatched_only_to_its_member() -> None:
     shard = a_slice()
     mine, others = spread(shard)
-    assert shard.state(A) is State.SPREAD
+    assert shard.state(A) is JobState.BROADCAST
     assert shard.take(9, ME, ALL) == [mine]
     assert shard.take(9, OTHER, ALL) == [others]
     assert shard.bytes == 6
@@ -433,27 +440,27 @@ def test_retried_child_job_stays_pinned_to_its_member() -> None:
     shard = a_slice()
     mine, _ = spread(shard)
     shard.take(9, ME, ALL)
-    shard.apply(Lent([mine], ME))
-    shard.apply(RetryAt(mine, FAILED, 5, counted=True))
+    shard.apply(Assigned([mine], ME))
+    shard.apply(RetryAt(mine, FAILED, 5, uses_retry=True))
     shard.apply(Due([mine]))
     assert shard.take(9, ME, ALL) == [mine]
-    shard.apply(Lent([mine], ME))
-    shard.apply(Returned([mine]))
+    shard.apply(Assigned([mine], ME))
+    shard.apply(Unassigned([mine]))
     assert shard.take(9, ME, ALL) == [mine]
 
 
 def test_broadcast_records_the_outcome_of_each_child() -> None:
     shard = a_slice()
     mine, others = spread(shard)
-    shard.apply(Lent([mine], ME))
-    shard.apply(Lent([others], OTHER))
+    shard.apply(Assigned([mine], ME))
+    shard.apply(Assigned([others], OTHER))
     shard.apply(DeadLettered(others, FAILED, 5))
     shard.apply(Done([mine], [SUCCEEDED], 5))
-    assert shard.parts[A].open == {}
+    assert shard.parts[A].pending == {}
     shard.apply(Done([A], [FAILED], 5))
-    assert shard.endings[-1].parts == {OTHER: FAILED, ME: SUCCEEDED}
+    assert shard.endings[-1].child_outcomes == {OTHER: FAILED, ME: SUCCEEDED}
     assert shard.memory.parts(A) == {OTHER: FAILED, ME: SUCCEEDED}
-    assert shard.state(others) is State.DEAD
+    assert shard.state(others) is JobState.DEAD
 
 
 def test_imported_results_supply_missing_child_outcomes() -> None:
@@ -461,10 +468,10 @@ def test_imported_results_supply_missing_child_outcomes() -> None:
     shard.apply(put(A, B, C, header=CLEAN))
     shard.apply(Done([A], [FAILED], 5))
     ending = shard.endings[-1]
-    assert shard.memory.parts(A) == ending.parts == {}
-    remembered = [Remembered(A, FAILED, 5, 1_000, [(ME, FAILED)])]
-    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(ended=remembered)))
-    assert shard.memory.parts(A) == ending.parts == {ME: FAILED}
+    assert shard.memory.parts(A) == ending.child_outcomes == {}
+    remembered = [StoredResult(A, FAILED, 5, 1_000, [(ME, FAILED)])]
+    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(results=remembered)))
+    assert shard.memory.parts(A) == ending.child_outcomes == {ME: FAILED}
     shard.apply(Done([B, C], [CANCELLED, Outcome(Status.LOST)], 6))
     assert shard.memory.parts(B) is shard.memory.parts(C) is None  # these broadcasts never ran
 
@@ -472,43 +479,43 @@ def test_imported_results_supply_missing_child_outcomes() -> None:
 def test_retried_dead_child_becomes_standalone_job_on_same_member() -> None:
     shard = a_slice()
     mine, _ = spread(shard)
-    shard.apply(Lent([mine], ME))
+    shard.apply(Assigned([mine], ME))
     shard.apply(DeadLettered(mine, FAILED, 5))
     shard.apply(Revived(mine))
     info = shard.info(mine)
     assert info is not None
     assert info.parent == NO_JOB
-    assert shard.take(9, OTHER, ALL) == [part_id(A, OTHER.node)]
+    assert shard.take(9, OTHER, ALL) == [child_job_id(A, OTHER.node)]
     assert shard.take(9, ME, ALL) == [mine]
 
 
 def test_repeated_broadcast_replaces_dead_child_with_same_id() -> None:
     shard = a_slice()
     (part,) = spread(shard, members=(ME,))
-    shard.apply(Lent([part], ME))
+    shard.apply(Assigned([part], ME))
     shard.apply(DeadLettered(part, FAILED, 5))
     shard.apply(Done([A], [FAILED], 5))
     assert spread(shard, members=(ME,)) == [part]
-    assert (shard.state(part), shard.count(State.DEAD)) == (State.READY, 0)
+    assert (shard.state(part), shard.count(JobState.DEAD)) == (JobState.READY, 0)
 
 
 # --- schedules --------------------------------------------------------------------------------------------------------
 
-ROUND = round_id("tick", 8)
+ROUND = occurrence_id("tick", 8)
 
 
 def planned(*, fixed_rate: bool = False) -> Checked:
     shard = a_slice()
-    shard.apply(Planned("tick", 100, fixed_rate, 7, 1000))
+    shard.apply(ScheduleSet("tick", 100, fixed_rate, 7, 1000))
     return shard
 
 
 def test_one_entry_advances_schedule_and_enqueues_occurrence() -> None:
     shard = planned()
-    shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
+    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
     plan = shard.plans["tick"]
-    assert (plan.number, plan.running, plan.waits) == (8, ROUND, False)
-    assert shard.state(ROUND) is State.READY
+    assert (plan.number, plan.running, plan.is_waiting) == (8, ROUND, False)
+    assert shard.state(ROUND) is JobState.READY
     info = shard.info(ROUND)
     assert info is not None
     assert (info.number, info.enqueued_at_ms) == (8, 1001)
@@ -516,22 +523,22 @@ def test_one_entry_advances_schedule_and_enqueues_occurrence() -> None:
 
 def test_finishing_an_occurrence_sets_the_next_due_time() -> None:
     shard = planned()
-    shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
-    shard.apply(Lent([ROUND], ME))
-    shard.apply(RetryAt(ROUND, FAILED, 1500, counted=True))
-    assert not shard.plans["tick"].waits
+    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
+    shard.apply(Assigned([ROUND], ME))
+    shard.apply(RetryAt(ROUND, FAILED, 1500, uses_retry=True))
+    assert not shard.plans["tick"].is_waiting
     shard.apply(Due([ROUND]))
-    shard.apply(Lent([ROUND], ME))
+    shard.apply(Assigned([ROUND], ME))
     shard.apply(DeadLettered(ROUND, FAILED, 1600))
     plan = shard.plans["tick"]
-    assert (plan.waits, plan.due_at_ms, shard.rounds) == (True, 1701, {})
+    assert (plan.is_waiting, plan.due_at_ms, shard.rounds) == (True, 1701, {})
     assert shard.endings[-1].number == 8
 
 
 @pytest.mark.parametrize(("end_ms", "due_ms"), [(1001, 1100), (1099, 1100), (1100, 1200), (1101, 1200), (9999, 10000)])
 def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int) -> None:
     shard = planned(fixed_rate=True)
-    shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
+    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(Done([ROUND], [CANCELLED], end_ms))
     assert shard.plans["tick"].due_at_ms == due_ms
 
@@ -539,9 +546,9 @@ def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int
 @pytest.mark.parametrize("fixed_rate", [False, True])
 def test_later_due_time_set_during_a_run_is_kept(fixed_rate: bool) -> None:
     shard = planned()
-    shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
-    shard.apply(PlanStopped("tick"))
-    shard.apply(Planned("tick", 100, fixed_rate, 8, 5000))
+    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
+    shard.apply(ScheduleStopped("tick"))
+    shard.apply(ScheduleSet("tick", 100, fixed_rate, 8, 5000))
     assert shard.plans["tick"].running == ROUND
     shard.apply(Done([ROUND], [CANCELLED], 1100))
     assert shard.plans["tick"].due_at_ms == 5000
@@ -549,19 +556,19 @@ def test_later_due_time_set_during_a_run_is_kept(fixed_rate: bool) -> None:
 
 def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
     shard = a_slice()
-    shard.apply(Planned("clean", 100, False, 7, 1000))
-    job = round_id("clean", 8)
-    shard.apply(Advanced(CLEAN, job, 8, 1001, 1100))
-    shard.apply(Spread(job, [ME], [], 1001))
-    part = part_id(job, ME.node)
+    shard.apply(ScheduleSet("clean", 100, False, 7, 1000))
+    job = occurrence_id("clean", 8)
+    shard.apply(ScheduleAdvanced(CLEAN, job, 8, 1001, 1100))
+    shard.apply(BroadcastStarted(job, [ME], [], 1001))
+    part = child_job_id(job, ME.node)
     info = shard.info(part)
     assert info is not None
     assert info.number == 8
-    shard.apply(Lent([part], ME))
+    shard.apply(Assigned([part], ME))
     shard.apply(DeadLettered(part, FAILED, 1005))
     shard.apply(Done([job], [FAILED], 1005))
     assert [ending.number for ending in shard.endings] == [8, 8]
-    assert (shard.plans["clean"].waits, shard.plans["clean"].due_at_ms) == (True, 1100)
+    assert (shard.plans["clean"].is_waiting, shard.plans["clean"].due_at_ms) == (True, 1100)
     shard.apply(Revived(part))
     shard.apply(Done([part], [CANCELLED], 1010))
     assert shard.endings[-1].number == 0
@@ -569,20 +576,20 @@ def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
 
 def test_out_of_sequence_schedule_entry_is_a_bug() -> None:
     for entry in (
-        Advanced(TICK, round_id("tick", 7), 7, 1001, 0),
-        Advanced(Header("unknown"), round_id("unknown", 1), 1, 1001, 0),
-        Planned("tick", 100, False, 6, 1000),
+        ScheduleAdvanced(TICK, occurrence_id("tick", 7), 7, 1001, 0),
+        ScheduleAdvanced(Header("unknown"), occurrence_id("unknown", 1), 1, 1001, 0),
+        ScheduleSet("tick", 100, False, 6, 1000),
     ):
         with pytest.raises(Bug):
             planned().apply(entry)
     shard = planned()
-    shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
+    shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
     with pytest.raises(Bug):
-        shard.apply(Advanced(TICK, round_id("tick", 9), 9, 1002, 0))
+        shard.apply(ScheduleAdvanced(TICK, occurrence_id("tick", 9), 9, 1002, 0))
     shard = planned()
-    shard.apply(PlanStopped("tick"))
+    shard.apply(ScheduleStopped("tick"))
     with pytest.raises(Bug):
-        shard.apply(Advanced(TICK, ROUND, 8, 1001, 0))
+        shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
 
 
 # --- invariant checks -------------------------------------------------------------------------------------------------
@@ -605,7 +612,7 @@ def test_check_detects_each_kind_of_corruption() -> None:
         shard.delayed[A] = shard.ready[A]
 
     def no_executor(shard: Shard) -> None:
-        shard.records[C].executor = None
+        shard.records[C].worker = None
 
     def id_of_nobody(shard: Shard) -> None:
         shard.keyed.add(JobId(99))
@@ -625,10 +632,10 @@ def test_check_detects_each_kind_of_corruption() -> None:
     ):
         shard = planned()
         shard.apply(put(C))
-        shard.apply(Lent(shard.take(1, ME, ALL), ME))
+        shard.apply(Assigned(shard.take(1, ME, ALL), ME))
         shard.apply(put(A))
         shard.apply(put(B, due_at_ms=50))
-        Shard.apply(shard, CancelAsked(C))  # a new entry that `check` has not seen yet
+        Shard.apply(shard, CancelRequested(C))  # a new entry that `check` has not seen yet
         breaking(shard)
         with pytest.raises(Bug):
             shard.check()

@@ -8,10 +8,10 @@ from tests.conversations.harness import BAD, Node
 from tests.unit.cluster import Cluster, Peer, T, formed
 from zhero.core.limits import SAVED_MAX_BYTES
 from zhero.core.membership import membership
-from zhero.core.schema.entries import Saved
-from zhero.core.schema.messages import Entries
-from zhero.core.schema.requests import Did, Refused, Save
-from zhero.core.schema.values import JobId, Verdict
+from zhero.core.schema.entries import CheckpointSaved
+from zhero.core.schema.messages import AppendEntries
+from zhero.core.schema.requests import ActionResult, Refused, SaveCheckpoint
+from zhero.core.schema.values import Disposition, JobId
 
 PAGE = b"\x28"
 
@@ -29,21 +29,21 @@ def lent_elsewhere(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
 def test_checkpoint_survives_death_of_primary_and_worker() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     home, executor, other, job = lent_elsewhere(cluster)
-    assert executor.hear(Save(job, PAGE)) == Did(True)
+    assert executor.hear(SaveCheckpoint(job, PAGE)) == ActionResult(True)
     cluster.kill(home.name)
     cluster.run(10_000)
     cluster.kill(executor.name)
     cluster.until(lambda: job in other.executing, 30_000)
-    assert other.executing[job].saved == PAGE
+    assert other.executing[job].checkpoint == PAGE
 
 
 def test_only_the_assigned_worker_can_save_a_checkpoint() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     home, executor, other, job = lent_elsewhere(cluster)
-    assert [peer.hear(Save(job, PAGE)) for peer in (home, other)] == [Did(False)] * 2
-    answer = executor.hear(Save(job, bytes(SAVED_MAX_BYTES + 1)))
+    assert [peer.hear(SaveCheckpoint(job, PAGE)) for peer in (home, other)] == [ActionResult(False)] * 2
+    answer = executor.hear(SaveCheckpoint(job, bytes(SAVED_MAX_BYTES + 1)))
     assert isinstance(answer, Refused)
-    assert isinstance(executor.hear(Save(JobId(5), PAGE)), Refused)
+    assert isinstance(executor.hear(SaveCheckpoint(JobId(5), PAGE)), Refused)
 
 
 def test_saving_a_checkpoint_waits_for_failover() -> None:
@@ -51,7 +51,7 @@ def test_saving_a_checkpoint_waits_for_failover() -> None:
     home, executor, _, job = lent_elsewhere(cluster)
     cluster.run(100)
     cluster.kill(home.name)
-    assert executor.hear(Save(job, PAGE), 20_000) == Did(True)
+    assert executor.hear(SaveCheckpoint(job, PAGE), 20_000) == ActionResult(True)
 
 
 def test_checkpoint_survives_restart_from_journal() -> None:
@@ -62,24 +62,24 @@ def test_checkpoint_survives_restart_from_journal() -> None:
     (job,) = node.put("t")
     cluster.until(lambda: job in node.executing)
     for state in (b"\x01", PAGE):
-        assert node.hear(Save(job, state)) == Did(True)
+        assert node.hear(SaveCheckpoint(job, state)) == ActionResult(True)
     cluster.kill("a")
     again = cluster.restart("a")
     again.works_ms = 5
     again.define(T)
     assert again.outcomes([job]) == {"succeeded": 1}
-    assert cluster.runs_of([job])[-1].run.saved == PAGE
+    assert cluster.runs_of([job])[-1].run.checkpoint == PAGE
 
 
 def test_saving_a_checkpoint_does_not_reset_tries() -> None:
     node = Node(T, capacity=1)
     (job,) = node.enqueue("t")
     node.started(job)
-    assert node.ask(Save(job, PAGE)) == Did(True)
-    node.finished(job, Verdict.RETRY, BAD, delay_ms=100)
-    assert node.ask(Save(job, b"\x01")) == Did(False)
+    assert node.ask(SaveCheckpoint(job, PAGE)) == ActionResult(True)
+    node.finished(job, Disposition.RETRY, BAD, delay_ms=100)
+    assert node.ask(SaveCheckpoint(job, b"\x01")) == ActionResult(False)
     node.tick(101)
-    assert (node.runs[job].saved, node.runs[job].tries) == (PAGE, 2)
+    assert (node.runs[job].checkpoint, node.runs[job].tries) == (PAGE, 2)
 
 
 @pytest.mark.parametrize("protocol", [0, 1])
@@ -89,6 +89,6 @@ def test_checkpoint_entry_is_not_sent_to_0_1_0_backup(monkeypatch: pytest.Monkey
     a = cluster.peers["a"]
     (job,) = a.put("t")
     cluster.until(lambda: job in a.executing or job in cluster.peers["b"].executing)
-    assert a.hear(Save(job, PAGE)) == Did(True)
-    said = [entry for it in cluster.said(Entries) if isinstance(it, Entries) for entry in it.entries]
-    assert any(isinstance(entry, Saved) for entry in said) is (protocol == 1)
+    assert a.hear(SaveCheckpoint(job, PAGE)) == ActionResult(True)
+    said = [entry for it in cluster.said(AppendEntries) if isinstance(it, AppendEntries) for entry in it.entries]
+    assert any(isinstance(entry, CheckpointSaved) for entry in said) is (protocol == 1)

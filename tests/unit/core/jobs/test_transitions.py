@@ -12,79 +12,90 @@ from zhero.core.jobs.transitions import STEPS
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import (
     Adopted,
-    Advanced,
-    CancelAsked,
-    Cleared,
+    Assigned,
+    BroadcastStarted,
+    CancelRequested,
+    CheckpointSaved,
     DeadLettered,
+    DeadLetterRemoved,
     Done,
+    DoubtCleared,
     Due,
     Entry,
     Imported,
-    Lent,
-    LetterDropped,
     Moved,
     Orphaned,
-    Planned,
     Put,
     Replaced,
     RetryAt,
-    Returned,
     Revived,
-    Saved,
-    Spread,
+    ScheduleAdvanced,
+    ScheduleSet,
+    Unassigned,
 )
-from zhero.core.schema.records import Chunk, Record
-from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, Header, JobId, Life, NodeId, Outcome, ShardId, State, Status
+from zhero.core.schema.records import Chunk, JobRecord
+from zhero.core.schema.values import (
+    NO_PARAMS,
+    SUCCEEDED,
+    Header,
+    Incarnation,
+    JobId,
+    JobState,
+    NodeId,
+    Outcome,
+    ShardId,
+    Status,
+)
 from zhero.errors import Bug
 
-ME = Life(NodeId(b"n" * 16), 1, 0)
-OTHER = Life(NodeId(b"o" * 16), 1, 0)
+ME = Incarnation(NodeId(b"n" * 16), 1, 0)
+OTHER = Incarnation(NodeId(b"o" * 16), 1, 0)
 JOB = JobId(7)
 HEADER = Header("mail")
 FAILED = Outcome(Status.FAILED)
 
 ENTRIES: dict[type[Entry], Entry] = {
     Put: Put(HEADER, [(JOB, NO_PARAMS)], 10),
-    Advanced: Advanced(HEADER, JOB, 5, 10, 0),
+    ScheduleAdvanced: ScheduleAdvanced(HEADER, JOB, 5, 10, 0),
     Due: Due([JOB]),
-    Lent: Lent([JOB], ME),
-    Returned: Returned([JOB]),
+    Assigned: Assigned([JOB], ME),
+    Unassigned: Unassigned([JOB]),
     Orphaned: Orphaned([JOB], [JOB]),
     Adopted: Adopted([JOB], [3], ME),
     Done: Done([JOB], [SUCCEEDED], 10),
     RetryAt: RetryAt(JOB, FAILED, 20, True),
     DeadLettered: DeadLettered(JOB, FAILED, 10),
-    CancelAsked: CancelAsked(JOB),
+    CancelRequested: CancelRequested(JOB),
     Revived: Revived(JOB),
-    LetterDropped: LetterDropped(JOB),
-    Spread: Spread(JOB, [], [ME], 10),
+    DeadLetterRemoved: DeadLetterRemoved(JOB),
+    BroadcastStarted: BroadcastStarted(JOB, [], [ME], 10),
     Moved: Moved([JOB]),
-    Cleared: Cleared([JOB]),
+    DoubtCleared: DoubtCleared([JOB]),
     Replaced: Replaced(JOB, b"new", 20),
-    Saved: Saved(JOB, b"state"),
+    CheckpointSaved: CheckpointSaved(JOB, b"state"),
 }
 """One example of each entry type that affects a job."""
 
-TAKEN = Record(JOB, replace(HEADER, once=True), NO_PARAMS, 1, State.DOUBTFUL, target=OTHER)
-WAY: dict[State, list[Entry]] = {
-    State.ABSENT: [],
-    State.DELAYED: [Put(HEADER, [(JOB, NO_PARAMS)], 1, due_at_ms=9)],
-    State.READY: [ENTRIES[Put]],
-    State.LENT: [ENTRIES[Put], ENTRIES[Lent]],
-    State.RUNNING: [ENTRIES[Put], ENTRIES[Lent]],
-    State.SPREAD: [Put(Header("mail", "all"), [(JOB, NO_PARAMS)], 1), ENTRIES[Spread]],
-    State.DEAD: [ENTRIES[Put], ENTRIES[Lent], ENTRIES[DeadLettered]],
-    State.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[TAKEN]))],
+TAKEN = JobRecord(JOB, replace(HEADER, once=True), NO_PARAMS, 1, JobState.DOUBTFUL, target=OTHER)
+WAY: dict[JobState, list[Entry]] = {
+    JobState.ABSENT: [],
+    JobState.DELAYED: [Put(HEADER, [(JOB, NO_PARAMS)], 1, due_at_ms=9)],
+    JobState.READY: [ENTRIES[Put]],
+    JobState.ASSIGNED: [ENTRIES[Put], ENTRIES[Assigned]],
+    JobState.RUNNING: [ENTRIES[Put], ENTRIES[Assigned]],
+    JobState.BROADCAST: [Put(Header("mail", "all"), [(JOB, NO_PARAMS)], 1), ENTRIES[BroadcastStarted]],
+    JobState.DEAD: [ENTRIES[Put], ENTRIES[Assigned], ENTRIES[DeadLettered]],
+    JobState.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[TAKEN]))],
 }
 """For each state, the entries that bring a job into it."""
 
 
-def slice_with_job_in(state: State) -> Shard:
+def slice_with_job_in(state: JobState) -> Shard:
     shard = Shard("own", ME, 1, Limits())
-    shard.apply(Planned("mail", 1000, False, 4, 10))  # so that `ScheduleAdvanced` is valid
+    shard.apply(ScheduleSet("mail", 1000, False, 4, 10))  # so that `ScheduleAdvanced` is valid
     for entry in WAY[state]:
         shard.apply(entry)
-    if state is State.RUNNING:
+    if state is JobState.RUNNING:
         shard.note_started(JOB, 5)
     shard.check()
     assert shard.state(JOB) is state
@@ -105,7 +116,7 @@ def test_table_covers_every_entry_type_that_affects_a_job() -> None:
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in STEPS.items() if to is not None])
-def test_each_transition_reaches_the_listed_state(state: State, kind: type[Entry]) -> None:
+def test_each_transition_reaches_the_listed_state(state: JobState, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
@@ -114,37 +125,37 @@ def test_each_transition_reaches_the_listed_state(state: State, kind: type[Entry
 
 
 def test_put_with_due_time_makes_job_delayed() -> None:
-    assert slice_with_job_in(State.DELAYED).state(JOB) is State.DELAYED
+    assert slice_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
 
 
 def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(TAKEN, due_at_ms=50)])))
-    shard.apply(Cleared([JOB]))
+    shard.apply(DoubtCleared([JOB]))
     shard.check()
-    assert shard.state(JOB) is State.DELAYED
+    assert shard.state(JOB) is JobState.DELAYED
     assert shard.due(49) == []
     assert shard.due(50) == [JOB]
 
 
 def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
     shard = Shard("own", ME, 1, Limits())
-    lent = replace(TAKEN, state=State.LENT, executor=ME, attempt=1)
+    lent = replace(TAKEN, state=JobState.ASSIGNED, worker=ME, attempt=1)
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[lent])))
-    shard.apply(Returned([JOB]))
+    shard.apply(Unassigned([JOB]))
     shard.check()
-    assert shard.state(JOB) is State.DOUBTFUL
+    assert shard.state(JOB) is JobState.DOUBTFUL
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in STEPS.items() if to is None])
-def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: State, kind: type[Entry]) -> None:
+def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: JobState, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     assert not shard.allows(JOB, kind)
     refuse(shard, ENTRIES[kind])
 
 
-@pytest.mark.parametrize(("state", "kind"), [row for row in product(State, ENTRIES) if row not in STEPS])
-def test_unlisted_transition_is_a_bug(state: State, kind: type[Entry]) -> None:
+@pytest.mark.parametrize(("state", "kind"), [row for row in product(JobState, ENTRIES) if row not in STEPS])
+def test_unlisted_transition_is_a_bug(state: JobState, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     with pytest.raises(Bug, match=f"{kind.__name__}.*{state.value}"):
         shard.allows(JOB, kind)
@@ -152,7 +163,7 @@ def test_unlisted_transition_is_a_bug(state: State, kind: type[Entry]) -> None:
 
 
 def test_only_an_assigned_job_can_start() -> None:
-    for state in State:
+    for state in JobState:
         shard = slice_with_job_in(state)
-        assert (shard.note_started(JOB, 8) is not None) is (state is State.LENT)
+        assert (shard.note_started(JOB, 8) is not None) is (state is JobState.ASSIGNED)
         shard.check()

@@ -11,10 +11,10 @@ from tests.unit.journals import HEADER, A, slice_of
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuilt
-from zhero.core.schema.entries import Done, Lent, Put
+from zhero.core.schema.entries import Assigned, Done, Put
 from zhero.core.schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
 from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.requests import Accepted, Leave, Left
+from zhero.core.schema.requests import Accepted, Leave, LeaveResult
 from zhero.core.schema.values import NO_PARAMS, SUCCEEDED, JobId
 
 WAIT_MS = 1_000
@@ -110,7 +110,7 @@ def test_shutdown_runs_ready_jobs_unless_the_journal_was_configured(is_optional:
     cluster = formed("a", works_ms=50, limits=LIMITS if is_optional else None, disks=True)
     node = cluster.peers["a"]
     ready, later = node.put("t", 20), node.put("t", 3, delay_ms=3_000)
-    assert node.hear(Leave(10_000), 12_000) == Left(0)
+    assert node.hear(Leave(10_000), 12_000) == LeaveResult(0)
     ended_ms = cluster.now_ms
     assert (len(cluster.runs_of(ready)) == 20) is is_optional
     assert cluster.runs_of(later) == []
@@ -141,7 +141,7 @@ def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
     told = [it.is_over for it in node.told(JournalLate)]
     assert told == [False, True] * (len(told) // 2)
     assert node.disk is not None
-    (own,) = [shelf for shelf in node.disk.found().shelves if shelf.shard_id.name == "own"]
+    (own,) = [shelf for shelf in node.disk.found().segments if shelf.shard_id.name == "own"]
     assert len(rebuilt(own, LIMITS)) == len(node.engine.shards.own.shard)
     node = restarted(cluster)
     assert node.outcomes(jobs, 200_000) == {"succeeded": len(jobs)}
@@ -156,7 +156,7 @@ def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
         jobs = [JobId(number) for number in range(first, first + 100)]
         entries = [
             Put(HEADER, [(job, NO_PARAMS) for job in jobs], 1_000),
-            Lent(jobs, A),
+            Assigned(jobs, A),
             Done(jobs, [SUCCEEDED] * 100, 1),
         ]
         for entry in entries:
@@ -167,5 +167,5 @@ def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
     folding.forget_gone(shard)
     assert folding.count == 10
     portions, _ = folding.fold(shard)
-    assert [job for portion in portions for job, _ in portion.chunk.ready] == there
-    assert [job for portion in portions for job in portion.gone] == []
+    assert [job for portion in portions for job, _ in portion.contents.ready] == there
+    assert [job for portion in portions for job in portion.removed] == []

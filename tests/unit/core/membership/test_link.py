@@ -9,19 +9,19 @@ from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
 from zhero.core.membership.link import ACK_MS, RESEND_MAX_TIMES, STALE_SHARE, Link
 from zhero.core.schema.effects import Outbox, Send
 from zhero.core.schema.gossip import Ping, Pong
-from zhero.core.schema.messages import Frame, Message, Settled
-from zhero.core.schema.requests import Counted, CountJobs
-from zhero.core.schema.values import JobId, Life, NodeId, ShardId
+from zhero.core.schema.messages import Frame, Message, ReportsAcked
+from zhero.core.schema.requests import CountJobs, JobCounts
+from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
 LAN = PROFILES["lan"]
 STALE_MS = LAN.resend_ms // STALE_SHARE
-HERE, THERE = Life(NodeId(b"h" * 16), 1, 0), Life(NodeId(b"t" * 16), 2, 0)
+HERE, THERE = Incarnation(NodeId(b"h" * 16), 1, 0), Incarnation(NodeId(b"t" * 16), 2, 0)
 
 
 class End:
     """One end of a link, with the messages that it has received."""
 
-    def __init__(self, me: Life, other: Life) -> None:
+    def __init__(self, me: Incarnation, other: Incarnation) -> None:
         self.outbox = Outbox()
         self.link = Link(me, LAN, self.outbox)
         self.link.open(other)
@@ -29,7 +29,7 @@ class End:
         self.heard: list[Message] = []
 
     def post(self, number: int, now_ms: int) -> list[Frame]:
-        self.outbox.post(self.other, Ping(number))
+        self.outbox.send_reliable(self.other, Ping(number))
         return self.pack(now_ms)
 
     def pack(self, now_ms: int) -> list[Frame]:
@@ -59,7 +59,7 @@ def test_lost_message_is_resent_with_exponential_backoff() -> None:
         deadline_ms = here.link.deadline_ms()
         assert deadline_ms is not None
         assert here.pack(deadline_ms - 1) == []
-        assert [frame.numbered for frame in here.pack(deadline_ms)] == [[Ping(1)]]
+        assert [frame.reliable for frame in here.pack(deadline_ms)] == [[Ping(1)]]
         said_at_ms.append(deadline_ms)
     spans_ms = [after - before for before, after in pairwise(said_at_ms)]
     assert spans_ms == [LAN.resend_ms * times for times in (1, 2, 4, 8, 8, 8)]
@@ -75,7 +75,7 @@ def test_new_message_after_outage_triggers_immediate_resend() -> None:
     now_ms += LAN.resend_ms * RESEND_MAX_TIMES // 2
     gap = there.hear(here.post(2, now_ms), now_ms)
     assert there.heard == []
-    assert [(frame.numbered, frame.ack) for frame in gap] == [([], 0)]
+    assert [(frame.reliable, frame.ack) for frame in gap] == [([], 0)]
     there.hear(here.hear(gap, now_ms), now_ms)
     assert there.heard == [Ping(1), Ping(2)]
 
@@ -84,9 +84,9 @@ def test_repeated_ack_triggers_resend_only_after_minimum_delay() -> None:
     here, _ = pair()
     here.post(1, 0)
     assert here.hear(receipt(0), STALE_MS - 1) == []
-    assert [frame.numbered for frame in here.hear(receipt(0), STALE_MS)] == [[Ping(1)]]
+    assert [frame.reliable for frame in here.hear(receipt(0), STALE_MS)] == [[Ping(1)]]
     assert here.hear(receipt(0), 2 * STALE_MS - 1) == []
-    assert [frame.numbered for frame in here.hear(receipt(0), 2 * STALE_MS)] == [[Ping(1)]]
+    assert [frame.reliable for frame in here.hear(receipt(0), 2 * STALE_MS)] == [[Ping(1)]]
 
 
 def test_new_ack_extends_timeout_by_measured_round_trip() -> None:
@@ -95,7 +95,7 @@ def test_new_ack_extends_timeout_by_measured_round_trip() -> None:
     here.post(2, STALE_MS)
     assert here.hear(receipt(1), STALE_MS) == []
     assert here.hear(receipt(1), 3 * STALE_MS - 1) == []
-    assert [frame.numbered for frame in here.hear(receipt(1), 3 * STALE_MS)] == [[Ping(2)]]
+    assert [frame.reliable for frame in here.hear(receipt(1), 3 * STALE_MS)] == [[Ping(2)]]
 
 
 def test_slow_ack_after_outage_does_not_delay_resend() -> None:
@@ -108,7 +108,7 @@ def test_slow_ack_after_outage_does_not_delay_resend() -> None:
     deadline_ms = here.link.deadline_ms()
     assert deadline_ms is not None
     assert deadline_ms <= 9_000 + LAN.resend_ms
-    assert [frame.numbered for frame in here.pack(deadline_ms)] == [[Ping(2), Ping(3)]]
+    assert [frame.reliable for frame in here.pack(deadline_ms)] == [[Ping(2), Ping(3)]]
 
 
 def test_slow_round_trips_cause_no_resends() -> None:
@@ -125,19 +125,19 @@ def test_slow_round_trips_cause_no_resends() -> None:
 def test_ack_on_data_frame_triggers_resend_only_after_timeout() -> None:
     here, there = pair()
     here.post(1, 0)
-    assert not any(frame.numbered for frame in here.hear(there.post(1, 0), LAN.resend_ms - 1))
+    assert not any(frame.reliable for frame in here.hear(there.post(1, 0), LAN.resend_ms - 1))
     here.link.receive(Frame(THERE, HERE, [], [Ping(2)], 2, 0), LAN.resend_ms)
-    assert [frame.numbered for frame in here.pack(LAN.resend_ms)] == [[Ping(1)]]
+    assert [frame.reliable for frame in here.pack(LAN.resend_ms)] == [[Ping(1)]]
 
 
 def test_unreliable_messages_follow_all_reliable_frames() -> None:
     """A leave message must be the last message that a peer receives."""
     here = pair()[0]
     for number in range(3):
-        here.outbox.post(here.other, Ping(number), LINK_FRAME_BYTES)
+        here.outbox.send_reliable(here.other, Ping(number), LINK_FRAME_BYTES)
     here.outbox.send(here.other, Pong(7))
     frames = here.pack(0)
-    assert [(len(it.numbered), it.messages) for it in frames] == [(1, []), (1, []), (1, [Pong(7)])]
+    assert [(len(it.reliable), it.messages) for it in frames] == [(1, []), (1, []), (1, [Pong(7)])]
 
 
 def test_frame_without_receiver_carries_no_ack() -> None:
@@ -167,16 +167,16 @@ def test_query_right_after_outage_reaches_all_members() -> None:
         ref = a.ask(CountJobs())
         cluster.run(LAN.answer_ms + 10)
         counted = a.replies[ref]
-        assert isinstance(counted, Counted)
-        assert counted.silent == []
+        assert isinstance(counted, JobCounts)
+        assert counted.unreachable == []
 
 
-SETTLED = Settled(ShardId("own", HERE, 1), [JobId(7)])
+SETTLED = ReportsAcked(ShardId("own", HERE, 1), [JobId(7)])
 
 
 def test_report_ack_is_piggybacked_on_next_frame() -> None:
     here, there = pair()
-    here.outbox.post(THERE, SETTLED)
+    here.outbox.send_reliable(THERE, SETTLED)
     assert here.pack(0) == []
     (frame,) = here.post(1, 5)
     there.hear([frame], 5)
@@ -186,14 +186,14 @@ def test_report_ack_is_piggybacked_on_next_frame() -> None:
 def test_report_ack_is_sent_alone_after_ack_delay() -> None:
     here, _ = pair()
     for now_ms in (0, 10):
-        here.outbox.post(THERE, SETTLED)
+        here.outbox.send_reliable(THERE, SETTLED)
         assert here.pack(now_ms) == []
     assert here.link.deadline_ms() == ACK_MS
-    assert [frame.numbered for frame in here.pack(ACK_MS)] == [[SETTLED, SETTLED]]
+    assert [frame.reliable for frame in here.pack(ACK_MS)] == [[SETTLED, SETTLED]]
 
 
 def test_report_ack_is_piggybacked_on_unreliable_message() -> None:
     here, _ = pair()
-    here.outbox.post(THERE, SETTLED)
+    here.outbox.send_reliable(THERE, SETTLED)
     here.outbox.send(THERE, Pong(1))
-    assert [(frame.messages, frame.numbered) for frame in here.pack(0)] == [([Pong(1)], [SETTLED])]
+    assert [(frame.messages, frame.reliable) for frame in here.pack(0)] == [([Pong(1)], [SETTLED])]

@@ -11,9 +11,9 @@ from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import FORGET_MS, Majority
 from zhero.core.membership.roster import Roster
 from zhero.core.schema.effects import Outbox
-from zhero.core.schema.facts import MajorityFound, MajorityLost
-from zhero.core.schema.requests import Accepted, AskStatus, ClusterStatus, Leave, Refusal, Refused
-from zhero.core.schema.values import Life, Member, NodeId, Rumour, Standing, TaskSpec
+from zhero.core.schema.facts import MajorityLost, MajorityRegained
+from zhero.core.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused
+from zhero.core.schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, TaskSpec
 
 MAJORITY = Limits(majority=True)
 LAN = PROFILES["lan"]
@@ -54,7 +54,7 @@ def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
             Refusal.NO_MAJORITY, 'only 2 of 5 members are reachable, and partition is "majority"'
         )
         assert len(peer.told(MajorityLost)) == 1
-        status = peer.hear(AskStatus())
+        status = peer.hear(GetStatus())
         assert isinstance(status, ClusterStatus)
         assert {it.member.name for it in status.members if it.fenced} == {"a", "b"}
     jobs += (new := cluster.peers["d"].put("t", 10))
@@ -64,7 +64,7 @@ def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     assert len(rounds) == len(set(rounds))
     cluster.heal()
     cluster.run(60_000)
-    assert all(len(peer.told(MajorityFound)) == 1 for peer in of(cluster, "ab"))
+    assert all(len(peer.told(MajorityRegained)) == 1 for peer in of(cluster, "ab"))
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
     split_ran = cluster.repeats(jobs)
     assert all(it.at_ms <= stopped_ms for it in cluster.runs_of(split_ran) if it.run.attempt == 1)
@@ -244,9 +244,9 @@ def test_first_restarted_node_waits_only_in_majority_mode(mode: str) -> None:
 # --- counting votes ---------------------------------------------------------------------------------------------------
 
 
-def member(number: int, boot: int = 1) -> Member:
-    life = Life(NodeId(number.to_bytes(16)), boot, 0)
-    return Member(life, f"n{number}", f"tcp://n{number}:{boot}", number, "0", "")
+def member(number: int, boot: int = 1) -> MemberInfo:
+    life = Incarnation(NodeId(number.to_bytes(16)), boot, 0)
+    return MemberInfo(life, f"n{number}", f"tcp://n{number}:{boot}", number, "0", "")
 
 
 def licence_of(count: int, quorum: int = 0) -> tuple[Majority, Roster]:
@@ -254,7 +254,7 @@ def licence_of(count: int, quorum: int = 0) -> tuple[Majority, Roster]:
     roster = Roster(member(1))
     roster.number(roster.mine, 1, 1)
     for number in range(2, count + 1):
-        roster.add(Rumour(member(number), Standing.ALIVE, 0, number), 0)
+        roster.add(MemberUpdate(member(number), MemberState.ALIVE, 0, number), 0)
     majority = Majority(roster, LAN, Limits(majority=True, quorum=quorum), Outbox())
     majority.notice(1)
     return majority, roster
@@ -262,7 +262,7 @@ def licence_of(count: int, quorum: int = 0) -> tuple[Majority, Roster]:
 
 def vouch(majority: Majority, *numbers: int, at_ms: int) -> bool:
     for number in numbers:
-        majority.on_vouched(member(number).life, at_ms, at_ms)
+        majority.on_vouched(member(number).incarnation, at_ms, at_ms)
     majority.notice(at_ms)
     return majority.holds
 
@@ -284,7 +284,7 @@ def test_lease_expires_without_new_grants() -> None:
 
 def test_grant_with_future_timestamp_is_ignored() -> None:
     majority, _ = licence_of(3)
-    majority.on_vouched(member(2).life, 999_999, 1_000)
+    majority.on_vouched(member(2).incarnation, 999_999, 1_000)
     majority.notice(1_000)
     assert not majority.holds
 
@@ -301,9 +301,9 @@ def test_dead_voters_expire_only_while_node_has_lease() -> None:
     majority, roster = licence_of(5)
     assert vouch(majority, 2, 3, at_ms=1_000)
     for number in (4, 5):
-        row = roster.get(member(number).life)
+        row = roster.get(member(number).incarnation)
         assert row is not None
-        roster.remove(row, Standing.DEAD, 1_000)
+        roster.remove(row, MemberState.DEAD, 1_000)
     majority.notice(1_100)
     assert not vouch(majority, 2, at_ms=1_000 + FENCE_MS + 500)  # two of five
     majority.notice(1_000 + 3 * FORGET_MS)

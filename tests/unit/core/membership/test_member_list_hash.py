@@ -1,11 +1,11 @@
 """The task table hash, which members of different releases compare."""
 
 from zhero.core.membership.roster import hash_of
-from zhero.core.schema.values import Limit, Pause, TaskSpec, UniqueRule
+from zhero.core.schema.values import LimitSpec, Pause, TaskSpec, UniqueRule
 
 
 def test_hash_of_nested_options_matches_release_0_2_0() -> None:
     """The hashed text contains field and class names, so a rename would change the hash."""
-    limit, unique = Limit("db", running=2, by="user"), UniqueRule(("user",), "replace")
+    limit, unique = LimitSpec("db", running=2, by="user"), UniqueRule(("user",), "replace")
     spec = TaskSpec("t", cron="0 9 * * * UTC", limits=(limit,), unique=unique)
     assert hash_of({"t": spec}, [Pause("t", at_ms=5)]) == 4155855854121071045

@@ -10,49 +10,49 @@ import pytest
 from tests.unit.cluster import Cluster, Peer
 from zhero.core.limits import MEMBER_TEXT_MAX_LENGTH, NUMBER_MAX, PROFILES, SOLO_AFTER_MS, Limits
 from zhero.core.schema.facts import (
-    Confirmed,
-    Death,
+    DeathCause,
     IdentityTaken,
     Joined,
-    Paused,
+    MembershipConfirmed,
     PeerDied,
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
-    PeerRefuted,
     PeerSuspected,
-    Reborn,
+    ProcessPaused,
+    Rejoined,
+    SuspicionCleared,
 )
-from zhero.core.schema.gossip import Ping, ProbeFor, Rumours, Sync
+from zhero.core.schema.gossip import IndirectProbe, MemberUpdates, Ping, SyncMembers
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import (
     Accepted,
-    AskStatus,
     AwaitResult,
     ClusterStatus,
-    Counted,
     CountJobs,
-    Ended,
     Enqueue,
     FindJob,
+    GetStatus,
+    JobCounts,
+    JobList,
+    JobResult,
     Leave,
-    Left,
-    Listed,
+    LeaveResult,
     ListJobs,
 )
 from zhero.core.schema.values import (
     NO_PARAMS,
     SUCCEEDED,
-    Finished,
+    Disposition,
+    Incarnation,
     JobId,
-    Life,
-    Listener,
+    JobState,
+    MemberState,
+    MemberUpdate,
     NodeId,
-    Rumour,
-    Standing,
-    State,
+    ProbeResult,
+    RunReport,
     TaskSpec,
-    Verdict,
 )
 
 LAN = PROFILES["lan"]
@@ -89,7 +89,7 @@ def test_node_joining_through_one_seed_learns_all_members() -> None:
     cluster.run(100)
     assert {tuple(peer.view) for peer in cluster.peers.values()} == {("a", "b", "c")}
     assert late.told(Joined) == [Joined(3, 1)]
-    assert [status.joined for status in late.engine.members(cluster.now_ms)] == [1, 2, 3]
+    assert [status.join_number for status in late.engine.members(cluster.now_ms)] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("has_disk", [False, True])
@@ -112,9 +112,9 @@ def test_nodes_starting_together_form_one_cluster() -> None:
     peers = [cluster.start(name, *(other for other in names if other != name)) for name in names]
     cluster.run(2_000)
     assert {tuple(sorted(peer.view)) for peer in peers} == {tuple(sorted(names))}
-    numbers = [status.joined for status in peers[7].engine.members(cluster.now_ms)]
+    numbers = [status.join_number for status in peers[7].engine.members(cluster.now_ms)]
     assert numbers.count(1) == 1
-    assert peers[0].told(Joined)[0].joined == 1  # it was started first
+    assert peers[0].told(Joined)[0].join_number == 1  # it was started first
 
 
 def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
@@ -140,7 +140,7 @@ def test_leaving_before_joining_refuses_waiting_callers() -> None:
     ref = early.ask(Enqueue("hello", [(JobId(7), NO_PARAMS)]))
     leave = early.ask(Leave(0))
     assert type(early.replies[ref]).__name__ == "Refused"
-    assert early.replies[leave] == Left(0)
+    assert early.replies[leave] == LeaveResult(0)
 
 
 def test_two_clusters_merge_through_common_member() -> None:
@@ -177,7 +177,7 @@ def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
     cluster.run(500)
     for peer in peers[:-1]:
         assert peer.view == names[:-1]
-        assert {fact.how for fact in peer.told(PeerDied)} <= {Death.REFUSED, Death.TOLD}
+        assert {fact.cause for fact in peer.told(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
 
 
 def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
@@ -185,15 +185,15 @@ def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
     b.stopped = True  # b would be asked to confirm, and cannot reply
     cluster.kill("c")
     cluster.run(LAN.refused_ms + 20)
-    assert [fact.how for fact in a.told(PeerDied)] == [Death.REFUSED]
+    assert [fact.cause for fact in a.told(PeerDied)] == [DeathCause.REFUSED]
     assert c.life not in a.links
 
 
 def test_successful_probe_by_another_member_overrules_refusal() -> None:
     cluster, a, _, c = three()
     a.hear_lost(c.life)
-    a.do(lambda now_ms: a.engine.probed(c.life, Listener.GONE, now_ms))
-    assert any(isinstance(message, ProbeFor) for frame in cluster.frames[-3:] for message in frame.messages)
+    a.do(lambda now_ms: a.engine.probed(c.life, ProbeResult.GONE, now_ms))
+    assert any(isinstance(message, IndirectProbe) for frame in cluster.frames[-3:] for message in frame.messages)
     cluster.run(1_000)
     assert a.told(PeerDied) == []
     assert a.view == ["a", "b", "c"]
@@ -232,7 +232,7 @@ def test_kill_on_another_host_is_detected_in_about_a_second(size: int) -> None:
     cluster.kill(names[-1])
     cluster.run(LAN.refused_ms + 1_100)
     for peer in peers[:-1]:
-        assert {fact.how for fact in peer.told(PeerDied)} <= {Death.REFUSED, Death.TOLD}
+        assert {fact.cause for fact in peer.told(PeerDied)} <= {DeathCause.REFUSED, DeathCause.REPORTED}
         assert peer.view == names[:-1]
 
 
@@ -255,7 +255,7 @@ def test_messages_in_same_frame_as_join_request_are_handled() -> None:
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
     frame = _frame_of_join(b)
-    frame.messages.append(Rumours([replace(_rumour_of(c), joined=3)]))
+    frame.messages.append(MemberUpdates([replace(_rumour_of(c), join_number=3)]))
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
     assert a.view == ["a", "b", "c"]
 
@@ -268,13 +268,13 @@ def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> 
     cluster.cut("b", "a", both=False)
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
-    other = replace(_rumour_of(c), joined=3)
+    other = replace(_rumour_of(c), join_number=3)
     frame = _frame_of_join(b)
-    frame.messages.append(Rumours([replace(other, member=replace(other.member, name=text))]))
+    frame.messages.append(MemberUpdates([replace(other, member=replace(other.member, name=text))]))
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
     assert a.view == ["a", "b"]
-    itself = replace(_rumour_of(c), member=replace(c.engine.me, beats=text))
-    a.do(lambda now_ms: a.engine.receive(Frame(c.life, None, [Sync([itself], False)]), now_ms))
+    itself = replace(_rumour_of(c), member=replace(c.engine.me, heartbeat_endpoint=text))
+    a.do(lambda now_ms: a.engine.receive(Frame(c.life, None, [SyncMembers([itself], False)]), now_ms))
     assert a.view == ["a", "b"]
     assert sum(isinstance(fact, PeerMisbehaved) for fact in a.facts) >= 2
 
@@ -288,17 +288,19 @@ def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int
     cluster.cut("b", "a", both=False)
     cluster.cut("c", "a", both=False)
     b, c = cluster.start("b"), cluster.start("c")
-    told = replace(_rumour_of(c), joined=3)
+    told = replace(_rumour_of(c), join_number=3)
     if field in ("joined", "count"):
         told = replace(told, **{field: number})
     elif field == "pid":
         told = replace(told, member=replace(told.member, pid=number))
     else:
-        told = replace(told, member=replace(told.member, life=told.member.life._replace(**{field: number})))
+        told = replace(
+            told, member=replace(told.member, incarnation=told.member.incarnation._replace(**{field: number}))
+        )
     frame = _frame_of_join(b)
-    frame.messages += [Rumours([told]), Sync([_rumour_of(b), told], False)]
+    frame.messages += [MemberUpdates([told]), SyncMembers([_rumour_of(b), told], False)]
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
-    a.do(lambda now_ms: a.engine.receive(Frame(told.member.life, None, [Sync([told], False)]), now_ms))
+    a.do(lambda now_ms: a.engine.receive(Frame(told.member.incarnation, None, [SyncMembers([told], False)]), now_ms))
     assert a.view == ["a", "b"]
     assert len(a.told(PeerMisbehaved)) == 3
     assert a.engine.beat(cluster.now_ms).messages
@@ -321,8 +323,8 @@ def test_node_can_join_after_highest_possible_join_number() -> None:
     a = cluster.start("a")
     cluster.cut("b", "a", both=False)
     b = cluster.start("b")
-    highest = replace(_rumour_of(b), joined=NUMBER_MAX)
-    a.do(lambda now_ms: a.engine.receive(Frame(b.life, None, [Sync([highest], False)]), now_ms))
+    highest = replace(_rumour_of(b), join_number=NUMBER_MAX)
+    a.do(lambda now_ms: a.engine.receive(Frame(b.life, None, [SyncMembers([highest], False)]), now_ms))
     c = cluster.start("c", "a")
     cluster.run(1_000)
     assert "c" in a.view
@@ -330,21 +332,21 @@ def test_node_can_join_after_highest_possible_join_number() -> None:
 
 
 def _frame_of_join(peer: Peer) -> Frame:
-    return Frame(peer.life, None, [Sync([_rumour_of(peer)], False)])
+    return Frame(peer.life, None, [SyncMembers([_rumour_of(peer)], False)])
 
 
-def _rumour_of(peer: Peer) -> Rumour:
-    return Rumour(peer.engine.me, Standing.ALIVE, 0, 0)
+def _rumour_of(peer: Peer) -> MemberUpdate:
+    return MemberUpdate(peer.engine.me, MemberState.ALIVE, 0, 0)
 
 
 def test_stopped_node_is_suspected_then_declared_dead() -> None:
     cluster, a, b, c = three()
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.beat_ms)
-    assert [status.standing for status in a.engine.members(cluster.now_ms)][2] is Standing.SUSPECT
+    assert [status.state for status in a.engine.members(cluster.now_ms)][2] is MemberState.SUSPECT
     cluster.run(LAN.suspicion_ms + 1_500)
     assert a.view == b.view == ["a", "b"]
-    assert {fact.how for fact in a.told(PeerDied) + b.told(PeerDied)} <= {Death.SILENT, Death.TOLD}
+    assert {fact.cause for fact in a.told(PeerDied) + b.told(PeerDied)} <= {DeathCause.SILENT, DeathCause.REPORTED}
 
 
 def test_briefly_stopped_node_refutes_suspicion() -> None:
@@ -354,11 +356,14 @@ def test_briefly_stopped_node_refutes_suspicion() -> None:
     assert a.told(PeerSuspected)
     c.stopped = False
     cluster.run(1_000)
-    assert a.told(PeerRefuted)
-    assert b.told(PeerRefuted)
+    assert a.told(SuspicionCleared)
+    assert b.told(SuspicionCleared)
     assert a.told(PeerDied) == []
-    assert c.life.life == 0
-    assert [type(fact) for fact in c.facts if isinstance(fact, Paused | Confirmed)] == [Paused, Confirmed]
+    assert c.life.rejoin_count == 0
+    assert [type(fact) for fact in c.facts if isinstance(fact, ProcessPaused | MembershipConfirmed)] == [
+        ProcessPaused,
+        MembershipConfirmed,
+    ]
 
 
 def test_paused_node_is_confirmed_despite_slow_ping_replies() -> None:
@@ -368,7 +373,10 @@ def test_paused_node_is_confirmed_despite_slow_ping_replies() -> None:
     cluster.run(4_500)
     c.stopped = False
     cluster.run(3 * LAN.ping_ms)
-    assert [type(fact) for fact in c.facts if isinstance(fact, Paused | Confirmed)] == [Paused, Confirmed]
+    assert [type(fact) for fact in c.facts if isinstance(fact, ProcessPaused | MembershipConfirmed)] == [
+        ProcessPaused,
+        MembershipConfirmed,
+    ]
 
 
 def test_node_declared_dead_rejoins_as_next_incarnation() -> None:
@@ -379,9 +387,9 @@ def test_node_declared_dead_rejoins_as_next_incarnation() -> None:
     c.stopped = False
     cluster.run(3_000)
     assert a.view == b.view == c.view == ["a", "b", "c"]
-    assert c.life.life == 1
-    assert c.told(Reborn) == [Reborn(c.life)]
-    assert a.life.life == b.life.life == 0
+    assert c.life.rejoin_count == 1
+    assert c.told(Rejoined) == [Rejoined(c.life)]
+    assert a.life.rejoin_count == b.life.rejoin_count == 0
 
 
 def test_rejoined_node_keeps_its_running_job() -> None:
@@ -395,22 +403,22 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     cluster.run(12_000)
     c.stopped = False
     cluster.run(3_000)
-    assert c.life.life == 1
+    assert c.life.rejoin_count == 1
     ref = a.ask(ListJobs())
     cluster.run(50)
     listed = a.replies[ref]
-    assert isinstance(listed, Listed)
+    assert isinstance(listed, JobList)
     (info,) = listed.jobs  # a broadcast's child job is lost with its member
-    assert (info.job, info.node, info.home, info.state) == (JobId(7), c.life, a.life, State.LENT)
+    assert (info.job, info.node, info.primary, info.state) == (JobId(7), c.life, a.life, JobState.ASSIGNED)
     assert len(c.runs) == 2
     said = len(cluster.frames)
     cluster.run(3_000)
     assert len(cluster.frames) - said < 10
     ref = b.ask(AwaitResult(JobId(7)))
     cluster.run(10)
-    c.do(partial(c.engine.finished, [Finished(JobId(7), 1, Verdict.DONE, SUCCEEDED)]))
+    c.do(partial(c.engine.finished, [RunReport(JobId(7), 1, Disposition.DONE, SUCCEEDED)]))
     cluster.run(10)
-    assert b.replies[ref] == Ended(JobId(7), SUCCEEDED)
+    assert b.replies[ref] == JobResult(JobId(7), SUCCEEDED)
 
 
 def test_node_with_blocked_loop_is_lagging_not_dead() -> None:
@@ -469,13 +477,13 @@ def test_fifty_restarts_leave_no_stale_members() -> None:
 def test_refutation_is_repeated_to_member_that_missed_it() -> None:
     cluster, a, b, c = three()
     _accuse(a, b, count=1)
-    assert {(to, told.count) for to, told in _refutations(a)} == {(b.life, 2), (c.life, 2)}
+    assert {(to, told.refute_count) for to, told in _refutations(a)} == {(b.life, 2), (c.life, 2)}
     cluster.frames.clear()
     _accuse(a, b, count=1)
-    assert [(to, told.count) for to, told in _refutations(a)] == [(b.life, 2)]
+    assert [(to, told.refute_count) for to, told in _refutations(a)] == [(b.life, 2)]
     cluster.frames.clear()
     _accuse(a, c, count=2)
-    assert {(to, told.count) for to, told in _refutations(a)} == {(b.life, 3), (c.life, 3)}
+    assert {(to, told.refute_count) for to, told in _refutations(a)} == {(b.life, 3), (c.life, 3)}
 
 
 def test_suspicion_from_unknown_node_triggers_introduction() -> None:
@@ -487,11 +495,11 @@ def test_suspicion_from_unknown_node_triggers_introduction() -> None:
     assert sorted(alone.view) == ["a", "b", "c", "x"]
     cluster.heal()
     cluster.frames.clear()
-    suspicion = Rumour(a.engine.me, Standing.SUSPECT, 1, 1)
-    frame = Frame(alone.life, a.life, [Rumours([_rumour_of(alone), suspicion])])
+    suspicion = MemberUpdate(a.engine.me, MemberState.SUSPECT, 1, 1)
+    frame = Frame(alone.life, a.life, [MemberUpdates([_rumour_of(alone), suspicion])])
     a.do(lambda now_ms: a.engine.receive(frame, now_ms))
-    (answer,) = [it for frame in cluster.frames for it in frame.messages if isinstance(it, Sync)]
-    assert (answer.told[0].member, answer.told[0].count) == (a.engine.me, 2)
+    (answer,) = [it for frame in cluster.frames for it in frame.messages if isinstance(it, SyncMembers)]
+    assert (answer.updates[0].member, answer.updates[0].refute_count) == (a.engine.me, 2)
     cluster.run(100)
     assert "x" in a.view
 
@@ -501,30 +509,30 @@ def test_suspicion_sent_to_suspect_identifies_the_sender() -> None:
     c.stopped = True
     cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.beat_ms)
     said = [
-        [(told.member.name, told.standing) for told in message.told]
+        [(told.member.name, told.state) for told in message.updates]
         for frame in cluster.frames
         if frame.to == c.life and frame.sender == a.life
         for message in frame.messages
-        if isinstance(message, Rumours)
+        if isinstance(message, MemberUpdates)
     ]
-    assert [("a", Standing.ALIVE), ("c", Standing.SUSPECT)] in said
+    assert [("a", MemberState.ALIVE), ("c", MemberState.SUSPECT)] in said
 
 
 def _accuse(accused: Peer, by: Peer, *, count: int) -> None:
-    told = Rumour(accused.engine.me, Standing.SUSPECT, count, 0)
-    frame = Frame(by.life, accused.life, [Rumours([told])])
+    told = MemberUpdate(accused.engine.me, MemberState.SUSPECT, count, 0)
+    frame = Frame(by.life, accused.life, [MemberUpdates([told])])
     accused.do(lambda now_ms: accused.engine.receive(frame, now_ms))
 
 
-def _refutations(of: Peer) -> list[tuple[Life | None, Rumour]]:
+def _refutations(of: Peer) -> list[tuple[Incarnation | None, MemberUpdate]]:
     return [
         (frame.to, told)
         for frame in of.cluster.frames
         if frame.sender == of.life
         for message in frame.messages
-        if isinstance(message, Rumours)
-        for told in message.told
-        if told.member.life == of.life
+        if isinstance(message, MemberUpdates)
+        for told in message.updates
+        if told.member.incarnation == of.life
     ]
 
 
@@ -573,7 +581,7 @@ def test_node_that_left_is_not_contacted_again() -> None:
     cluster, a, b, c = three()
     ref = c.ask(Leave(0))
     cluster.run(10)
-    assert isinstance(c.replies[ref], Left)
+    assert isinstance(c.replies[ref], LeaveResult)
     assert a.view == b.view == ["a", "b"]
     assert [fact.member.name for fact in a.told(PeerLeft)] == ["c"]
     cluster.kill("c")
@@ -646,15 +654,15 @@ def test_queries_cover_all_members() -> None:
         peer.define(HELLO)
         peer.ask(Enqueue("hello", [(JobId(100 + number), NO_PARAMS)]))
     cluster.run(10)
-    refs = [a.ask(CountJobs()), a.ask(ListJobs(limit=2)), a.ask(FindJob(JobId(102))), a.ask(AskStatus())]
+    refs = [a.ask(CountJobs()), a.ask(ListJobs(limit=2)), a.ask(FindJob(JobId(102))), a.ask(GetStatus())]
     cluster.run(50)
     counted, listed, found, status = (a.replies[ref] for ref in refs)
-    assert isinstance(counted, Counted)
+    assert isinstance(counted, JobCounts)
     assert counted.queues["local"] == 3
-    assert isinstance(listed, Listed)
-    assert (len(listed.jobs), listed.total, listed.silent) == (2, 3, [])
-    assert isinstance(found, Listed)
-    assert [info.home for info in found.jobs] == [c.life]
+    assert isinstance(listed, JobList)
+    assert (len(listed.jobs), listed.total, listed.unreachable) == (2, 3, [])
+    assert isinstance(found, JobList)
+    assert [info.primary for info in found.jobs] == [c.life]
     assert isinstance(status, ClusterStatus)
     assert sum(member.busy for member in status.members) == 3
 
@@ -667,8 +675,8 @@ def test_query_result_names_members_that_did_not_reply() -> None:
     assert ref not in a.replies
     cluster.run(200)
     counted = a.replies[ref]
-    assert isinstance(counted, Counted)
-    assert counted.silent == ["c"]
+    assert isinstance(counted, JobCounts)
+    assert counted.unreachable == ["c"]
 
 
 def test_query_finishes_early_when_awaited_member_dies() -> None:
@@ -678,8 +686,8 @@ def test_query_finishes_early_when_awaited_member_dies() -> None:
     cluster.kill("c")
     cluster.run(500)
     counted = a.replies[ref]
-    assert isinstance(counted, Counted)
-    assert counted.silent == ["c"]
+    assert isinstance(counted, JobCounts)
+    assert counted.unreachable == ["c"]
 
 
 def test_idle_cluster_sends_only_heartbeats() -> None:
@@ -691,7 +699,7 @@ def test_idle_cluster_sends_only_heartbeats() -> None:
 
 def test_ping_from_non_member_is_ignored() -> None:
     cluster, a, _, _ = three()
-    stranger = Life(NodeId(b"s" * 16), 1, 0)
+    stranger = Incarnation(NodeId(b"s" * 16), 1, 0)
     said = len(cluster.frames)
     a.do(lambda now_ms: a.engine.receive(Frame(stranger, None, [Ping(1)]), now_ms))
     assert len(cluster.frames) == said
@@ -724,13 +732,16 @@ def test_blocked_node_reads_replies_before_starting_alone() -> None:
 def test_suspicion_of_recently_seen_member_is_not_adopted() -> None:
     """Otherwise each member list exchange would spread it again, and a large cluster would never converge."""
     cluster, a, b, c = three()
-    told = Rumour(b.engine.me, Standing.SUSPECT, 1, 0)
-    frame = Frame(a.life, c.life, [Rumours([told])])
+    told = MemberUpdate(b.engine.me, MemberState.SUSPECT, 1, 0)
+    frame = Frame(a.life, c.life, [MemberUpdates([told])])
     c.do(lambda now_ms: c.engine.receive(frame, now_ms))
     assert not c.told(PeerSuspected)
     cluster.run(10)
-    assert c.engine.members(c.clock_ms)[1].standing is Standing.ALIVE
-    assert {to for to, it in _refutations(b) if it.count == 2} >= {a.life, c.life}  # b was notified, and refuted it
+    assert c.engine.members(c.clock_ms)[1].state is MemberState.ALIVE
+    assert {to for to, it in _refutations(b) if it.refute_count == 2} >= {
+        a.life,
+        c.life,
+    }  # b was notified, and refuted it
 
 
 def test_node_that_leaves_before_its_join_is_answered_is_not_declared_dead() -> None:

@@ -9,7 +9,7 @@ from zhero.core.limits import PROFILES, SOLO_AFTER_MS
 from zhero.core.membership.joining import FOUND_AFTER_MS
 from zhero.core.membership.roster import CROWD_COUNT, HEARD_COUNT, beat_times
 from zhero.core.schema.facts import Joined, PeerDied
-from zhero.core.schema.gossip import AskTasks, Sync, Tasks
+from zhero.core.schema.gossip import GetTaskTable, SyncMembers, TaskTable
 from zhero.core.schema.values import TaskSpec
 
 LAN = PROFILES["lan"]
@@ -53,8 +53,8 @@ def test_large_cluster_identifies_equal_task_tables_by_hash() -> None:
     cluster, peers = crowd(40, TaskSpec("hello"))
     for peer in peers:
         assert {tuple(it.tasks) for it in peer.engine.members(peer.clock_ms)} == {("hello",)}
-    assert len(cluster.said(AskTasks)) < 5 * len(peers)
-    assert len(cluster.said(Tasks)) < 2 * CROWD_COUNT * len(peers)  # far fewer than one per pair of members
+    assert len(cluster.said(GetTaskTable)) < 5 * len(peers)
+    assert len(cluster.said(TaskTable)) < 2 * CROWD_COUNT * len(peers)  # far fewer than one per pair of members
 
 
 def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
@@ -69,11 +69,11 @@ def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
 def test_join_attempts_double_the_number_of_seeds() -> None:
     cluster = Cluster()
     newcomer = cluster.start("late", *(f"n{number}" for number in range(20)))
-    counts = [len(cluster.said(Sync))]
+    counts = [len(cluster.said(SyncMembers))]
     for _ in range(4):
         said = sum(counts)
-        cluster.until(lambda said=said: len(cluster.said(Sync)) > said)
-        counts.append(len(cluster.said(Sync)) - said)
+        cluster.until(lambda said=said: len(cluster.said(SyncMembers)) > said)
+        counts.append(len(cluster.said(SyncMembers)) - said)
     assert counts == [2, 4, 8, 16, 20]
     assert not newcomer.engine.joined
 
@@ -90,7 +90,7 @@ def test_node_with_older_local_node_delays_bootstrapping() -> None:
     assert not younger.engine.joined
     cluster.heal()
     cluster.run(4_000)
-    assert busy.told(Joined)[0].joined > 1
+    assert busy.told(Joined)[0].join_number > 1
     assert busy.view == ["eldest", "busy", "younger"]
 
 

@@ -10,19 +10,19 @@ from zhero.codec.matching import matches
 from zhero.codec.values import encode
 from zhero.core.api.tasks import REMIND_MS
 from zhero.core.membership.pauses import Pauses
-from zhero.core.schema.facts import RoundLeftOut, TaskPaused
+from zhero.core.schema.facts import OccurrenceSkipped, TaskPaused
 from zhero.core.schema.requests import (
-    AskStatus,
-    Cancel,
+    ActionResult,
+    CancelJob,
     ClusterStatus,
-    Did,
+    GetStatus,
     Leave,
-    Left,
+    LeaveResult,
     PauseJobs,
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import NO_PARAMS, Pause, TaskSpec, Verdict
+from zhero.core.schema.values import NO_PARAMS, Disposition, Pause, TaskSpec
 
 START_MS = 1_790_000_012_345
 MAIL, OTHER = TaskSpec("mail"), TaskSpec("other")
@@ -44,27 +44,27 @@ def params(**given: object) -> bytes:
 
 def test_paused_task_accepts_jobs_but_does_not_start_them() -> None:
     node = node_with(MAIL, OTHER)
-    assert node.ask(PauseJobs("mail")) == Did(True)
+    assert node.ask(PauseJobs("mail")) == ActionResult(True)
     jobs = node.enqueue("mail", 3)
     assert node.starts == []
     node.enqueue("other")
     assert len(node.starts) == 1
-    assert node.ask(PauseJobs("mail", lifted=True)) == Did(True)
+    assert node.ask(PauseJobs("mail", is_lifted=True)) == ActionResult(True)
     assert node.started_jobs == jobs
-    assert node.ask(PauseJobs("mail", lifted=True)) == Did(False)
+    assert node.ask(PauseJobs("mail", is_lifted=True)) == ActionResult(False)
 
 
 def test_pause_by_arguments_holds_matching_jobs_in_order() -> None:
     node = node_with(MAIL)
     seven = params(customer=7)
-    assert node.ask(PauseJobs("mail", seven)) == Did(True)
+    assert node.ask(PauseJobs("mail", seven)) == ActionResult(True)
     waiting = [node.enqueue("mail", params=params(customer=7, text=text))[0] for text in "abc"]
     assert node.starts == []
     node.enqueue("mail", params=params(customer=8))
     assert len(node.starts) == 1
     node.enqueue("mail")
     assert len(node.starts) == 1
-    assert node.ask(PauseJobs("mail", seven, lifted=True)) == Did(True)
+    assert node.ask(PauseJobs("mail", seven, is_lifted=True)) == ActionResult(True)
     assert node.started_jobs == waiting
 
 
@@ -78,8 +78,8 @@ def test_pause_applies_to_jobs_that_are_already_queued() -> None:
     assert node.started_jobs == [free]
     node.finished(free)
     assert node.starts == []
-    assert node.ask(Cancel(held[0])) == Did(True)
-    node.ask(PauseJobs("mail", params(customer=7), lifted=True))
+    assert node.ask(CancelJob(held[0])) == ActionResult(True)
+    node.ask(PauseJobs("mail", params(customer=7), is_lifted=True))
     assert node.started_jobs == held[1:]
 
 
@@ -87,10 +87,10 @@ def test_pause_applies_to_retries() -> None:
     node = node_with(MAIL)
     (job,) = node.enqueue("mail", params=params(customer=7))
     node.ask(PauseJobs("mail", params(customer=7)))
-    node.finished(job, Verdict.RETRY, delay_ms=100)
+    node.finished(job, Disposition.RETRY, delay_ms=100)
     node.tick(1_000)
     assert node.starts == []
-    node.ask(PauseJobs("mail", params(customer=7), lifted=True))
+    node.ask(PauseJobs("mail", params(customer=7), is_lifted=True))
     assert node.started_jobs == [job]
 
 
@@ -110,9 +110,11 @@ def test_scheduled_runs_are_skipped_during_a_pause(spec: TaskSpec) -> None:
     node.ask(PauseJobs("tick"))
     node.tick(10 * 60_000)
     assert node.starts == []
-    node.ask(PauseJobs("tick", lifted=True))
+    node.ask(PauseJobs("tick", is_lifted=True))
     assert node.starts == []
-    assert [type(fact) for fact in node.facts if isinstance(fact, RoundLeftOut)] == [RoundLeftOut] * bool(spec.cron)
+    assert [type(fact) for fact in node.facts if isinstance(fact, OccurrenceSkipped)] == [OccurrenceSkipped] * bool(
+        spec.cron
+    )
     node.tick(60_001)
     assert len(node.starts) == 1
 
@@ -122,7 +124,7 @@ def test_paused_broadcast_does_not_start() -> None:
     node.ask(PauseJobs("sweep"))
     node.enqueue("sweep")
     assert node.starts == []
-    node.ask(PauseJobs("sweep", lifted=True))
+    node.ask(PauseJobs("sweep", is_lifted=True))
     assert len(node.starts) == 1
 
 
@@ -132,11 +134,11 @@ def test_pause_emits_an_event_and_periodic_reminders() -> None:
     assert node.facts == [TaskPaused("mail", NO_PARAMS, 0, 3 * REMIND_MS)]
     node.tick(REMIND_MS + 1)
     assert node.facts == [TaskPaused("mail", NO_PARAMS, REMIND_MS + 1, 2 * REMIND_MS - 1)]
-    status = node.ask(AskStatus())
+    status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
     assert [pause.task for pause in status.pauses] == ["mail"]
-    node.ask(PauseJobs("mail", lifted=True))
-    assert [fact.lifted for fact in node.facts if isinstance(fact, TaskPaused)] == [True]
+    node.ask(PauseJobs("mail", is_lifted=True))
+    assert [fact.is_lifted for fact in node.facts if isinstance(fact, TaskPaused)] == [True]
 
 
 @pytest.mark.parametrize("where", [NO_PARAMS, params(customer=7)])
@@ -144,7 +146,7 @@ def test_last_node_leaves_without_waiting_for_paused_jobs(where: bytes) -> None:
     node = node_with(MAIL)
     node.ask(PauseJobs("mail", where))
     node.enqueue("mail", params=params(customer=7))
-    assert node.ask(Leave(30_000)) == Left(1)
+    assert node.ask(Leave(30_000)) == LeaveResult(1)
 
 
 def test_pausing_an_unknown_task_is_refused() -> None:
@@ -152,7 +154,7 @@ def test_pausing_an_unknown_task_is_refused() -> None:
 
 
 def test_newer_pause_update_wins_in_any_arrival_order() -> None:
-    on, off = Pause("mail", at_ms=START_MS), Pause("mail", at_ms=START_MS + 1, lifted=True)
+    on, off = Pause("mail", at_ms=START_MS), Pause("mail", at_ms=START_MS + 1, is_lifted=True)
     for words in ([on, off], [off, on]):
         pauses = Pauses()
         for word in words:
@@ -166,7 +168,7 @@ def test_newer_pause_update_wins_in_any_arrival_order() -> None:
 
 def test_pause_applies_to_current_and_future_members() -> None:
     cluster = formed("a", "b", "c")
-    assert cluster.peers["b"].hear(PauseJobs("t")) == Did(True)
+    assert cluster.peers["b"].hear(PauseJobs("t")) == ActionResult(True)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t")]
     later = cluster.start("d", "a")
     later.works_ms = 5
@@ -175,14 +177,14 @@ def test_pause_applies_to_current_and_future_members() -> None:
     jobs += later.put("t")
     cluster.run(2_000)
     assert cluster.runs_of(jobs) == []
-    assert later.hear(PauseJobs("t", lifted=True)) == Did(True)
+    assert later.hear(PauseJobs("t", is_lifted=True)) == ActionResult(True)
     assert later.outcomes(jobs) == {"succeeded": 4}
 
 
 def test_pause_reply_lists_unreachable_members() -> None:
     cluster = formed("a", "b", "c")
     cluster.peers["c"].stopped = True
-    assert cluster.peers["a"].hear(PauseJobs("t")) == Did(True, ["c"])
+    assert cluster.peers["a"].hear(PauseJobs("t")) == ActionResult(True, ["c"])
 
 
 def test_pause_survives_member_deaths() -> None:
@@ -194,7 +196,7 @@ def test_pause_survives_member_deaths() -> None:
         cluster.kill(name)
         cluster.run(10_000)
     assert cluster.runs_of(jobs) == []
-    cluster.peers["c"].hear(PauseJobs("t", lifted=True))
+    cluster.peers["c"].hear(PauseJobs("t", is_lifted=True))
     assert cluster.peers["c"].outcomes(jobs) == {"succeeded": 3}
 
 
@@ -204,7 +206,7 @@ def test_partitioned_member_does_not_restore_a_lifted_pause() -> None:
     for other in "ab":
         cluster.cut("c", other)
     cluster.run(20_000)
-    cluster.peers["a"].hear(PauseJobs("t", lifted=True))
+    cluster.peers["a"].hear(PauseJobs("t", is_lifted=True))
     cluster.run(1_000)
     cluster.heal()
     cluster.run(60_000)
@@ -226,5 +228,5 @@ def test_pause_survives_restart_from_journal() -> None:
     again.define(T)
     cluster.run(10_000)
     assert cluster.runs_of([job]) == []
-    assert again.hear(PauseJobs("t", lifted=True)) == Did(True)
+    assert again.hear(PauseJobs("t", is_lifted=True)) == ActionResult(True)
     assert again.outcomes([job]) == {"succeeded": 1}

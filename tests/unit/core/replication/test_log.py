@@ -8,10 +8,10 @@ from itertools import count
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.replication.log import JOINED_MAX_BYTES, JOINED_MAX_COUNT, ShardLog
-from zhero.core.schema.entries import Entry, Lent, Put
-from zhero.core.schema.values import Header, JobId, Life, NodeId
+from zhero.core.schema.entries import Assigned, Entry, Put
+from zhero.core.schema.values import Header, Incarnation, JobId, NodeId
 
-ME = Life(NodeId(b"m" * 16), 1, 0)
+ME = Incarnation(NodeId(b"m" * 16), 1, 0)
 HEADER = Header("t")
 IDS: Iterator[JobId] = map(JobId, count(1))
 
@@ -32,7 +32,7 @@ def put(log: ShardLog, size: int = 1, *, count: int = 1, header: Header = HEADER
 
 def sizes(entries: list[Entry]) -> list[int]:
     """Return the number of jobs in each entry."""
-    return [len(entry.jobs) for entry in entries if isinstance(entry, Put | Lent)]
+    return [len(entry.jobs) for entry in entries if isinstance(entry, Put | Assigned)]
 
 
 def test_puts_in_one_loop_iteration_are_merged() -> None:
@@ -66,7 +66,7 @@ def test_puts_with_different_metadata_are_not_merged() -> None:
     (job,) = put(log, at_ms=6)
     log.append(Put(HEADER, [(next(IDS), b"")], 6, due_at_ms=9))
     log.append(Put(HEADER, [(next(IDS), b"")], 6, due_at_ms=9, keyed=True))
-    log.append(Lent([job], ME))
+    log.append(Assigned([job], ME))
     log.append(Put(HEADER, [(next(IDS), b"")], 6, due_at_ms=9, keyed=True))
     assert sizes(log.pending) == [1, 1, 1, 2, 1, 1, 1, 1]
     assert log.last == len(log.pending)

@@ -9,14 +9,14 @@ from zhero.core.schema.values import (
     IdSource,
     JobId,
     NodeId,
-    after,
+    child_job_id,
+    deadline_after,
     earliest,
-    job_from_text,
-    job_text,
+    format_job_id,
     keyed_id,
-    part_id,
-    round_id,
-    span_until,
+    occurrence_id,
+    parse_job_id,
+    time_until,
 )
 
 NODES = [NodeId(bytes([number]) * 16) for number in range(3)]
@@ -35,28 +35,28 @@ def test_id_source_uses_only_64_bits_of_its_origin() -> None:
     assert IdSource((1 << 64) + 5).take() == IdSource(5).take()
 
 
-@pytest.mark.parametrize("job", [JobId(1), JobId((1 << 128) - 1), round_id("tick", 3)])
+@pytest.mark.parametrize("job", [JobId(1), JobId((1 << 128) - 1), occurrence_id("tick", 3)])
 def test_job_id_round_trips_through_text(job: JobId) -> None:
-    assert job_from_text(job_text(job)) == job
-    assert len(job_text(job)) == 32
+    assert parse_job_id(format_job_id(job)) == job
+    assert len(format_job_id(job)) == 32
 
 
 @pytest.mark.parametrize("text", ["", "1", "g" * 32, "A" * 32, "0" * 33, " " * 32, "-" + "0" * 31, "0x" + "0" * 30])
 def test_invalid_job_id_text_parses_to_none(text: str) -> None:
-    assert job_from_text(text) is None
+    assert parse_job_id(text) is None
 
 
 def test_derived_ids_are_deterministic() -> None:
-    assert round_id("tick", 7) == round_id("tick", 7) == JobId(0xDE90DA4CBD3CDB82A1E0A52917044FC3)
+    assert occurrence_id("tick", 7) == occurrence_id("tick", 7) == JobId(0xDE90DA4CBD3CDB82A1E0A52917044FC3)
     assert keyed_id("mail", "invoice-17") == keyed_id("mail", "invoice-17")
-    assert part_id(JobId(5), NODES[0]) == part_id(JobId(5), NODES[0])
+    assert child_job_id(JobId(5), NODES[0]) == child_job_id(JobId(5), NODES[0])
 
 
 def test_derived_ids_differ_for_different_inputs() -> None:
     made = [
-        *(round_id(task, number) for task in ("tick", "tock", "tick1") for number in range(20)),
+        *(occurrence_id(task, number) for task in ("tick", "tock", "tick1") for number in range(20)),
         *(keyed_id(task, key) for task in ("mail", "mai", "tick") for key in ("l1", "1", "invoice", "")),
-        *(part_id(JobId(job), node) for job in range(1, 5) for node in NODES),
+        *(child_job_id(JobId(job), node) for job in range(1, 5) for node in NODES),
     ]
     assert len(set(made)) == len(made)
 
@@ -66,9 +66,9 @@ def test_keyed_id_separates_task_name_from_key() -> None:
 
 
 def test_deadline_adds_one_millisecond_for_clock_rounding() -> None:
-    assert after(1000, 50) == 1051
-    assert span_until(1000, after(1000, 50)) == 50
-    assert span_until(2000, 1000) == 0
+    assert deadline_after(1000, 50) == 1051
+    assert time_until(1000, deadline_after(1000, 50)) == 50
+    assert time_until(2000, 1000) == 0
 
 
 def test_earliest_ignores_none() -> None:

@@ -9,9 +9,9 @@ import pytest
 from tests.unit.cluster import formed
 from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
-from zhero.core.schema.agenda import Agenda
-from zhero.core.schema.messages import Entries, Grant, Received, Reported
-from zhero.core.schema.requests import AwaitResult, CountJobs, Ended
+from zhero.core.schema.agenda import PendingWork
+from zhero.core.schema.messages import AppendEntries, AssignJobs, ReplicaAck, RunsFinished
+from zhero.core.schema.requests import AwaitResult, CountJobs, JobResult
 from zhero.errors import Bug
 
 
@@ -31,7 +31,7 @@ def played(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Counter[str
     assert not cluster.repeats(jobs)
     runs = [(it.peer, it.run.job) for it in cluster.runs_of(jobs)]
     assert len(runs) == len(jobs)
-    said = {kind.__name__: len(cluster.said(kind)) for kind in (Entries, Grant, Received, Reported)}
+    said = {kind.__name__: len(cluster.said(kind)) for kind in (AppendEntries, AssignJobs, ReplicaAck, RunsFinished)}
     return runs, Counter(said)
 
 
@@ -53,7 +53,7 @@ def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
     asked = []
     monkeypatch.setattr(Placement, "settle", lambda self, now_ms: asked.append(now_ms))
     (job,) = first.put("t")
-    assert isinstance(last.hear(AwaitResult(job)), Ended)
+    assert isinstance(last.hear(AwaitResult(job)), JobResult)
     cluster.run(2_000)
     assert not asked
     first.hear(CountJobs())
@@ -63,7 +63,7 @@ def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
 @pytest.mark.parametrize("item", ["acks", "assignments", "journal"])
 def test_check_detects_a_missing_dirty_flag(item, monkeypatch):
     cluster = formed("a", "b", disks=True)
-    monkeypatch.setattr(Agenda, item, property(lambda self: False, lambda self, value: None))
+    monkeypatch.setattr(PendingWork, item, property(lambda self: False, lambda self, value: None))
 
     def work():
         cluster.peers["a"].put("t", 4)

@@ -21,10 +21,10 @@ from zhero.core.limits import (
 )
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.facts import PeerMisbehaved
-from zhero.core.schema.messages import Frame, LoanHeld, Owns
+from zhero.core.schema.messages import ActiveAssignment, Frame, OwnerAnnouncement
 from zhero.core.schema.requests import Accepted
 from zhero.core.schema.validation import is_valid_spec
-from zhero.core.schema.values import NO_PARAMS, Header, JobId, Life, NodeId, Run, ShardId, TaskSpec
+from zhero.core.schema.values import NO_PARAMS, Header, Incarnation, JobId, NodeId, Run, ShardId, TaskSpec
 
 SPEC = TaskSpec("new")
 HEADER = Header("t", "any", 0)
@@ -84,11 +84,11 @@ def test_oversized_task_table_is_reported() -> None:
 
 
 def test_unknown_shard_name_is_rejected() -> None:
-    life, tag = Life(NodeId(bytes(16)), 1, 0), wire.cluster_tag("garden")
+    life, tag = Incarnation(NodeId(bytes(16)), 1, 0), wire.cluster_tag("garden")
     for name in ("own", "delayed"):
-        frame = Frame(life, life, [Owns(ShardId(name, life, 1))])
+        frame = Frame(life, life, [OwnerAnnouncement(ShardId(name, life, 1))])
         assert wire.decode(wire.encode(frame, tag), tag) == frame
-    other = Frame(life, life, [Owns(ShardId("x" * 300_000, life, 1))])  # type: ignore[arg-type]
+    other = Frame(life, life, [OwnerAnnouncement(ShardId("x" * 300_000, life, 1))])  # type: ignore[arg-type]
     with pytest.raises(wire.WireInvalid):
         wire.decode(wire.encode(other, tag), tag)
 
@@ -96,8 +96,8 @@ def test_unknown_shard_name_is_rejected() -> None:
 @pytest.mark.parametrize(("priority", "count"), [(0, 1), (-(2**63), 0)])
 def test_job_known_only_to_its_worker_is_adopted_if_valid(priority: int, count: int) -> None:
     """Otherwise the primary would replicate the invalid job, and its backups would report it as misbehaving."""
-    home, executor = (Life(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
+    home, executor = (Incarnation(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
     log = ShardLog(Shard("own", home, 1, Limits()))
     run = Run(JobId(7), replace(HEADER, priority=priority), NO_PARAMS, 1, 1, 1, 0)
-    adopt(log, executor, [LoanHeld(run, started=True)], [], ShardId("own", executor, 1), 0)
+    adopt(log, executor, [ActiveAssignment(run, started=True)], [], ShardId("own", executor, 1), 0)
     assert len(log.shard) == count

@@ -15,7 +15,7 @@ from typing import Any, Self
 import pytest
 
 from zhero.codec.values import decode, encode
-from zhero.core.schema.values import SUCCEEDED, Finished, Header, JobId, Run, Status, Verdict, job_text
+from zhero.core.schema.values import SUCCEEDED, Disposition, Header, JobId, Run, RunReport, Status, format_job_id
 from zhero.errors import Retry
 from zhero.runtime.execution import threads as threads_module
 from zhero.runtime.execution.executor import Executor
@@ -36,7 +36,7 @@ class Stage:
 
     def __init__(self, *handlers: Handler, workers: int = 2) -> None:
         self.started: list[int] = []
-        self.ended: dict[int, Finished] = {}
+        self.ended: dict[int, RunReport] = {}
         self._made = 0
         self.executor = Executor(
             workers,
@@ -59,11 +59,11 @@ class Stage:
         self.executor.submit([run])
         return run.job
 
-    async def end_of(self, job: JobId) -> Finished:
+    async def end_of(self, job: JobId) -> RunReport:
         await until(lambda: job in self.ended)
         return self.ended[job]
 
-    async def run(self, call: Function, **params: Any) -> Finished:
+    async def run(self, call: Function, **params: Any) -> RunReport:
         return await self.end_of(self.submit(call, **params))
 
     async def __aenter__(self) -> Self:
@@ -98,7 +98,7 @@ def test_function_runs_in_pool_thread_with_job_context() -> None:
                 job = stage.submit(where, x=(1, 2))
                 name, *seen = decode((await stage.end_of(job)).outcome.result)
                 assert name.startswith("zhero-thread-")
-                assert seen == [job_text(job), "the node", False, (1, 2), "the opener's"]
+                assert seen == [format_job_id(job), "the node", False, (1, 2), "the opener's"]
 
     asyncio.run(scenario())
 
@@ -127,7 +127,7 @@ def test_returned_awaitable_runs_on_loop_in_same_context() -> None:
         async with Stage(task(outer), task(outer_with_a_future)) as stage:
             job = stage.submit(outer, x=5)
             seen = decode((await stage.end_of(job)).outcome.result)
-            assert seen == [threading.current_thread().name, "the decorator's", job_text(job), 5]
+            assert seen == [threading.current_thread().name, "the decorator's", format_job_id(job), 5]
             assert decode((await stage.run(outer_with_a_future, x=5)).outcome.result) == 5
 
     asyncio.run(scenario())
@@ -155,11 +155,11 @@ def test_returned_awaitable_can_be_cancelled() -> None:
             await until(lambda: inside == ["outer"])
             assert not stage.executor.cancel(early), "a thread cannot be interrupted"
             gate.set()
-            assert (await stage.end_of(early)).verdict is Verdict.CANCELLED
+            assert (await stage.end_of(early)).disposition is Disposition.CANCELLED
             late = stage.submit(outer)
             await until(lambda: inside[-2:] == ["outer", "inner"])
             assert stage.executor.cancel(late)
-            assert (await stage.end_of(late)).verdict is Verdict.CANCELLED
+            assert (await stage.end_of(late)).disposition is Disposition.CANCELLED
             assert (await stage.run(outer_in_time)).outcome.status is Status.TIMED_OUT
 
     asyncio.run(scenario())
@@ -180,11 +180,11 @@ def test_exceptions_in_threads_are_handled_as_in_coroutines() -> None:
 
     async def scenario() -> None:
         async with Stage(*(task(it, retries=1) for it in (fails, exits, asks, returns_badly))) as stage:
-            assert [(await stage.run(it)).verdict for it in (fails, exits, asks, returns_badly)] == [
-                Verdict.RETRY,
-                Verdict.RETRY,
-                Verdict.RETRY,
-                Verdict.DONE,
+            assert [(await stage.run(it)).disposition for it in (fails, exits, asks, returns_badly)] == [
+                Disposition.RETRY,
+                Disposition.RETRY,
+                Disposition.RETRY,
+                Disposition.DONE,
             ]
             failure = stage.ended[1].outcome.failure
             assert failure is not None
@@ -209,7 +209,7 @@ def test_pool_grows_on_demand_and_reuses_threads() -> None:
             assert len(stage.started) == 3
             gate.set()
             for job in jobs:
-                assert (await stage.end_of(job)).verdict is Verdict.DONE
+                assert (await stage.end_of(job)).disposition is Disposition.DONE
             for _ in range(20):
                 await stage.run(stay)
             assert len(our_threads() - before) == 3
@@ -255,14 +255,14 @@ def test_timed_out_thread_is_abandoned_and_replaced(
                 job = stage.submit(stay)
                 await until(begun.is_set)  # otherwise there is no thread to abandon
                 assert (await stage.end_of(job)).outcome.status is Status.TIMED_OUT
-                assert any(job_text(job) in it.getMessage() for it in caplog.records)
-                assert (await stage.run(quick)).verdict is Verdict.DONE, "the slot is free again"
+                assert any(format_job_id(job) in it.getMessage() for it in caplog.records)
+                assert (await stage.run(quick)).disposition is Disposition.DONE, "the slot is free again"
                 assert len(our_threads() - before) == 2, "the abandoned thread has been replaced"
             finally:
                 gate.set()
             await until(ended.is_set)
             await until(lambda: len(our_threads() - before) == 1)
-            assert (await stage.run(quick)).verdict is Verdict.DONE
+            assert (await stage.run(quick)).disposition is Disposition.DONE
             assert len(stage.ended) == 3
 
     asyncio.run(scenario())
@@ -286,7 +286,7 @@ def test_cancelled_thread_job_decides_its_own_outcome(fails: bool) -> None:
             await until(lambda: job in stage.started)
             assert not stage.executor.cancel(job)
             finished = await stage.end_of(job)
-            assert finished.verdict is (Verdict.CANCELLED if fails else Verdict.DONE)
+            assert finished.disposition is (Disposition.CANCELLED if fails else Disposition.DONE)
 
     asyncio.run(scenario())
 
@@ -314,7 +314,7 @@ def test_thread_job_can_wait_for_another_with_one_slot() -> None:
             assert job not in stage.ended
             answered.set()
             assert decode((await stage.end_of(job)).outcome.result) == 2
-            assert (await stage.run(child)).verdict is Verdict.DONE
+            assert (await stage.run(child)).disposition is Disposition.DONE
             assert executor.capacity() == 1
             with pytest.raises(RuntimeError, match="block the event loop"), executor.waiting_sync():
                 pass

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from zhero.core.schema.values import Verdict, job_text
+from zhero.core.schema.values import Disposition, format_job_id
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.worker_task import WorkerTask
 
@@ -63,7 +63,7 @@ def test_state_attached_to_task_is_hidden_from_next_job(trace: str, waits: bool)
     async def scenario() -> None:
         async with Stage(task("leaves", leaves), task("looks", looks), workers=1) as stage:
             stage.submit("leaves")
-            assert (await stage.run("looks")).verdict is Verdict.DONE
+            assert (await stage.run("looks")).disposition is Disposition.DONE
 
     asyncio.run(scenario())
     mine, others = found
@@ -92,7 +92,7 @@ def test_asyncio_task_name_identifies_the_job() -> None:
     async def scenario() -> None:
         async with Stage(task("tells", tells), workers=1) as stage:
             jobs = [(await stage.run("tells")).job for _ in range(2)]
-            assert names == [f"tells {job_text(job)}" for job in jobs]
+            assert names == [f"tells {format_job_id(job)}" for job in jobs]
 
     asyncio.run(scenario())
 

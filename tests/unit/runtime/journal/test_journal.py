@@ -36,10 +36,39 @@ from zhero.core.membership.roster import Roster
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox, Persist
-from zhero.core.schema.entries import DeadLettered, Done, Due, Entry, Lent, LetterDropped, Moved, Planned, Put, RetryAt
-from zhero.core.schema.journal import Added, Checkpoint, Cleared, DiskFault, Noted, Shelf, Shelved
+from zhero.core.schema.entries import (
+    Assigned,
+    DeadLettered,
+    DeadLetterRemoved,
+    Done,
+    Due,
+    Entry,
+    Moved,
+    Put,
+    RetryAt,
+    ScheduleSet,
+)
+from zhero.core.schema.journal import (
+    AppendToSegment,
+    ClusterMetadata,
+    CompactSegment,
+    CreateSegment,
+    DeleteSegment,
+    DiskFault,
+    StoredSegment,
+)
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, Header, JobId, Life, Member, NodeId, Outcome, Pace, Status
+from zhero.core.schema.values import (
+    SUCCEEDED,
+    Header,
+    Incarnation,
+    JobId,
+    MemberInfo,
+    NodeId,
+    Outcome,
+    RateLimiterState,
+    Status,
+)
 from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.driver import journal_in
 from zhero.runtime.journal.data_dir import DATABASE, DataDir
@@ -50,8 +79,8 @@ from zhero.runtime.journal.wal import wal_damage
 from zhero.sim.surroundings.disk import Disk
 
 PATIENCE_S = 60.0
-LIFE = Life(NodeId(bytes(16)), 1_000, 0)
-OTHER = Life(NodeId(b"o" * 16), 1_000, 0)
+LIFE = Incarnation(NodeId(bytes(16)), 1_000, 0)
+OTHER = Incarnation(NodeId(b"o" * 16), 1_000, 0)
 HEADER = Header("send_email")
 NOW_MS = 1_700_000_000_000
 JOBS = 6
@@ -103,9 +132,9 @@ def opened(folder: Path, cluster: str = "shop", level: str = "process", now_ms: 
 class Home:
     """A primary that journals its shard as the engine does. `stored` is the segment that it continues, if any."""
 
-    def __init__(self, slice_: Shard | None = None, found: Shelf | None = None) -> None:
+    def __init__(self, slice_: Shard | None = None, found: StoredSegment | None = None) -> None:
         self.outbox = Outbox()
-        roster = Roster(Member(LIFE, "web-1", "tcp://127.0.0.1:1", 1, "0"))
+        roster = Roster(MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:1", 1, "0"))
         self.log = ShardLog(slice_ or Shard("own", LIFE, 1, Limits()))
         shards = Shards(self.log)
         replicas = Replicas(shards, Limits(), self.outbox)
@@ -140,8 +169,8 @@ def told(shard: Shard) -> tuple[object, ...]:
         sorted(shard.dead.items()),
         sorted(shard.plans.items()),
         sorted(shard.keyed),
-        sorted((it.job, it.outcome.status.value, it.at_ms, it.ttl_ms) for it in remembered.ended),
-        sorted(remembered.ids),
+        sorted((it.job, it.outcome.status.value, it.at_ms, it.ttl_ms) for it in remembered.results),
+        sorted(remembered.keyed_ids),
         shard.paces,
         shard.last,
         shard.epoch,
@@ -154,12 +183,12 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
     home, simulated = Home(), Disk(LIFE.node)
     jobs = [JobId(number) for number in range(1, count + 1)]
     steps = [
-        [put(1, count), Planned("tick", 1_000, False, 7, NOW_MS + 5)],
+        [put(1, count), ScheduleSet("tick", 1_000, False, 7, NOW_MS + 5)],
         [put(count + 1, 3, due_at_ms=NOW_MS + 50), put(count + 10, 1, keyed=True)],
-        [Lent(jobs[:6], LIFE, [Pace("send_email()", b"", NOW_MS + 9_000)])],
+        [Assigned(jobs[:6], LIFE, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])],
         [Done(jobs[:4], [SUCCEEDED, Outcome(Status.CANCELLED), SUCCEEDED, SUCCEEDED], NOW_MS + 3)],
         [RetryAt(jobs[4], Outcome(Status.FAILED), NOW_MS + 500, True), Due([JobId(count + 1)])],
-        [Lent([JobId(count + 10)], OTHER), Done([JobId(count + 10)], [SUCCEEDED], NOW_MS + 9)],
+        [Assigned([JobId(count + 10)], OTHER), Done([JobId(count + 10)], [SUCCEEDED], NOW_MS + 9)],
     ]
     with opened(tmp_path, level=level) as kept:
         node, boot = kept.journal.node, kept.journal.boot
@@ -172,19 +201,19 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
     with opened(tmp_path, level=level) as kept:
         assert kept.journal.damage == []
         assert (kept.journal.node, kept.journal.boot) == (node, boot + 1)
-        (shelf,) = kept.journal.found.shelves
+        (shelf,) = kept.journal.found.segments
         again = rebuilt(kept.journal)
         assert told(again) == told(home.log.shard)
-        assert (shelf.number > 0) == (count > 20_000)
-        assert [it.portions_bytes for it in simulated.found().shelves] == [shelf.portions_bytes]
+        assert (shelf.last_index > 0) == (count > 20_000)
+        assert [it.chunks_bytes for it in simulated.found().segments] == [shelf.chunks_bytes]
         again.check()
 
 
 def rebuilt(journal: Journal) -> Shard:
-    (shelf,) = journal.found.shelves
-    shard = Shard(shelf.shard_id.name, shelf.home, shelf.epoch, Limits())
-    shard.take_in(shelf.chunk)
-    shard.epoch, shard.last = shelf.epoch, max(0, shelf.number)
+    (shelf,) = journal.found.segments
+    shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
+    shard.take_in(shelf.contents)
+    shard.epoch, shard.last = shelf.epoch, max(0, shelf.last_index)
     for entry in shelf.entries:
         shard.apply(entry)
     return shard
@@ -196,7 +225,7 @@ def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
     with opened(tmp_path) as kept:
         for first in range(1, 75_001, 25_000):
             jobs = [JobId(number) for number in range(first, first + 25_000)]
-            for entries in ([put(first, 25_000)], [Lent(jobs, LIFE)], [Done(jobs, [SUCCEEDED] * 25_000, NOW_MS)]):
+            for entries in ([put(first, 25_000)], [Assigned(jobs, LIFE)], [Done(jobs, [SUCCEEDED] * 25_000, NOW_MS)]):
                 persist = home.decide(*entries)
                 assert persist is not None
                 kept.append(persist)
@@ -214,20 +243,20 @@ def test_deleted_segment_is_not_restored(tmp_path: Path) -> None:
         persist = home.decide(put(1, 20_000))
         assert persist is not None
         kept.append(persist)
-        kept.append(Persist(2, [Cleared(1), Noted([OTHER.node], None)]))
+        kept.append(Persist(2, [DeleteSegment(1), ClusterMetadata([OTHER.node], None)]))
         kept.wait(2)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.shelves == []
-        assert kept.journal.found.noted == Noted([OTHER.node], None)
+        assert kept.journal.found.segments == []
+        assert kept.journal.found.metadata == ClusterMetadata([OTHER.node], None)
 
 
 def test_incomplete_replica_is_not_restored(tmp_path: Path) -> None:
     with opened(tmp_path) as kept:
         shard_id = Home().log.id
-        kept.append(Persist(1, [Shelved(1, shard_id, True, 5)]))
+        kept.append(Persist(1, [CreateSegment(1, shard_id, True, 5)]))
         kept.wait(1)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.shelves == []
+        assert kept.journal.found.segments == []
 
 
 def test_boot_time_increases_even_if_the_clock_goes_back(tmp_path: Path) -> None:
@@ -282,13 +311,13 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
     jobs = [JobId(number) for number in range(1, 41)]
     turns: list[list[Entry]] = [
         [put(1, 40)],
-        [Lent(jobs[:9], LIFE), put(50, 20, due_at_ms=NOW_MS + 50)],
+        [Assigned(jobs[:9], LIFE), put(50, 20, due_at_ms=NOW_MS + 50)],
         [Done(jobs[:5], [SUCCEEDED] * 5, NOW_MS + 3), RetryAt(jobs[5], Outcome(Status.FAILED), NOW_MS + 500, True)],
         [Due([JobId(50), JobId(51)]), DeadLettered(jobs[6], Outcome(Status.FAILED), NOW_MS)],
         [put(1, 3, keyed=True), Moved(jobs[20:25])],
-        [Lent(jobs[:2], LIFE), Done(jobs[:1], [SUCCEEDED], NOW_MS + 4)],
-        [LetterDropped(jobs[6]), put(7, 1)],
-        [Lent([jobs[6]], LIFE), Done([jobs[6]], [SUCCEEDED], NOW_MS + 5), put(21, 5)],
+        [Assigned(jobs[:2], LIFE), Done(jobs[:1], [SUCCEEDED], NOW_MS + 4)],
+        [DeadLetterRemoved(jobs[6]), put(7, 1)],
+        [Assigned([jobs[6]], LIFE), Done([jobs[6]], [SUCCEEDED], NOW_MS + 5), put(21, 5)],
     ]
     home = Home()
     for entries in turns:
@@ -299,7 +328,7 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
             kept.wait(persist.ticket)
         with opened(tmp_path) as kept:
             assert kept.journal.damage == []
-            (shelf,) = kept.journal.found.shelves
+            (shelf,) = kept.journal.found.segments
             assert shelf.entries == []
             again = rebuilt(kept.journal)
             again.check()
@@ -315,7 +344,7 @@ def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
     with opened(tmp_path) as kept:
         for first in range(1, turns * 20, 20):
             over = [JobId(job) for job in range(max(1, first - standing), first - standing + 20)]
-            lent = [Lent(over, LIFE), Done(over, [SUCCEEDED] * len(over), NOW_MS)] if over else []
+            lent = [Assigned(over, LIFE), Done(over, [SUCCEEDED] * len(over), NOW_MS)] if over else []
             persist = home.decide(put(first, 20), *lent)
             assert persist is not None
             kept.append(persist)
@@ -324,7 +353,7 @@ def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
         assert counts[-1] <= max(counts) < 50  # about 400 were written
         left = list(home.log.shard.ready)
         assert len(left) == standing
-        persist = home.decide(Lent(left, LIFE), Done(left, [SUCCEEDED] * len(left), NOW_MS))
+        persist = home.decide(Assigned(left, LIFE), Done(left, [SUCCEEDED] * len(left), NOW_MS))
         assert persist is not None
         kept.append(persist)
         kept.wait(persist.ticket)
@@ -346,7 +375,7 @@ def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
     with opened(tmp_path) as kept:
         again = rebuilt(kept.journal)
         assert list(again.ready) == order
-        assert again.take(100, LIFE, {HEADER.work}) == order
+        assert again.take(100, LIFE, {HEADER.work_key}) == order
 
 
 def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
@@ -357,7 +386,7 @@ def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
         db.commit()
     with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
         assert "checksum mismatch in job chunk 2" in kept.journal.damage
-        (shelf,) = kept.journal.found.shelves
+        (shelf,) = kept.journal.found.segments
         assert shelf.is_damaged
         assert 20_000 < len(rebuilt(kept.journal)) < 60_000
 
@@ -368,10 +397,12 @@ def test_reused_segment_has_no_old_contents(tmp_path: Path) -> None:
     persist = home.decide(put(1, 20_000))
     assert persist is not None
     with opened(tmp_path) as kept:
-        kept.append(Persist(1, [replace(it, number=-1) if isinstance(it, Checkpoint) else it for it in persist.steps]))
+        kept.append(
+            Persist(1, [replace(it, last_index=-1) if isinstance(it, CompactSegment) else it for it in persist.ops])
+        )
         kept.wait(1)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.shelves == []
+        assert kept.journal.found.segments == []
         persist = Home().decide(put(50_000, 30_000))
         assert persist is not None
         kept.append(persist)
@@ -410,9 +441,9 @@ def schema_of(folder: Path) -> list[tuple[str, str]]:
 def summary_of(journal: Journal) -> dict[str, Counter[str]]:
     """Count the jobs, schedules and results in each shard of the journal, by their description."""
     found: dict[str, Counter[str]] = {}
-    for shelf in journal.found.shelves:
-        shard = Shard(shelf.shard_id.name, shelf.home, shelf.epoch, Limits())
-        shard.take_in(shelf.chunk)
+    for shelf in journal.found.segments:
+        shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
+        shard.take_in(shelf.contents)
         for entry in shelf.entries:
             shard.apply(entry)
         infos = [shard.info(job) for job in (*shard.ready, *shard.delayed, *shard.records, *shard.dead)]
@@ -560,13 +591,13 @@ def test_flipped_bit_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
     data[rng.randrange(100, len(data))] ^= 1 << rng.randrange(8)
     file.write_bytes(data)
     with opened(tmp_path, now_ms=NOW_MS + 10) as kept:
-        found = kept.journal.found.shelves
+        found = kept.journal.found.segments
         if not kept.journal.damage:
             assert kept.journal.node == node
             assert len(rebuilt(kept.journal)) == 20_100
             return
         assert kept.journal.node != node  # a new identity, so that the replicas on other nodes take precedence
-        assert all(it.is_copy and it.is_damaged and it.number == 0 for it in found)
+        assert all(it.is_replica and it.is_damaged and it.last_index == 0 for it in found)
         assert (tmp_path / f"damaged-{NOW_MS + 10}" / DATABASE).exists()
 
 
@@ -686,7 +717,7 @@ def test_power_failure_loses_only_unsynced_commits(
     system_starts(monkeypatch, tmp_path, "second")
     with opened(left, level=level) as kept:
         assert (kept.journal.damage, kept.journal.node) == ([], node)
-        found = len(rebuilt(kept.journal)) if kept.journal.found.shelves else 0
+        found = len(rebuilt(kept.journal)) if kept.journal.found.segments else 0
         assert found in [700 * count for count in (*range(synced, 12), 19)]
 
 
@@ -796,7 +827,7 @@ def test_damaged_journal_is_unchanged_while_disk_is_full(tmp_path: Path, monkeyp
     (left / DATABASE).rename(left / f"{DATABASE}.away")  # as if killed in `close_unchanged`
     with opened(left, now_ms=NOW_MS + 20) as kept:
         assert any("later transactions follow" in text for text in kept.journal.damage)
-        assert kept.journal.found.shelves
+        assert kept.journal.found.segments
         aside = left / f"damaged-{NOW_MS + 20}"
         assert {file.name: file.read_bytes() for file in aside.iterdir()} == before
 
@@ -815,7 +846,7 @@ def test_opening_on_full_disk_uses_the_reserve(
     with opened(left, now_ms=NOW_MS + 10) as kept:
         assert bool(kept.journal.damage) is is_damaged
         assert len(set(kept.journal.damage)) == len(kept.journal.damage)
-        assert kept.journal.found.shelves
+        assert kept.journal.found.segments
 
 
 def test_reserve_file_is_reused_after_a_restart(tmp_path: Path) -> None:
@@ -994,7 +1025,7 @@ def test_write_error_stops_the_journal_permanently(tmp_path: Path, monkeypatch: 
         assert kept.is_faulty.wait(PATIENCE_S)
     assert kept.faults == [DiskFault.FAILED]
     with opened(tmp_path) as kept:
-        assert kept.journal.found.shelves == []
+        assert kept.journal.found.segments == []
 
 
 def test_sync_error_in_wal_checkpoint_stops_the_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -1088,16 +1119,18 @@ def test_small_write_is_appended_without_compaction(tmp_path: Path) -> None:
     home = Home()
     persist = home.decide(put(1, 5))
     assert persist is not None
-    assert [type(step) for step in persist.steps] == [Shelved, Added]
+    assert [type(step) for step in persist.ops] == [CreateSegment, AppendToSegment]
 
 
 def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "FOLD_COUNT", 1)
-    persist = Home().decide(put(1, 2), Lent([JobId(1)], LIFE, [Pace("send_email()", b"", NOW_MS + 9_000)]))
+    persist = Home().decide(
+        put(1, 2), Assigned([JobId(1)], LIFE, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])
+    )
     assert persist is not None
     with opened(tmp_path) as kept:
         kept.append(persist)
         kept.wait(1)
     with opened(tmp_path) as kept:
-        assert kept.journal.found.shelves[0].entries == []
+        assert kept.journal.found.segments[0].entries == []
         assert rebuilt(kept.journal).paces == {("send_email()", b""): NOW_MS + 9_000}

@@ -76,7 +76,7 @@ def test_removed_journal_leaves_a_usable_slot(tmp_path: Path) -> None:
     assert list(unheld(root)) == []
     held = DataDir(root / "0")
     again = Journal(held.folder, "shop", "process", 1)
-    assert (again.found.shelves, again.damage) == ([], [])
+    assert (again.found.segments, again.damage) == ([], [])
     again.close()
     held.close()
 
@@ -88,7 +88,7 @@ def test_interrupted_removal_leaves_no_journal(tmp_path: Path) -> None:
     journal.close()
     (killed / DATABASE).rename(killed / GONE)
     again = Journal(killed, "shop", "process", 1)
-    assert (again.found.shelves, again.damage) == ([], [])
+    assert (again.found.segments, again.damage) == ([], [])
     again.close()
     assert not (killed / GONE).exists()
 

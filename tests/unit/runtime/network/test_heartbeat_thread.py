@@ -16,7 +16,7 @@ import zmq
 from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.values import Life, NodeId
+from zhero.core.schema.values import Incarnation, NodeId
 from zhero.runtime.network.heart import Heart, Pulse
 from zhero.runtime.network.heartbeats import Publisher
 from zhero.runtime.network.sockets import Context, new_context
@@ -98,8 +98,8 @@ def test_repeated_start_and_stop_leaks_no_thread() -> None:
 # --- heartbeats -------------------------------------------------------------------------------------------------------
 
 TAG = wire.cluster_tag("heartbeat-test")
-ME = Life(NodeId(bytes(16)), 1, 0)
-BEAT = Heartbeat(number=0, joined=1, view=2, tasks=3, slots=4, held=5, age_ms=0)
+ME = Incarnation(NodeId(bytes(16)), 1, 0)
+BEAT = Heartbeat(number=0, join_number=1, view_hash=2, tasks_hash=3, slots=4, busy=5, age_ms=0)
 
 
 class Ear(threading.Thread):
@@ -194,7 +194,7 @@ def test_heartbeats_contain_snapshot_and_consecutive_numbers() -> None:
             ear.wait_for(lambda beats: len(beats) >= 20)
             first = ear.beats[0]
             assert [beat.number for beat in ear.beats] == list(range(first.number, first.number + len(ear.beats)))
-            assert (first.joined, first.view, first.tasks, first.slots, first.held) == (1, 2, 3, 4, 5)
+            assert (first.join_number, first.view_hash, first.tasks_hash, first.slots, first.busy) == (1, 2, 3, 4, 5)
 
     asyncio.run(scenario())
 
@@ -215,7 +215,7 @@ def test_urgent_snapshots_are_published_promptly_but_rate_limited() -> None:
         with beating() as (heart, ear):
 
             def told(view: int) -> Callable[[list[Heartbeat]], bool]:
-                return lambda beats: bool(beats) and beats[-1].view == view
+                return lambda beats: bool(beats) and beats[-1].view_hash == view
 
             deadline = time.monotonic() + PATIENCE_S
             while not ear.beats:  # until it has subscribed

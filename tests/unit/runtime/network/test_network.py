@@ -19,10 +19,10 @@ import pytest
 from zhero.cluster.cluster import Cluster
 from zhero.cluster.directory import address_of
 from zhero.cluster.secrets import Secret
-from zhero.core.schema.effects import Connect, Disconnect, Knock, Probe, Send
+from zhero.core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from zhero.core.schema.gossip import Heartbeat, Ping
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.values import Life, Listener, Member, NodeId
+from zhero.core.schema.values import Incarnation, MemberInfo, NodeId, ProbeResult
 from zhero.errors import BindFailed, RuntimeDirInvalid
 from zhero.runtime.network import network as module
 from zhero.runtime.network.gate import Gate
@@ -37,17 +37,17 @@ class Heard:
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
-        self.lost: list[Life] = []
-        self.probes: list[tuple[Life, Listener]] = []
+        self.lost: list[Incarnation] = []
+        self.probes: list[tuple[Incarnation, ProbeResult]] = []
         self.looks: list[list[str]] = []
 
     def receive(self, frame: Frame, more: bool) -> None:
         self.frames.append(frame)
 
-    def peer_lost(self, life: Life) -> None:
+    def peer_lost(self, life: Incarnation) -> None:
         self.lost.append(life)
 
-    def probed(self, life: Life, found: Listener) -> None:
+    def probed(self, life: Incarnation, found: ProbeResult) -> None:
         self.probes.append((life, found))
 
     def seeds(self, endpoints: list[str]) -> None:
@@ -63,11 +63,11 @@ class Heard:
 class Side:
     """An open network with its handler, its member details and its initial seeds."""
 
-    def __init__(self, network: Network, heard: Heard, me: Member, seeds: list[str]) -> None:
+    def __init__(self, network: Network, heard: Heard, me: MemberInfo, seeds: list[str]) -> None:
         self.network, self.heard, self.me, self.seeds = network, heard, me, seeds
 
-    def ping(self, to: Life | None, ref: int = 1) -> Frame:
-        return Frame(self.me.life, to, [Ping(ref)])
+    def ping(self, to: Incarnation | None, ref: int = 1) -> Frame:
+        return Frame(self.me.incarnation, to, [Ping(ref)])
 
 
 def answer_at(gate: Gate, ended: threading.Event) -> None:
@@ -77,7 +77,7 @@ def answer_at(gate: Gate, ended: threading.Event) -> None:
 
 @asynccontextmanager
 async def side(number: int, **given: Any) -> AsyncIterator[Side]:
-    life = Life(NodeId(number.to_bytes(16)), number, 0)
+    life = Incarnation(NodeId(number.to_bytes(16)), number, 0)
     site = Site(f"side-{number}", Cluster("network-test"), "tcp://127.0.0.1:0", None, "0")
     heard = Heard()
     network = Network(replace(site, **given), life, heard, LOGGER, Random(number))
@@ -133,7 +133,7 @@ def test_shared_port_passes_to_another_local_node() -> None:
                 await first.aclose()
                 async with asyncio.timeout(PATIENCE_S):
                     while not [it for it in (two, three) if it.heard.frames]:
-                        stranger.network.carry_out(Knock(known, stranger.ping(None)))
+                        stranger.network.carry_out(SendToEndpoint(known, stranger.ping(None)))
                         await asyncio.sleep(0.1)
                 async with side(4, bind=known) as four:  # the new holder has registered the port
                     assert four.me.endpoint != known
@@ -174,19 +174,21 @@ def name_server(known: dict[str, str], asked: list[str]) -> Any:
     return getaddrinfo
 
 
-def named(member: Member, name: str) -> Member:
+def named(member: MemberInfo, name: str) -> MemberInfo:
     """Return the member with a host name in its advertised endpoints."""
     _, port = address_of(member.endpoint) or ("", 0)
-    _, beats_port = address_of(member.beats) or ("", 0)
-    return replace(member, endpoint=f"tcp://{name}:{port}", beats=f"tcp://{name}:{beats_port}", advertised=True)
+    _, beats_port = address_of(member.heartbeat_endpoint) or ("", 0)
+    return replace(
+        member, endpoint=f"tcp://{name}:{port}", heartbeat_endpoint=f"tcp://{name}:{beats_port}", is_advertised=True
+    )
 
 
 def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path) -> None:
     async def main() -> None:
         async with side(1) as one:
             assert one.seeds == []
-            assert (one.me.name, one.me.pid, one.me.advertised) == ("side-1", os.getpid(), False)
-            assert address_of(one.me.endpoint) != address_of(one.me.beats)
+            assert (one.me.name, one.me.pid, one.me.is_advertised) == ("side-1", os.getpid(), False)
+            assert address_of(one.me.endpoint) != address_of(one.me.heartbeat_endpoint)
             async with side(2) as two:
                 assert two.seeds == [one.me.endpoint]
                 await until(lambda: [two.me.endpoint] in one.heard.looks)
@@ -199,11 +201,11 @@ def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path)
 def test_each_network_effect_is_executed() -> None:
     async def main() -> None:
         async with side(1) as one, side(2) as two:
-            one.network.carry_out(Knock(two.me.endpoint, one.ping(None, 1)))
+            one.network.carry_out(SendToEndpoint(two.me.endpoint, one.ping(None, 1)))
             one.network.carry_out(Connect(two.me))
-            one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 2)))
+            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
             await until(lambda: len(two.heard.frames) == 2)
-            beat = Frame(two.me.life, None, [Heartbeat(1, 1, 0, 0, 0, 0, 0)])
+            beat = Frame(two.me.incarnation, None, [Heartbeat(1, 1, 0, 0, 0, 0, 0)])
 
             def heard() -> bool:
                 two.network.publisher.publish(beat)
@@ -211,17 +213,17 @@ def test_each_network_effect_is_executed() -> None:
 
             await until(heard)
             one.network.carry_out(Probe(two.me))
-            await until(lambda: one.heard.probes == [(two.me.life, Listener.UNKNOWN)])
+            await until(lambda: one.heard.probes == [(two.me.incarnation, ProbeResult.UNKNOWN)])
             two.network.publisher.close()
-            await until(lambda: one.heard.lost == [two.me.life])
-            one.network.carry_out(Disconnect(two.me.life))
-            one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 3)))
+            await until(lambda: one.heard.lost == [two.me.incarnation])
+            one.network.carry_out(Disconnect(two.me.incarnation))
+            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 3)))
             # The probe connected and disconnected without a handshake.
             await until(lambda: two.network.dropped().get("denied: unfinished handshake"))
             assert one.network.dropped()["unknown receiver"] == 1
         async with side(1) as one:
             one.network.carry_out(Probe(two.me))
-            await until(lambda: one.heard.probes == [(two.me.life, Listener.GONE)])
+            await until(lambda: one.heard.probes == [(two.me.incarnation, ProbeResult.GONE)])
 
     asyncio.run(main())
 
@@ -235,16 +237,16 @@ def test_member_is_reached_once_its_host_name_resolves(monkeypatch: pytest.Monke
         async with side(1) as one, side(2) as two:
             one.network.carry_out(Connect(named(two.me, "two.internal")))
             await until(lambda: len(asked) >= 3)
-            one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 1)))  # lost, which is allowed
+            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))  # lost, which is allowed
             known["two.internal"] = "127.0.0.1"
 
             def arrived() -> bool:
-                one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 2)))
+                one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 2)))
                 return bool(two.heard.frames)
 
             await until(arrived)
             assert two.heard.frames[0].messages == [Ping(2)]
-            one.network.carry_out(Knock(named(two.me, "two.internal").endpoint, one.ping(None, 3)))
+            one.network.carry_out(SendToEndpoint(named(two.me, "two.internal").endpoint, one.ping(None, 3)))
             await until(lambda: one.ping(None, 3) in two.heard.frames)
 
     asyncio.run(main())
@@ -258,13 +260,13 @@ def test_name_resolution_stops_when_member_is_disconnected(monkeypatch: pytest.M
         async with side(1) as one, side(2) as two:
             one.network.carry_out(Connect(named(two.me, "gone.internal")))
             await until(lambda: len(asked) >= 2)
-            one.network.carry_out(Disconnect(two.me.life))
+            one.network.carry_out(Disconnect(two.me.incarnation))
             tasks = [task for task in asyncio.all_tasks() if task.get_name() == "zhero-network"]
             await until(lambda: sum(not task.done() for task in tasks) <= 2)  # one discovery task per node
             # A member that moves to an IP address needs no more lookups.
             one.network.carry_out(Connect(named(two.me, "gone.internal")))
             one.network.carry_out(Connect(two.me))
-            one.network.carry_out(Send(two.me.life, one.ping(two.me.life, 1)))
+            one.network.carry_out(Send(two.me.incarnation, one.ping(two.me.incarnation, 1)))
             await until(lambda: two.heard.frames)
 
     asyncio.run(main())
@@ -275,11 +277,11 @@ def test_closed_network_ignores_effects_and_leaves_no_tasks() -> None:
         async with side(1) as one, side(2) as two:
             pass
         for effect in (
-            Knock(two.me.endpoint, one.ping(None)),
+            SendToEndpoint(two.me.endpoint, one.ping(None)),
             Connect(two.me),
-            Send(two.me.life, one.ping(two.me.life)),
+            Send(two.me.incarnation, one.ping(two.me.incarnation)),
             Probe(two.me),
-            Disconnect(two.me.life),
+            Disconnect(two.me.incarnation),
         ):
             one.network.carry_out(effect)
         await until(lambda: len(asyncio.all_tasks()) == 1)
