@@ -75,53 +75,53 @@ from .tasks.job import refuse_on_a_loop
 from .tasks.middleware import Around, around_enqueues, of_hub
 from .views.log import told_by_others
 
-ONCE = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
+NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
 """Calls that are never resent, because the reply to a repeat would differ from the first reply."""
-SLOW = (AwaitResult, CancelJob)
+LONG_CALLS = (AwaitResult, CancelJob)
 """Calls whose reply arrives only when a job finishes."""
-REPEAT_SLOW_S = 20.0
+LONG_CALL_RESEND_S = 20.0
 """The resend interval of long calls. It is below the default `result_ttl`, so that a lost reply can be repeated."""
-GREETING_S = 2.0
-GREETINGS_MAX = 3
+HELLO_INTERVAL_S = 2.0
+UNANSWERED_HELLOS_MAX = 3
 """The number of consecutive unanswered `Hello` messages after which the client abandons the node."""
-RECONNECT_SLOW_S = 30.0
+LONG_CALL_RECONNECT_S = 30.0
 """How long a long call waits while no node replies, unless the client's timeout is longer. Covers a restart."""
 
-_IDEMPOTENT = (*SLOW, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
+_IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
 _SEARCH_PAUSE_S = 0.2
 """Pause before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
 """The maximum size of a job's arguments for its enqueue to share a frame with others."""
 _LINGER_MS = 200
-_LOOK_S = 1.0
+_CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""
 
 
-LOOK_AFTER_S = 0.1
+PORT_PROBE_DELAY_S = 0.1
 """How long the client waits for a `Welcome` before it probes whether the port is open."""
 
 
 @dataclass(slots=True)
-class _Waiter:
+class _InFlightCall:
     future: asyncio.Future[Answer]
     call: Call
     connection: Connection
     timer: asyncio.TimerHandle  # fires when the call is due to be resent
-    parts: list[JobInfo] = field(default_factory=list[JobInfo])
+    listed_jobs: list[JobInfo] = field(default_factory=list[JobInfo])
 
 
 @dataclass(slots=True)
-class _Forming:
+class _OpenBatch:
     """A batch that accepts enqueues with the same `batch_key` until its asyncio task starts."""
 
-    alike: Hashable
+    key: Hashable
     batch: Batch
     task: asyncio.Task[Answer]
 
 
 @dataclass(frozen=True, slots=True)
-class _Door:
+class _Candidate:
     """An address at which a node may be listening, with the credentials for connecting to it.
 
     Attributes:
@@ -139,7 +139,7 @@ class _Door:
     forget: Callable[[], None] = lambda: None
 
 
-def _not_open() -> NotRunning:
+def _not_open_error() -> NotRunning:
     return NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with`")
 
 
@@ -147,16 +147,16 @@ def _is_small(call: Enqueue) -> bool:
     return len(call.jobs) == 1 and len(call.jobs[0][1]) <= _SMALL_BYTES and not (call.steps or call.typed)
 
 
-def _is_safe_elsewhere(call: Call) -> bool:
+def _can_retry_on_other_node(call: Call) -> bool:
     """Return whether a call that one node may have executed can be sent to another node."""
     # Only ids that the caller chose are deduplicated across nodes.
     return call.keyed if isinstance(call, Enqueue) else isinstance(call, _IDEMPOTENT)
 
 
-async def _resolved(endpoint: str, within_s: float) -> list[str]:
+async def _resolve_addresses(endpoint: str, timeout_s: float) -> list[str]:
     """Resolve an endpoint to its addresses. If that fails, return the endpoint, so that the later error names it."""
     try:
-        async with asyncio.timeout(within_s):
+        async with asyncio.timeout(timeout_s):
             return await resolve(endpoint)
     except OSError:
         return [endpoint]
@@ -225,26 +225,28 @@ class Client(Hub):
         )
         self._timeout_s = timeout
         self._cluster = self.settings.as_cluster()
-        self._me: Incarnation  # set on opening: an identity created before a fork would be shared by all children
-        self._ref = 0
-        self._waiters: dict[int, _Waiter] = {}
+        self._incarnation: (
+            Incarnation  # set on opening: an identity created before a fork would be shared by all children
+        )
+        self._last_ref = 0
+        self._in_flight: dict[int, _InFlightCall] = {}
         # enqueues from other threads, which the loop may not have seen yet
         self._enqueued_soon: set[concurrent.futures.Future[Answer]] = set()
-        self._mailbox = Mailbox(self._take_letters, _not_open)
+        self._mailbox = Mailbox(self._handle_thread_calls, _not_open_error)
         # each request, and the caller or batch that waits for it
-        self._asking: dict[asyncio.Task[Answer], Waiter | Batch] = {}
-        self._forming: _Forming | None = None
-        self._put_off = 0  # calls deferred to the next loop iteration
-        self._accepting = 0
-        self._unanswered = 0  # sent since the last frame was received
+        self._request_tasks: dict[asyncio.Task[Answer], Waiter | Batch] = {}
+        self._open_batch: _OpenBatch | None = None
+        self._deferred_count = 0  # calls deferred to the next loop iteration
+        self._enqueues_in_flight = 0
+        self._unanswered_hellos = 0  # sent since the last frame was received
         self._connection: Connection | None = None
-        self._lost: Connection | None = None  # its node is stopping or silent: prefer another
-        self._gone: Connection | None = None  # its node has exited: send nothing
+        self._suspect_connection: Connection | None = None  # its node is stopping or silent: prefer another
+        self._dead_connection: Connection | None = None  # its node has exited: send nothing
         # nodes that refused a call because they are stopping
-        self._leaving: deque[Incarnation | None] = deque(maxlen=_LEAVING_MAX_COUNT)
-        self._heard_at_s = 0.0  # when any node last replied
+        self._leaving_nodes: deque[Incarnation | None] = deque(maxlen=_LEAVING_MAX_COUNT)
+        self._last_reply_at_s = 0.0  # when any node last replied
         self._search: asyncio.Task[None] | None = None
-        self._looks: set[asyncio.Task[None]] = set()
+        self._probes: set[asyncio.Task[None]] = set()
 
     @property
     def cluster(self) -> str:
@@ -258,28 +260,28 @@ class Client(Hub):
         Raises:
             NotRunning: The client is not open.
         """
-        self._opened()
-        return self._node
+        self._require_connection()
+        return self._welcome
 
     # --- opening, closing and connecting ------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
-        self._me = Incarnation(new_id(self._cluster.id_prefix), time.time_ns() // 1_000_000, 0)
+        self._incarnation = Incarnation(new_id(self._cluster.id_prefix), time.time_ns() // 1_000_000, 0)
         refuse_while_imported()
         refuse_greenlets()
         self.renew_ids()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         try:
-            self._connection, self._node = await self._find()
+            self._connection, self._welcome = await self._find_node()
         except BaseException:
             self._context.term()
             raise
-        self.payload_max_bytes = self._node.payload_max_bytes
+        self.payload_max_bytes = self._welcome.payload_max_bytes
         self._closed = asyncio.Event()
-        self._forming, self._put_off = None, 0
+        self._open_batch, self._deferred_count = None, 0
         self._mailbox.open()
-        self._watch_task = self._loop.create_task(self._watch())
+        self._liveness_task = self._loop.create_task(self._check_liveness())
         return self
 
     async def __aexit__(
@@ -287,11 +289,13 @@ class Client(Hub):
     ) -> None:
         assert self._connection is not None
         if kind is None or issubclass(kind, Exception):  # on cancellation or KeyboardInterrupt, close immediately
-            await self._until_held()
-        for task in (self._watch_task, *self._looks):
+            await self._wait_for_enqueues()
+        for task in (self._liveness_task, *self._probes):
             task.cancel()
-        self._fail(NotRunning("the client is closed"))
-        for connection in dict.fromkeys([self._connection, *(it.connection for it in self._waiters.values())]):
+        self._fail_calls(NotRunning("the client is closed"))
+        for connection in dict.fromkeys(
+            [self._connection, *(call_in_flight.connection for call_in_flight in self._in_flight.values())]
+        ):
             connection.close(_LINGER_MS)
         self._connection = None
         self._mailbox.close()
@@ -326,77 +330,79 @@ class Client(Hub):
         opened.set_result(None)
         await self._closed.wait()
 
-    async def _until_held(self) -> None:
+    async def _wait_for_enqueues(self) -> None:
         """Wait for the replies to all enqueues in flight. Each enqueue has its own timeout."""
-        while open_ := [
-            *(waiter.future for waiter in self._waiters.values() if isinstance(waiter.call, Enqueue)),
+        while pending := [
+            *(waiter.future for waiter in self._in_flight.values() if isinstance(waiter.call, Enqueue)),
             *(asyncio.wrap_future(future) for future in list(self._enqueued_soon)),
-            *(task for task, waiter in self._asking.items() if not isinstance(waiter, Letter)),
+            *(task for task, waiter in self._request_tasks.items() if not isinstance(waiter, Letter)),
         ]:
-            await asyncio.wait(open_, timeout=_LOOK_S)
+            await asyncio.wait(pending, timeout=_CLOSE_POLL_S)
             await asyncio.sleep(0)
 
-    async def _move(self, old: Connection, pause_s: float = 0.0) -> bool:
+    async def _switch_node(self, old: Connection, pause_s: float = 0.0) -> bool:
         """Search once for a node to replace the one at `old`, and return whether the client has switched.
 
         Concurrent callers share one search, so they resume in their original order.
         """
-        if self._opened() is old:
+        if self._require_connection() is old:
             if self._search is None or self._search.done():
-                self._search = self._loop.create_task(self._replace(old, pause_s))
+                self._search = self._loop.create_task(self._reconnect(old, pause_s))
             search = self._search
             await asyncio.wait([search])
             if not search.cancelled():
                 search.result()
-        return self._opened() is not old
+        return self._require_connection() is not old
 
-    async def _move_by(self, old: Connection, until_s: float) -> bool:
+    async def _switch_node_until(self, old: Connection, until_s: float) -> bool:
         """Search for another node until the deadline, and return whether the client has switched."""
         while self._loop.time() < until_s:
-            if await self._move(old, _SEARCH_PAUSE_S):
+            if await self._switch_node(old, _SEARCH_PAUSE_S):
                 return True
         return False
 
-    async def _replace(self, old: Connection, pause_s: float) -> None:
+    async def _reconnect(self, old: Connection, pause_s: float) -> None:
         """Connect to another node, if one replies, and move the long calls there."""
         await asyncio.sleep(pause_s)
         # A stopping node is better than none, because it still has results.
-        excluded = [old.peer] if old is self._gone else [old.peer, *self._leaving]
+        excluded = [old.peer] if old is self._dead_connection else [old.peer, *self._leaving_nodes]
         try:
-            self._connection, self._node = await self._find(excluded)
+            self._connection, self._welcome = await self._find_node(excluded)
         except NotReached:
             return
-        self._unanswered, self._heard_at_s = 0, self._loop.time()
-        for ref, waiter in self._waiters.items():
-            if waiter.connection is old and isinstance(waiter.call, SLOW):
-                waiter.connection = self._connection
-                self._say(self._connection, [ClientRequest(ref, waiter.call)])
-        self._let_go(old)
+        self._unanswered_hellos, self._last_reply_at_s = 0, self._loop.time()
+        for ref, in_flight in self._in_flight.items():
+            if in_flight.connection is old and isinstance(in_flight.call, LONG_CALLS):
+                in_flight.connection = self._connection
+                self._send(self._connection, [ClientRequest(ref, in_flight.call)])
+        self._close_if_unused(old)
 
-    def _let_go(self, connection: Connection) -> None:
+    def _close_if_unused(self, connection: Connection) -> None:
         """Close a connection to a previous node once no call is waiting on it."""
-        if connection is not self._connection and all(it.connection is not connection for it in self._waiters.values()):
+        if connection is not self._connection and all(
+            call_in_flight.connection is not connection for call_in_flight in self._in_flight.values()
+        ):
             connection.close(0)
 
-    async def _find(self, excluded: Collection[Incarnation | None] = ()) -> tuple[Connection, Welcome]:
+    async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[Connection, Welcome]:
         """Connect to the first candidate that replies and is not excluded. Raise `NotReached` if there is none."""
-        doors = await self._doors()
+        candidates = await self._list_candidates()
         until = self._loop.time() + self._timeout_s
         failures: list[str] = []
-        for number, door in enumerate(doors):
-            share_s = (until - self._loop.time()) / (len(doors) - number)
+        for number, candidate in enumerate(candidates):
+            share_s = (until - self._loop.time()) / (len(candidates) - number)
             try:
-                connection, welcome = await self._greet(door, share_s)
+                connection, welcome = await self._handshake(candidate, share_s)
             except NotReached as error:
                 failures.append(str(error))
                 continue
             if connection.peer not in excluded:
-                self._cluster = door.cluster
+                self._cluster = candidate.cluster
                 return connection, welcome
             connection.close(0)
-        raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or self._nobody())
+        raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or self._no_node_message())
 
-    def _nobody(self) -> str:
+    def _no_node_message(self) -> str:
         meeting = self._cluster.meeting()
         others = meeting.others()
         found = f"one of your other clusters ({', '.join(others)})" if others else "another cluster"
@@ -405,102 +411,102 @@ class Client(Hub):
             f"{', '.join(map(str, meeting.paths))}): start one with `zhero run`, or specify {found} or a node to join"
         )
 
-    async def _doors(self) -> list[_Door]:
+    async def _list_candidates(self) -> list[_Candidate]:
         """Return the addresses to try: those in `join`, or else those of the registered nodes on this host.
 
         Some registered nodes may be gone. The handshake detects that.
         """
-        found: list[_Door] = []
+        found: list[_Candidate] = []
         for cluster in self.settings.as_cluster().also_known_as():
             meeting = cluster.meeting()
             keyring = cluster.keyring(meeting)
             for name in cluster.join:
                 found += [
-                    _Door(cluster, keyring, endpoint, key)
-                    for endpoint in await _resolved(name, self._timeout_s)
+                    _Candidate(cluster, keyring, endpoint, key)
+                    for endpoint in await _resolve_addresses(name, self._timeout_s)
                     for key in keyring.marks
                 ]
             found += [
-                _Door(cluster, keyring, nearby(entry.endpoint), entry.key, partial(meeting.remove_stale, entry))
+                _Candidate(cluster, keyring, nearby(entry.endpoint), entry.key, partial(meeting.remove_stale, entry))
                 for entry in (() if cluster.join else meeting.entries())
             ]
         return found
 
-    async def _greet(self, door: _Door, within_s: float) -> tuple[Connection, Welcome]:
-        endpoint = door.endpoint
-        met: asyncio.Future[tuple[Incarnation, Welcome]] = self._loop.create_future()
-        leaves = False
+    async def _handshake(self, candidate: _Candidate, timeout_s: float) -> tuple[Connection, Welcome]:
+        endpoint = candidate.endpoint
+        welcomed: asyncio.Future[tuple[Incarnation, Welcome]] = self._loop.create_future()
+        is_leaving = False
 
-        def hear(frame: Frame) -> None:
-            nonlocal leaves
+        def handle_frame(frame: Frame) -> None:
+            nonlocal is_leaving
             for message in frame.messages:
-                if isinstance(message, Welcome) and not met.done():
-                    met.set_result((frame.sender, message))
+                if isinstance(message, Welcome) and not welcomed.done():
+                    welcomed.set_result((frame.sender, message))
                 elif isinstance(message, ClientResponse):
-                    leaves = leaves or message.ref == NOTIFICATION_REF
+                    is_leaving = is_leaving or message.ref == NOTIFICATION_REF
                 elif isinstance(message, Rejected):
-                    refuse(told_by_others(message.reason))
+                    reject(told_by_others(message.reason))
 
-        def refuse(why: str) -> None:
-            if not met.done():
-                met.set_exception(NotReached(f"{endpoint}: {why}"))
+        def reject(why: str) -> None:
+            if not welcomed.done():
+                welcomed.set_exception(NotReached(f"{endpoint}: {why}"))
 
         # Only this user can write to the directory, so an entry that specifies no encryption can be trusted.
-        keyring = PLAIN if door.cluster.shares_user_key and not door.key else door.keyring
-        tag = wire.cluster_tag(door.cluster.name)
-        connection = Connection(self._context, endpoint, self._me, tag, keyring, door.key)
+        keyring = PLAIN if candidate.cluster.shares_user_key and not candidate.key else candidate.keyring
+        tag = wire.cluster_tag(candidate.cluster.name)
+        connection = Connection(self._context, endpoint, self._incarnation, tag, keyring, candidate.key)
         try:
-            connection.open(hear, refuse)
+            connection.open(handle_frame, reject)
             connection.send([Hello()])
-            async with asyncio.timeout(within_s):
-                await asyncio.wait([met], timeout=LOOK_AFTER_S)
+            async with asyncio.timeout(timeout_s):
+                await asyncio.wait([welcomed], timeout=PORT_PROBE_DELAY_S)
                 # Probe only after a delay, because a live node counts each probe as a rejected connection.
-                if not met.done() and await is_refused(endpoint):
-                    door.forget()
-                    raise NotReached(f"{endpoint}: connection refused" if door.cluster.join else "")
-                connection.peer, welcome = await met
+                if not welcomed.done() and await is_refused(endpoint):
+                    candidate.forget()
+                    raise NotReached(f"{endpoint}: connection refused" if candidate.cluster.join else "")
+                connection.peer, welcome = await welcomed
         except TimeoutError:
             connection.close(0)
             raise NotReached(f"{endpoint} does not answer") from None
         except BaseException:
             connection.close(0)
             raise
-        connection.open(self._hear, lambda why: None, lambda: self._on_lost(connection, welcome))
-        if leaves:
-            self._lost = connection  # use a stopping node only if no other node replies
+        connection.open(self._handle_frame, lambda why: None, lambda: self._on_disconnect(connection, welcome))
+        if is_leaving:
+            self._suspect_connection = connection  # use a stopping node only if no other node replies
         return connection, welcome
 
-    def _on_lost(self, connection: Connection, welcome: Welcome) -> None:
+    def _on_disconnect(self, connection: Connection, welcome: Welcome) -> None:
         """Handle a disconnect by probing the node, which may or may not have exited."""
-        task = self._loop.create_task(self._look_for(connection, welcome.member.name))
-        self._looks.add(task)
-        task.add_done_callback(self._looks.discard)
+        task = self._loop.create_task(self._probe_node(connection, welcome.member.name))
+        self._probes.add(task)
+        task.add_done_callback(self._probes.discard)
 
-    async def _look_for(self, connection: Connection, name: str) -> None:
+    async def _probe_node(self, connection: Connection, name: str) -> None:
         """If the node's port is closed, fail the calls that wait for it, and send later calls to another node."""
         if await is_vacant(connection.endpoint):
             if connection is self._connection:
-                self._lost = self._gone = connection
-            self._fail(NotReached(f"node {name} is gone"), connection)
+                self._suspect_connection = self._dead_connection = connection
+            self._fail_calls(NotReached(f"node {name} is gone"), connection)
 
-    async def _watch(self) -> None:
+    async def _check_liveness(self) -> None:
         """Send `Hello` while calls are in flight, and fail those calls if the node stops replying."""
         while True:
-            await asyncio.sleep(GREETING_S)
-            if not self._waiters:
-                self._unanswered = 0
-            elif self._unanswered >= GREETINGS_MAX:
-                self._lost, self._unanswered = self._connection, 0
-                self._fail(NotReached(f"node {self._node.member.name} has stopped responding"))
+            await asyncio.sleep(HELLO_INTERVAL_S)
+            if not self._in_flight:
+                self._unanswered_hellos = 0
+            elif self._unanswered_hellos >= UNANSWERED_HELLOS_MAX:
+                self._suspect_connection, self._unanswered_hellos = self._connection, 0
+                self._fail_calls(NotReached(f"node {self._welcome.member.name} has stopped responding"))
             else:
-                self._unanswered += 1
-                self._say(self._opened(), [Hello()])
+                self._unanswered_hellos += 1
+                self._send(self._require_connection(), [Hello()])
 
-    def _fail(self, error: Exception, of: Connection | None = None) -> None:
+    def _fail_calls(self, error: Exception, connection: Connection | None = None) -> None:
         """Fail the calls in flight on `connection`, or all calls if it is None."""
-        for waiter in self._waiters.values():
-            if of in (None, waiter.connection):
-                fail(waiter.future, error)
+        for in_flight in self._in_flight.values():
+            if connection in (None, in_flight.connection):
+                fail(in_flight.future, error)
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 
@@ -512,63 +518,63 @@ class Client(Hub):
             NotReached: The node did not reply. The call may still have taken effect.
             ParamsInvalid: The call is too large to send.
         """
-        self._opened()
+        self._require_connection()
         if asyncio.get_running_loop() is not self._loop:
             return await asyncio.wrap_future(self.ask_soon(call))
         # While one enqueue waits for its reply, consecutive compatible enqueues are merged into one call.
-        if self._accepting and type(call) is Enqueue and (alike := likeness(call)) is not None:
-            return await self._ask_together(alike, call)
-        if self._put_off and type(call) is not AwaitResult:  # this call must not overtake earlier batches
-            self._forming = None
-            self._put_off += 1
+        if self._enqueues_in_flight and type(call) is Enqueue and (key := likeness(call)) is not None:
+            return await self._ask_batched(key, call)
+        if self._deferred_count and type(call) is not AwaitResult:  # this call must not overtake earlier batches
+            self._open_batch = None
+            self._deferred_count += 1
             try:
                 await asyncio.sleep(0)
             finally:
-                self._put_off -= 1
+                self._deferred_count -= 1
         return await self._ask_any_node(call)
 
-    async def _ask_together(self, alike: Hashable, call: Enqueue) -> Answer:
+    async def _ask_batched(self, key: Hashable, call: Enqueue) -> Answer:
         future: asyncio.Future[Answer] = self._loop.create_future()
-        forming = self._forming
-        if forming is None or forming.alike != alike or not forming.batch.join(call, future):
+        open_batch = self._open_batch
+        if open_batch is None or open_batch.key != key or not open_batch.batch.join(call, future):
             batch = Batch(call, future, self._ask_alone)
-            self._put_off += 1
-            forming = self._forming = _Forming(alike, batch, self._ask_for(batch, self._ask_batch(batch)))
+            self._deferred_count += 1
+            open_batch = self._open_batch = _OpenBatch(key, batch, self._start_request(batch, self._ask_batch(batch)))
         try:
             return await future
         except asyncio.CancelledError:
-            if not forming.task.cancelling() and forming.batch.done():
-                forming.task.cancel()
+            if not open_batch.task.cancelling() and open_batch.batch.done():
+                open_batch.task.cancel()
             raise
 
     async def _ask_batch(self, batch: Batch) -> Answer:
-        self._put_off -= 1
-        self._forming = None
+        self._deferred_count -= 1
+        self._open_batch = None
         return await self._ask_any_node(batch.call)
 
     def _ask_alone(self, call: Call, waiter: Waiter) -> None:
-        task = self._ask_for(waiter, self._ask_any_node(call))
+        task = self._start_request(waiter, self._ask_any_node(call))
         if isinstance(waiter, Letter):
             waiter.when_cancelled(self._loop, task.cancel)
         else:
             waiter.add_done_callback(lambda _: task.cancel())
 
-    def _take_letters(self, letters: list[Letter]) -> None:
+    def _handle_thread_calls(self, letters: list[Letter]) -> None:
         # Calls from other threads are not batched. A refused batch is retried job by job, which would put its jobs
         # behind those that the same thread has enqueued since.
         for letter in letters:
             self._ask_alone(letter.call, letter)
 
-    def _ask_for(self, waiter: Waiter | Batch, asking: Coroutine[Any, Any, Answer]) -> asyncio.Task[Answer]:
+    def _start_request(self, waiter: Waiter | Batch, request: Coroutine[Any, Any, Answer]) -> asyncio.Task[Answer]:
         # not `create_task`: an eager task factory would start it before the next loop iteration
-        task = asyncio.Task(asking, loop=self._loop)
-        self._asking[task] = waiter
-        task.add_done_callback(self._on_asked)
+        task = asyncio.Task(request, loop=self._loop)
+        self._request_tasks[task] = waiter
+        task.add_done_callback(self._on_request_done)
         return task
 
-    def _on_asked(self, task: asyncio.Task[Answer]) -> None:
-        waiter = self._asking.pop(task)
-        error = _not_open() if task.cancelled() else task.exception()
+    def _on_request_done(self, task: asyncio.Task[Answer]) -> None:
+        waiter = self._request_tasks.pop(task)
+        error = _not_open_error() if task.cancelled() else task.exception()
         if error is not None:
             fail(waiter, error)
         elif not waiter.done():
@@ -578,117 +584,123 @@ class Client(Hub):
         """Send a call to the current node, and retry it on other nodes while that is safe and time remains."""
         failed_at_s: float | None = None
         while True:
-            connection = self._opened()
-            if (connection is self._lost or connection is self._gone) and await self._move(connection):
-                connection = self._opened()
-            if connection is self._gone:
+            connection = self._require_connection()
+            if (
+                connection is self._suspect_connection or connection is self._dead_connection
+            ) and await self._switch_node(connection):
+                connection = self._require_connection()
+            if connection is self._dead_connection:
                 failed_at_s = failed_at_s or self._loop.time()
-                if not await self._move_by(connection, self._reconnect_until_s(call, failed_at_s)):
-                    raise NotReached(f"node {self._node.member.name} is gone, and no other node answers")
+                if not await self._switch_node_until(connection, self._reconnect_until_s(call, failed_at_s)):
+                    raise NotReached(f"node {self._welcome.member.name} is gone, and no other node answers")
                 continue
             try:
                 answer = await self._ask(connection, call)
             except NotReached:
                 if connection is self._connection:
-                    self._lost = connection
+                    self._suspect_connection = connection
                 failed_at_s = failed_at_s or self._loop.time()
-                if not _is_safe_elsewhere(call) or self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
+                if not _can_retry_on_other_node(call) or self._loop.time() >= self._reconnect_until_s(
+                    call, failed_at_s
+                ):
                     raise
                 continue
             if not (isinstance(answer, Refused) and answer.reason is Refusal.LEAVING):
                 return answer
-            if connection.peer not in self._leaving:
-                self._leaving.append(connection.peer)
+            if connection.peer not in self._leaving_nodes:
+                self._leaving_nodes.append(connection.peer)
             failed_at_s = failed_at_s or self._loop.time()
             until_s = self._reconnect_until_s(call, failed_at_s)
-            if not (await self._move(connection) or await self._move_by(connection, until_s)):
+            if not (await self._switch_node(connection) or await self._switch_node_until(connection, until_s)):
                 return answer
 
     def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
         """Return when a call that first failed at `failed_at_s` stops waiting for a node."""
-        if isinstance(call, SLOW):  # a long call may outlast any number of nodes, so each reply extends its deadline
-            return max(failed_at_s, self._heard_at_s) + max(self._timeout_s, RECONNECT_SLOW_S)
+        if isinstance(
+            call, LONG_CALLS
+        ):  # a long call may outlast any number of nodes, so each reply extends its deadline
+            return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
 
     async def _ask(self, connection: Connection, call: Call) -> Answer:
-        self._ref = ref = self._ref + 1
+        self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
-        patience_s = self._timeout_s
+        timeout_s = self._timeout_s
         if is_enqueue:
-            patience_s += self.settings.accept_timeout  # the node itself waits this long for replication
-        timer = self._repeat_later(ref, call, self._loop.time() + patience_s)
-        waiter = self._waiters[ref] = _Waiter(self._loop.create_future(), call, connection, timer)
-        self._accepting += is_enqueue
+            timeout_s += self.settings.accept_timeout  # the node itself waits this long for replication
+        timer = self._schedule_resend(ref, call, self._loop.time() + timeout_s)
+        in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection, timer)
+        self._enqueues_in_flight += is_enqueue
         try:
             # Small enqueues share a frame. Queries do not, because a node replies to one frame with one frame, and
             # their replies might not fit.
-            if self._accepting > 1 and type(call) is Enqueue and _is_small(call):
+            if self._enqueues_in_flight > 1 and type(call) is Enqueue and _is_small(call):
                 connection.send_soon(ClientRequest(ref, call))
             else:
-                self._say(connection, [ClientRequest(ref, call)])
-            return await waiter.future
+                self._send(connection, [ClientRequest(ref, call)])
+            return await in_flight.future
         finally:
-            self._accepting -= is_enqueue
-            del self._waiters[ref]
-            waiter.timer.cancel()
+            self._enqueues_in_flight -= is_enqueue
+            del self._in_flight[ref]
+            in_flight.timer.cancel()
             if self._connection is not None:
-                if waiter.future.cancelled():
-                    self._say(waiter.connection, [AbandonRequest(ref)])
-                self._let_go(waiter.connection)
+                if in_flight.future.cancelled():
+                    self._send(in_flight.connection, [AbandonRequest(ref)])
+                self._close_if_unused(in_flight.connection)
 
-    def _repeat_later(self, ref: int, call: Call, until_s: float) -> asyncio.TimerHandle:
-        span_s = REPEAT_SLOW_S if isinstance(call, SLOW) else self._timeout_s / 2
-        return self._loop.call_later(span_s, self._repeat, ref, until_s)
+    def _schedule_resend(self, ref: int, call: Call, until_s: float) -> asyncio.TimerHandle:
+        delay_s = LONG_CALL_RESEND_S if isinstance(call, LONG_CALLS) else self._timeout_s / 2
+        return self._loop.call_later(delay_s, self._resend, ref, until_s)
 
-    def _repeat(self, ref: int, until_s: float) -> None:
+    def _resend(self, ref: int, until_s: float) -> None:
         """Resend a call that has had no reply, or fail it if its deadline has passed."""
-        waiter = self._waiters[ref]
-        if waiter.future.done():
+        in_flight = self._in_flight[ref]
+        if in_flight.future.done():
             return
         try:
-            if not isinstance(waiter.call, SLOW) and self._loop.time() >= until_s:
-                self._say(waiter.connection, [AbandonRequest(ref)])
-                raise NotReached(f"node {self._node.member.name} did not reply in time")
-            if not isinstance(waiter.call, ONCE):
-                self._say(waiter.connection, [ClientRequest(ref, waiter.call)])
+            if not isinstance(in_flight.call, LONG_CALLS) and self._loop.time() >= until_s:
+                self._send(in_flight.connection, [AbandonRequest(ref)])
+                raise NotReached(f"node {self._welcome.member.name} did not reply in time")
+            if not isinstance(in_flight.call, NEVER_RESENT_CALLS):
+                self._send(in_flight.connection, [ClientRequest(ref, in_flight.call)])
         except Exception as error:  # raised in the waiting caller
-            fail(waiter.future, error)
+            fail(in_flight.future, error)
         else:
-            waiter.timer = self._repeat_later(ref, waiter.call, until_s)
+            in_flight.timer = self._schedule_resend(ref, in_flight.call, until_s)
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call from any thread, and return a future of its reply."""
-        self._opened()
+        self._require_connection()
         future = self._mailbox.put(call)
         if isinstance(call, Enqueue):
             self._enqueued_soon.add(future)
             future.add_done_callback(self._enqueued_soon.discard)
         return future
 
-    def _opened(self) -> Connection:
+    def _require_connection(self) -> Connection:
         if self._connection is None:
-            raise _not_open()
+            raise _not_open_error()
         return self._connection
 
-    def _say(self, connection: Connection, messages: list[Message]) -> None:
+    def _send(self, connection: Connection, messages: list[Message]) -> None:
         try:
             connection.send(messages)
         except wire.WireInvalid as error:
             raise ParamsInvalid(f"the request is too large for one message; split it: {error}") from error
 
-    def _hear(self, frame: Frame) -> None:
-        self._unanswered, self._heard_at_s = 0, self._loop.time()
+    def _handle_frame(self, frame: Frame) -> None:
+        self._unanswered_hellos, self._last_reply_at_s = 0, self._loop.time()
         for message in frame.messages:
             if isinstance(message, ClientResponse) and message.ref == NOTIFICATION_REF:
                 if self._connection is not None and self._connection.peer == frame.sender:
-                    self._lost = self._connection  # the node is stopping: send later calls to another
-            elif isinstance(message, ClientResponse) and message.ref in self._waiters:
-                self._take(self._waiters[message.ref], message)
+                    self._suspect_connection = self._connection  # the node is stopping: send later calls to another
+            elif isinstance(message, ClientResponse) and message.ref in self._in_flight:
+                self._handle_response(self._in_flight[message.ref], message)
 
-    def _take(self, waiter: _Waiter, response: ClientResponse) -> None:
+    def _handle_response(self, in_flight: _InFlightCall, response: ClientResponse) -> None:
         answer = response.answer
         if isinstance(answer, JobList):
-            waiter.parts += answer.jobs
-            answer = replace(answer, jobs=waiter.parts)
-        if not response.more and not waiter.future.done():
-            waiter.future.set_result(answer)
+            in_flight.listed_jobs += answer.jobs
+            answer = replace(answer, jobs=in_flight.listed_jobs)
+        if not response.more and not in_flight.future.done():
+            in_flight.future.set_result(answer)

@@ -8,11 +8,13 @@ from collections.abc import Awaitable, Callable
 from .errors import JobNotFound
 from .hub import Hub
 
-TOGETHER_COUNT = 100
+PAGE_COUNT = 100
 """The number of dead letters that are fetched and processed concurrently."""
 
 
-async def each_failed(hub: Hub, task: str | None, act: Callable[[str], Awaitable[bool]], text: str = "") -> int:
+async def for_each_dead_letter(
+    hub: Hub, task: str | None, action: Callable[[str], Awaitable[bool]], text: str = ""
+) -> int:
     """Apply an action to each matching dead letter, and return the number of times that it succeeded.
 
     Args:
@@ -22,16 +24,16 @@ async def each_failed(hub: Hub, task: str | None, act: Callable[[str], Awaitable
         text: Match only dead letters whose arguments or error contain this text.
     """
 
-    async def one(job_id: str) -> bool:
+    async def apply(job_id: str) -> bool:
         try:
-            return await act(job_id)
+            return await action(job_id)
         except JobNotFound:  # another caller has already retried or discarded it
             return False
 
-    count, more = 0, None
+    count, cursor = 0, None
     while True:
-        found = await hub.failed_jobs(task, text=text, limit=TOGETHER_COUNT, after=more)
-        count += sum(await asyncio.gather(*map(one, found)))
-        more = found.more
-        if more is None:
+        page = await hub.failed_jobs(task, text=text, limit=PAGE_COUNT, after=cursor)
+        count += sum(await asyncio.gather(*map(apply, page)))
+        cursor = page.more
+        if cursor is None:
             return count

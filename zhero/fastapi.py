@@ -48,12 +48,12 @@ __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
 MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 
-LOOK_S = 0.5
+POLL_S = 0.5
 """The interval at which the events route polls a job."""
-ANSWER_S = 5.0
+RESULT_TIMEOUT_S = 5.0
 """How long to wait for the outcome of a job that has already finished."""
 WAIT_MAX_S = 60.0
-INSTALLED = {"site-packages", "dist-packages"}
+INSTALL_FOLDERS = {"site-packages", "dist-packages"}
 """Folders of installed packages, which are not project code even if the virtual environment is inside the project."""
 _ROUTE_EXIT_STACK = "fastapi_function_astack"
 """FastAPI's private scope key for the exit stack of `Depends(scope="function")`. Declaring that scope instead would
@@ -75,22 +75,22 @@ def lifespan(
     """
 
     @asynccontextmanager
-    async def live(app: Any) -> AsyncGenerator[Any]:
-        node = nodes.Node([*_listed(tasks), _run_function, _run_coroutine], **options)
+    async def run_node(app: Any) -> AsyncGenerator[Any]:
+        node = nodes.Node([*_load_tasks(tasks), _run_function, _run_coroutine], **options)
         async with nullcontext() if around is None else around(app) as state, node:
             app.state.zhero = node
             # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.
             app.router.zhero_node = node
             yield state
 
-    return live
+    return run_node
 
 
-def _listed(tasks: Any) -> Iterable[Any]:
+def _load_tasks(tasks: Any) -> Iterable[Any]:
     if tasks is None:
         return []
-    several = isinstance(tasks, Iterable) and not isinstance(tasks, str | Mapping)
-    return load(cast("Iterable[Any]", tasks if several else [tasks]))
+    is_collection = isinstance(tasks, Iterable) and not isinstance(tasks, str | Mapping)
+    return load(cast("Iterable[Any]", tasks if is_collection else [tasks]))
 
 
 def _node(connection: HTTPConnection) -> nodes.Node:
@@ -107,7 +107,7 @@ Node = Annotated[nodes.Node, Depends(_node)]
 # --- background tasks ---------------------------------------------------------------------------------------------
 
 
-class _Background:
+class _BackgroundJobs:
     """Collects jobs and enqueues them after the route returns, before the response is sent."""
 
     def __init__(self, connection: HTTPConnection) -> None:
@@ -131,11 +131,11 @@ class _Background:
             TaskInvalid: the function cannot be a task.
             ParamsInvalid: other processes cannot import the function, or its arguments cannot be sent.
         """
-        called = func if isinstance(func, Task) else _task_of(func)
-        params = internals(called).params_of(args, kwargs)
-        if called is not func:
-            params, called = {"function": called.name, "params": params}, _runner_of(called)
-        job = PreparedJob(called, params, self._node)
+        target = func if isinstance(func, Task) else _function_to_task(func)
+        params = internals(target).params_of(args, kwargs)
+        if target is not func:
+            params, target = {"function": target.name, "params": params}, _runner_task_for(target)
+        job = PreparedJob(target, params, self._node)
         if self._is_collecting:
             self._jobs.append(job)
         else:
@@ -158,15 +158,15 @@ class _Background:
                 raise HTTPException(503, "background task not accepted") from error
 
 
-async def _background(connection: HTTPConnection) -> AsyncIterator[_Background]:
-    background = _Background(connection)
+async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJobs]:
+    background = _BackgroundJobs(connection)
     yield background
     # Jobs remain only with a version of FastAPI that has no exit stack for the route.
     for job in background.take_jobs():
         job.enqueue_soon()
 
 
-BackgroundTasks = Annotated[_Background, Depends(_background)]
+BackgroundTasks = Annotated[_BackgroundJobs, Depends(_background)]
 """A replacement for `fastapi.BackgroundTasks` whose jobs are stored in the cluster and survive the worker.
 
 `add_task(func, *args, **kwargs)` accepts a task, or a function defined in one of the application's modules. The jobs
@@ -176,7 +176,7 @@ is a 503 error.
 
 
 @lru_cache(maxsize=1_000)
-def _task_of(function: Callable[..., Any]) -> Task:
+def _function_to_task(function: Callable[..., Any]) -> Task:
     """Wrap a function in a task whose name is the function's import path.
 
     Raises:
@@ -185,14 +185,14 @@ def _task_of(function: Callable[..., Any]) -> Task:
     name = function_name(function)
     if "<" in name:
         raise ParamsInvalid(f"{name} cannot be imported by other processes: pass a module-level function")
-    if not isinstance(function, FunctionType) or not _is_own(name.partition(":")[0]):
+    if not isinstance(function, FunctionType) or not _is_project_module(name.partition(":")[0]):
         raise ParamsInvalid(f"{name} is not a function of this application's modules: wrap it in one that is")
     if _resolve(function) is not function:  # Workers find it by name, and would skip a wrapper.
         raise ParamsInvalid(
             f"{name} names a different object than the function given: apply decorators with @ where it is defined"
         )
-    made: Task = task(name=name)(function)
-    return made
+    function_task: Task = task(name=name)(function)
+    return function_task
 
 
 def _resolve(function: FunctionType) -> object:
@@ -203,43 +203,43 @@ def _resolve(function: FunctionType) -> object:
         return None
 
 
-def _is_own(module: str) -> bool:
+def _is_project_module(module: str) -> bool:
     """Return whether a module belongs to the project rather than to an installed package, without importing it."""
     top = module.partition(".")[0]
     spec = find_spec(top) if top else None
-    places = [] if spec is None else [*(spec.submodule_search_locations or ()), *filter(None, [spec.origin])]
+    locations = [] if spec is None else [*(spec.submodule_search_locations or ()), *filter(None, [spec.origin])]
     project = find_project().folder.resolve()
-    paths = [Path(place).resolve() for place in places]
-    return any(it.is_relative_to(project) and not INSTALLED & set(it.parts) for it in paths)
+    paths = [Path(location).resolve() for location in locations]
+    return any(path.is_relative_to(project) and not INSTALL_FOLDERS & set(path.parts) for path in paths)
 
 
-def _runner_of(called: Task) -> Task:
-    return _run_coroutine if internals(called).is_async else _run_function
+def _runner_task_for(target: Task) -> Task:
+    return _run_coroutine if internals(target).is_async else _run_function
 
 
-def _found(name: str) -> Task:
+def _import_task(name: str) -> Task:
     """Import the function that a job names, and return it as a task.
 
     Raises:
         ParamsInvalid: `add_task` would not have accepted this function.
     """
     module, _, path = name.partition(":")
-    function = attrgetter(path)(import_module(module)) if _is_own(module) else None
+    function = attrgetter(path)(import_module(module)) if _is_project_module(module) else None
     if function is None or function_name(function) != name:
         raise ParamsInvalid(f"{name} is not a function of this application's modules")
-    return _task_of(function)
+    return _function_to_task(function)
 
 
 @task(name="zhero.function")
 def _run_function(function: str, params: dict[str, Any]) -> None:
     """Run a plain function that was passed to BackgroundTasks.add_task."""
-    _found(function).call(params, None)
+    _import_task(function).call(params, None)
 
 
 @task(name="zhero.coroutine")
 async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
     """Run a coroutine function that was passed to BackgroundTasks.add_task."""
-    await _found(function).call(params, None)
+    await _import_task(function).call(params, None)
 
 
 # --- routes -------------------------------------------------------------------------------------------------------
@@ -260,16 +260,18 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
     """
     routes = APIRouter(**options)
 
-    async def seen(request: Request, job_id: str) -> str:
+    async def authorized_job_id(request: Request, job_id: str) -> str:
         allowed = may_see(request, job_id)
         if not (await allowed if inspect.isawaitable(allowed) else allowed):
             raise HTTPException(404, "no such job")
         return job_id
 
-    async def tell(node: Node, job_id: Annotated[str, Depends(seen)]) -> dict[str, Any]:
+    async def tell(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
         return await _state(node, job_id)
 
-    async def wait(node: Node, job_id: Annotated[str, Depends(seen)], timeout: float = 10) -> dict[str, Any]:
+    async def wait(
+        node: Node, job_id: Annotated[str, Depends(authorized_job_id)], timeout: float = 10
+    ) -> dict[str, Any]:
         try:
             return {"id": job_id, "result": await node.result(job_id, min(timeout, WAIT_MAX_S))}
         except TimeoutError:
@@ -279,10 +281,10 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         except JobFailed as error:
             raise HTTPException(500, str(error)) from None
 
-    async def follow(node: Node, job_id: Annotated[str, Depends(seen)]) -> StreamingResponse:
-        return StreamingResponse(_changes(node, job_id), media_type="text/event-stream")
+    async def follow(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> StreamingResponse:
+        return StreamingResponse(_stream_states(node, job_id), media_type="text/event-stream")
 
-    async def cancel(node: Node, job_id: Annotated[str, Depends(seen)]) -> dict[str, Any]:
+    async def cancel(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
         try:
             return {"id": job_id, "cancelled": await node.cancel(job_id)}
         except JobNotFound:
@@ -303,7 +305,7 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     except JobNotFound:  # the job has finished, or never existed
         pass
     try:
-        await node.result(job_id, ANSWER_S)
+        await node.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed:
         return {"id": job_id, "state": "failed"}
     except (JobNotFound, TimeoutError):
@@ -311,15 +313,15 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     return {"id": job_id, "state": "succeeded"}
 
 
-async def _changes(node: nodes.Node, job_id: str) -> AsyncIterator[str]:
-    before: dict[str, Any] = {}
-    while before.get("state") not in ("succeeded", "failed"):
+async def _stream_states(node: nodes.Node, job_id: str) -> AsyncIterator[str]:
+    previous: dict[str, Any] = {}
+    while previous.get("state") not in ("succeeded", "failed"):
         try:
-            now = await _state(node, job_id)
+            current = await _state(node, job_id)
         except HTTPException:
             return
-        if now != before:
-            yield f"data: {json.dumps(now)}\n\n"
-            before = now
+        if current != previous:
+            yield f"data: {json.dumps(current)}\n\n"
+            previous = current
         else:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)

@@ -37,7 +37,7 @@ from .core.schema.requests import (
 )
 from .core.schema.values import NO_JOB, Incarnation, JobId, JobInfo, Queue, SortKey, format_job_id, parse_job_id
 from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
-from .planning import Planning
+from .planning import ScheduleApi
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, refuse_on_a_loop
 from .tasks.options import time_left_ms
 from .tasks.task import Task, internals
@@ -45,17 +45,17 @@ from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
 from .views.refusals import error_of
 
 A = TypeVar("A")
-H = TypeVar("H", bound=Planning)
+H = TypeVar("H", bound=ScheduleApi)
 P = ParamSpec("P")
 R = TypeVar("R")
 
 PAGE_COUNT = 1_000
 """The page size that is used when `after` is given without `limit`."""
-VIEWS_PER_TURN = 500
+VIEWS_PER_ITERATION = 500
 """The number of job views that are built before yielding to the event loop."""
 
 
-def _sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
+def _make_sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
     """Return a blocking version of an async method, for threads with no event loop."""
     name = method.__name__
 
@@ -70,7 +70,7 @@ def _sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callab
     return wait
 
 
-class Hub(Planning):
+class Hub(ScheduleApi):
     """The common base class of `Node` and `Client`.
 
     Each async operation has a blocking version whose name ends in `_sync`, such as `result_sync`. Use it in threads
@@ -121,7 +121,7 @@ class Hub(Planning):
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             NotReached: No reply arrived, so it is unknown whether the job was enqueued.
         """
-        options = self._options_of(task).given(
+        options = self._default_options(task).given(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
         )
         (job,) = await self._enqueue(task, [{} if params is None else params], options)
@@ -141,14 +141,14 @@ class Hub(Planning):
             ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
             ZheroError: Any other error that `enqueue` raises.
         """
-        return await self._enqueue(task, batch, self._options_of(task))
+        return await self._enqueue(task, batch, self._default_options(task))
 
-    def _options_of(self, task: str | Task) -> JobOptions:
+    def _default_options(self, task: str | Task) -> JobOptions:
         """Return the job options of a task object, or the defaults of the local task that has the given name."""
         if isinstance(task, Task):
             return internals(task).job_options
-        found = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
-        return NO_OPTIONS if found is None else internals(found).job_options.of_task
+        local_task = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
+        return NO_OPTIONS if local_task is None else internals(local_task).job_options.of_task
 
     async def _enqueue(
         self, task: str | Task, batch: Sequence[Mapping[str, Any]], options: JobOptions
@@ -156,18 +156,18 @@ class Hub(Planning):
         """Enqueue a batch. If the task is available locally, check and convert the arguments first."""
         if not isinstance(task, str | Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
-        found, name = (self.find_task(task), task) if isinstance(task, str) else (task, task.name)
+        local_task, name = (self.find_task(task), task) if isinstance(task, str) else (task, task.name)
         kinds = {*map(type, batch)}  # a user may pass anything
         if kinds != {dict} and not all(issubclass(kind, Mapping) for kind in kinds):
-            wrong = next(it for it in batch if not isinstance(it, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
+            wrong = next(params for params in batch if not isinstance(params, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ParamsInvalid(f"task {name}: params must be a dict, not a {type(wrong).__name__}")
-        if found is None:
+        if local_task is None:
             return await enqueue_all(self, name, batch, options)
-        batch = internals(found).plain_batch(batch)
+        batch = internals(local_task).plain_batch(batch)
         try:
-            return internals(found).typed(await enqueue_all(self, name, batch, options))
+            return internals(local_task).typed(await enqueue_all(self, name, batch, options))
         except ParamsInvalid:
-            with internals(found).hiding(*batch):
+            with internals(local_task).hiding(*batch):
                 raise
 
     # --- jobs -----------------------------------------------------------------------------------------------------
@@ -187,7 +187,7 @@ class Hub(Planning):
             JobNotFound: The job is unknown, or its result has expired (`result_ttl`).
             TimeoutError: The job did not finish in time. It is not cancelled.
         """
-        return await self._about(job_id, lambda job: Job[Any](self, f"job {job_id}", job).result(timeout))
+        return await self._with_job_id(job_id, lambda job: Job[Any](self, f"job {job_id}", job).result(timeout))
 
     async def all_jobs(
         self,
@@ -217,8 +217,8 @@ class Hub(Planning):
             ParamsInvalid: `limit` or `after` is invalid.
             ValueError: `queue` is not the name of a queue.
         """
-        call = ListJobs(name, queue="" if queue is None else _queue(queue).value, text=text)
-        return await self._list(call, limit, after)
+        call = ListJobs(name, queue="" if queue is None else _parse_queue(queue).value, text=text)
+        return await self._list_jobs(call, limit, after)
 
     async def failed_jobs(
         self, name: str | None = None, *, text: str = "", limit: int | None = None, after: str | None = None
@@ -237,7 +237,7 @@ class Hub(Planning):
         Raises:
             ParamsInvalid: `limit` or `after` is invalid.
         """
-        return await self._list(ListJobs(name, dead=True, text=text), limit, after)
+        return await self._list_jobs(ListJobs(name, dead=True, text=text), limit, after)
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of an unfinished job or a dead letter.
@@ -248,9 +248,9 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a dead letter.
         """
-        listed = await self._about(job_id, lambda job: self._answer(FindJob(job), JobList))
+        listed = await self._with_job_id(job_id, lambda job: self._request(FindJob(job), JobList))
         views: dict[str, JobView] = {}
-        await self._view(listed.jobs, views)
+        await self._build_views(listed.jobs, views)
         (view,) = views.values()
         return view
 
@@ -267,7 +267,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown or has finished.
         """
-        return (await self._about(job_id, lambda job: self._answer(FindJob(job, stack=True), JobList))).stack
+        return (await self._with_job_id(job_id, lambda job: self._request(FindJob(job, stack=True), JobList))).stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
         """Return the number of jobs in a queue, across the cluster.
@@ -281,9 +281,9 @@ class Hub(Planning):
         Raises:
             ValueError: `queue` is not the name of a queue.
         """
-        named = _queue(queue)
-        counted = await self._answer(CountJobs(), JobCounts)
-        return QueueLength(counted.queues[named.value], counted.unreachable)
+        parsed = _parse_queue(queue)
+        counted = await self._request(CountJobs(), JobCounts)
+        return QueueLength(counted.queues[parsed.value], counted.unreachable)
 
     async def cancel(self, job_id: str) -> bool:
         """Cancel a job.
@@ -298,7 +298,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._about(job_id, lambda job: self._did(CancelJob(job)))
+        return await self._with_job_id(job_id, lambda job: self._request_action(CancelJob(job)))
 
     async def retry(self, job_id: str) -> bool:
         """Run a dead letter again, with its full number of retries.
@@ -312,7 +312,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._about(job_id, lambda job: self._did(RetryDeadLetter(job)))
+        return await self._with_job_id(job_id, lambda job: self._request_action(RetryDeadLetter(job)))
 
     async def discard(self, job_id: str) -> bool:
         """Delete a dead letter.
@@ -326,7 +326,7 @@ class Hub(Planning):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._about(job_id, lambda job: self._did(DiscardDeadLetter(job)))
+        return await self._with_job_id(job_id, lambda job: self._request_action(DiscardDeadLetter(job)))
 
     # --- tasks ----------------------------------------------------------------------------------------------------
 
@@ -343,7 +343,7 @@ class Hub(Planning):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return await self._did(StopTask(name))
+        return await self._request_action(StopTask(name))
 
     async def start_task(self, name: str) -> bool:
         """Resume scheduling a periodic task after `stop_task`. Its next run is due one period from now.
@@ -358,7 +358,7 @@ class Hub(Planning):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return await self._did(StartTask(name))
+        return await self._request_action(StartTask(name))
 
     async def pause(
         self,
@@ -429,113 +429,113 @@ class Hub(Planning):
             The names of the members that did not reply, or None if there was no pause to end.
         """
         task = name if isinstance(name, str) else name.name
-        known = self.find_task(task) if isinstance(name, str) else name
-        if known is not None:
-            where = internals(known).some_params(where)
+        local_task = self.find_task(task) if isinstance(name, str) else name
+        if local_task is not None:
+            where = internals(local_task).some_params(where)
         call = PauseJobs(task, encode({**where}, "params"), for_ms, lifted, texts or None)
-        answer = await self._answer(call, ActionResult)
+        answer = await self._request(call, ActionResult)
         return answer.unreachable if answer.done else None
 
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def stats(self) -> StatsView:
         """Return the cluster's job statistics since startup. Their `silent` names the members that did not reply."""
-        return StatsView.of(await self._answer(GetStats(), Stats))
+        return StatsView.of(await self._request(GetStats(), Stats))
 
     async def status(self) -> ClusterView:
         """Return a snapshot of the cluster: its members, the owner of the delayed queue, and the queue lengths.
 
         The snapshot's `silent` names the members that did not reply.
         """
-        return ClusterView.of(await self._answer(GetStatus(), ClusterStatus))
+        return ClusterView.of(await self._request(GetStatus(), ClusterStatus))
 
     # --- blocking versions --------------------------------------------------------------------------------------------
 
-    enqueue_sync = _sync(enqueue)
-    enqueue_many_sync = _sync(enqueue_many)
-    result_sync = _sync(result)
-    all_jobs_sync = _sync(all_jobs)
-    failed_jobs_sync = _sync(failed_jobs)
-    job_sync = _sync(job)
-    stack_sync = _sync(stack)
-    queue_length_sync = _sync(queue_length)
-    cancel_sync = _sync(cancel)
-    retry_sync = _sync(retry)
-    discard_sync = _sync(discard)
-    stop_task_sync = _sync(stop_task)
-    start_task_sync = _sync(start_task)
-    pause_sync = _sync(pause)
-    resume_sync = _sync(resume)
-    plan_sync = _sync(Planning.plan)
-    plans_sync = _sync(Planning.plans)
-    pause_plan_sync = _sync(Planning.pause_plan)
-    resume_plan_sync = _sync(Planning.resume_plan)
-    run_plan_sync = _sync(Planning.run_plan)
-    remove_plan_sync = _sync(Planning.remove_plan)
-    stats_sync = _sync(stats)
-    status_sync = _sync(status)
+    enqueue_sync = _make_sync(enqueue)
+    enqueue_many_sync = _make_sync(enqueue_many)
+    result_sync = _make_sync(result)
+    all_jobs_sync = _make_sync(all_jobs)
+    failed_jobs_sync = _make_sync(failed_jobs)
+    job_sync = _make_sync(job)
+    stack_sync = _make_sync(stack)
+    queue_length_sync = _make_sync(queue_length)
+    cancel_sync = _make_sync(cancel)
+    retry_sync = _make_sync(retry)
+    discard_sync = _make_sync(discard)
+    stop_task_sync = _make_sync(stop_task)
+    start_task_sync = _make_sync(start_task)
+    pause_sync = _make_sync(pause)
+    resume_sync = _make_sync(resume)
+    plan_sync = _make_sync(ScheduleApi.plan)
+    plans_sync = _make_sync(ScheduleApi.plans)
+    pause_plan_sync = _make_sync(ScheduleApi.pause_plan)
+    resume_plan_sync = _make_sync(ScheduleApi.resume_plan)
+    run_plan_sync = _make_sync(ScheduleApi.run_plan)
+    remove_plan_sync = _make_sync(ScheduleApi.remove_plan)
+    stats_sync = _make_sync(stats)
+    status_sync = _make_sync(status)
 
     # --- private ------------------------------------------------------------------------------------------------------
 
-    async def _about(self, job_id: str, act: Callable[[JobId], Awaitable[R]]) -> R:
+    async def _with_job_id(self, job_id: str, operation: Callable[[JobId], Awaitable[R]]) -> R:
         """Resolve a job id, which is either 32 hexadecimal digits or a caller-chosen id, and run `operation` on it.
 
         A caller-chosen id can also look like 32 hexadecimal digits. So if the operation finds no job with those digits,
         or returns False, the id is also looked up as a caller-chosen one.
         """
         job = parse_job_id(job_id)
-        unknown: JobNotFound | None = None
+        not_found: JobNotFound | None = None
         if job is not None:
             try:
-                done = await act(job)
+                result = await operation(job)
             except JobNotFound as error:
-                unknown = error
+                not_found = error
             else:
-                if done is not False:
-                    return done
-        own = await self._own(job_id)
-        if own is not None:
+                if result is not False:
+                    return result
+        keyed_job = await self._find_by_key(job_id)
+        if keyed_job is not None:
             try:
-                return await act(own)
+                return await operation(keyed_job)
             except JobNotFound as error:
-                raise JobNotFound(str(error).replace(format_job_id(own), repr(job_id))) from None
-        if job is None or unknown is not None:
-            raise unknown or JobNotFound(
+                raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
+        if job is None or not_found is not None:
+            raise not_found or JobNotFound(
                 f"job {job_id!r} is not known: no job has that id, or the job finished and its id has expired "
                 "(id_ttl); generated ids have 32 hexadecimal digits"
             )
         return cast("R", False)
 
-    async def _own(self, key: str) -> JobId | None:
+    async def _find_by_key(self, key: str) -> JobId | None:
         """Return the internal id of the job that has the caller-chosen id `key`, or None."""
         answer = await self.ask(FindJob(NO_JOB, key))
         if not isinstance(answer, JobList):
             return None
         if len(answer.jobs) > 1:
-            which = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
+            candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
             raise ParamsInvalid(
-                f"jobs of several tasks have the id {key!r}: use one of these generated ids instead: {which}"
+                f"jobs of several tasks have the id {key!r}: use one of these generated ids instead: {candidates}"
             )
         return answer.jobs[0].job if answer.jobs else None
 
-    async def _list(self, call: ListJobs, limit: int | None, after: str | None) -> JobViews:
-        place = None if after is None else _place_of(after)
+    async def _list_jobs(self, call: ListJobs, limit: int | None, after: str | None) -> JobViews:
+        cursor = None if after is None else _parse_cursor(after)
         if limit is None:
-            limit = PAGE_COUNT if place is not None else 0
+            limit = PAGE_COUNT if cursor is not None else 0
         elif isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"limit={limit!r}: expected an integer of at least 1")
         # Request one extra job, to learn whether there is another page.
-        listed = await self._answer(replace(call, limit=limit + 1 if limit else 0, after=place), JobList)
+        listed = await self._request(replace(call, limit=limit + 1 if limit else 0, after=cursor), JobList)
         jobs = listed.jobs[:limit] if limit else listed.jobs
         at_ms, job = jobs[-1].sort_key if len(jobs) < len(listed.jobs) else (0, NO_JOB)
         views = JobViews(
             (), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}"
         )
-        await self._view(jobs, views)
+        await self._build_views(jobs, views)
         views.total = max(views.total, len(views))
         return views
 
-    async def _view(self, infos: list[JobInfo], views: dict[str, JobView]) -> None:
+    async def _build_views(self, infos: list[JobInfo], views: dict[str, JobView]) -> None:
         """Move the entries of `infos` into `views`, yielding regularly to the application's event loop.
 
         `infos` is emptied gradually, because freeing a million objects at once would also block the loop.
@@ -545,19 +545,19 @@ class Hub(Planning):
         while infos:
             info = infos.pop()
             if info.node is not None and names is None:
-                status = await self._answer(GetStatus(), ClusterStatus)
+                status = await self._request(GetStatus(), ClusterStatus)
                 names = {member.member.incarnation: member.member.name for member in status.members}
             view = JobView.of(info, names)
             if view.id in views:  # jobs of different tasks can have the same caller-chosen id
                 view = JobView.of(replace(info, key=""), names)
             views[view.id] = view
-            if not len(views) % VIEWS_PER_TURN:
+            if not len(views) % VIEWS_PER_ITERATION:
                 await asyncio.sleep(0)
 
-    async def _did(self, call: Call) -> bool:
-        return (await self._answer(call, ActionResult)).done
+    async def _request_action(self, call: Call) -> bool:
+        return (await self._request(call, ActionResult)).done
 
-    async def _answer(self, call: Call, kind: type[A]) -> A:
+    async def _request(self, call: Call, kind: type[A]) -> A:
         answer: Answer = await self.ask(call)
         if isinstance(answer, Refused):
             raise error_of(answer)
@@ -566,7 +566,7 @@ class Hub(Planning):
         return answer
 
 
-def _queue(name: Queue | str) -> Queue:
+def _parse_queue(name: Queue | str) -> Queue:
     """Return the queue with this name, or raise a `ValueError` that lists the valid names."""
     try:
         return Queue(name)
@@ -575,7 +575,7 @@ def _queue(name: Queue | str) -> Queue:
         raise ValueError(f"there is no queue {name!r}; expected one of {known}") from None
 
 
-def _place_of(more: str) -> SortKey:
+def _parse_cursor(more: str) -> SortKey:
     """Parse the `more` cursor of a page into the sort key of its last job. Raise `ParamsInvalid` if it is invalid."""
     at_ms, _, digits = str(more).partition(".")
     job = parse_job_id(digits)

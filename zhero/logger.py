@@ -22,22 +22,22 @@ def indented(text: str) -> str:
     return "\n".join(f"  {printable(line)}" for line in text.split("\n"))
 
 
-class Log(logging.Logger):
+class ZheroLogger(logging.Logger):
     """A logger that follows the configuration of the registered logger `name`, even if that logger is disabled."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
-        self.parent = self._named = logging.getLogger(name)
+        self.parent = self._registered = logging.getLogger(name)
 
     def isEnabledFor(self, level: int) -> bool:
         """Return whether the level is enabled. Not cached, because `logging` clears only registered loggers' caches."""
-        return self.manager.disable < level >= self._named.getEffectiveLevel()
+        return self.manager.disable < level >= self._registered.getEffectiveLevel()
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Apply the filters of the registered logger."""
-        return self._named.filter(record)
+        return self._registered.filter(record)
 
-    def say(self, level: int, message: object, colour: str = "") -> None:
+    def log_task_message(self, level: int, message: object, colour: str = "") -> None:
         """Log a message from `api.log`, writing it to stderr if logging is not configured.
 
         Unconfigured logging shows only warnings and errors, but the author of `api.log("done")` expects to see it.
@@ -45,11 +45,11 @@ class Log(logging.Logger):
         first, _, rest = str(message).partition("\n")
         text = f"{printable(first)}\n{indented(rest)}" if rest else printable(first)
         extra = {"colour": colour}
-        unseen = not self.hasHandlers() and self._named.level <= level and level >= logging.INFO
-        if unseen and logging.lastResort is not None and self.manager.disable < level:
+        is_unconfigured = not self.hasHandlers() and self._registered.level <= level and level >= logging.INFO
+        if is_unconfigured and logging.lastResort is not None and self.manager.disable < level:
             logging.lastResort.handle(self.makeRecord(self.name, level, "", 0, text, (), None, extra=extra))
         else:
             self.log(level, "%s", text, extra=extra, stacklevel=3)
 
 
-LOG = Log("zhero")
+LOG = ZheroLogger("zhero")

@@ -57,7 +57,7 @@ from .views.models import MemberView
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-MEMBERS_PATIENCE_S = 10.0
+MEMBERS_TIMEOUT_S = 10.0
 """How long `Node.members`, called from another thread, waits for the node's event loop."""
 
 COLOURS = ("black", "red", "green", "yellow", "blue", "magenta", "cyan", "white", "grey", "gray", "bold")
@@ -216,13 +216,13 @@ class Node(Hub):
         self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
         self._tasks_lock = threading.RLock()
         self._driver: Driver | None = None
-        self._place: DataDir | None = None
+        self._data_directory: DataDir | None = None
         self._adoption: Adoption | None = None
-        self._life = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
+        self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
         self._events: weakref.WeakSet[Events] = weakref.WeakSet()
-        given = self.settings.tasks or () if tasks is None else tasks
-        several = isinstance(given, Iterable) and not isinstance(given, str | Mapping)
-        self.set_tasks(cast("Iterable[Any]", given) if several else [given])
+        source = self.settings.tasks or () if tasks is None else tasks
+        is_collection = isinstance(source, Iterable) and not isinstance(source, str | Mapping)
+        self.set_tasks(cast("Iterable[Any]", source) if is_collection else [source])
 
     # --- tasks and actions ----------------------------------------------------------------------------------------
 
@@ -236,21 +236,21 @@ class Node(Hub):
             TaskInvalid: A definition is invalid. The node keeps its previous tasks.
             TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
-        found = {it.name: it for it in load([run_action, run_flow, run_plan, *tasks])}
-        found.update(starts_of([*found.values()]))
-        handlers = {name: internals(it).handler(self, self._middleware) for name, it in found.items()}
+        by_name = {loaded.name: loaded for loaded in load([run_action, run_flow, run_plan, *tasks])}
+        by_name.update(starts_of([*by_name.values()]))
+        handlers = {name: internals(loaded).handler(self, self._middleware) for name, loaded in by_name.items()}
         with self._tasks_lock:
-            refuse_different(internals(it).spec for it in found.values())
-            self._tasks = found
-            take_at(self, found.values())
+            refuse_different(internals(loaded).spec for loaded in by_name.values())
+            self._tasks = by_name
+            take_at(self, by_name.values())
             driver, specs = self._driver, self._specs()
             if driver is None or driver.is_here:
-                self._use(handlers, specs)
+                self._install_tasks(handlers, specs)
             else:  # only the loop may use the engine; later enqueues from this thread are ordered after this call
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    driver.loop.call_soon_threadsafe(self._use, handlers, specs)
+                    driver.loop.call_soon_threadsafe(self._install_tasks, handlers, specs)
 
-    def _use(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:
+    def _install_tasks(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:
         self._handlers.clear()
         self._handlers.update(handlers)
         if self._driver is not None:
@@ -258,8 +258,11 @@ class Node(Hub):
 
     def _specs(self) -> list[TaskSpec]:
         """Return the task descriptions that are sent to the other members."""
-        tasks = [internals(it) for it in self._tasks.values()]
-        specs = [replace(it.spec, function=it.function_name, definition=it.job_options.definition) for it in tasks]
+        tasks = [internals(own_task) for own_task in self._tasks.values()]
+        specs = [
+            replace(own_task.spec, function=own_task.function_name, definition=own_task.job_options.definition)
+            for own_task in tasks
+        ]
         return [with_all_tasks(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
@@ -305,10 +308,10 @@ class Node(Hub):
         Raises:
             TaskNotFound: This node has no action with that name.
         """
-        it = self._actions.get(name)
-        if it is None:
+        action = self._actions.get(name)
+        if action is None:
             raise TaskNotFound(f"no action named {name!r} on this node: register it with @node.action")
-        result = internals(it).call(dict(internals(it).plain_params(params)), self)
+        result = internals(action).call(dict(internals(action).plain_params(params)), self)
         return await result if asyncio.iscoroutine(result) else result
 
     def log(self, message: str, severity: str = "info") -> None:
@@ -325,7 +328,7 @@ class Node(Hub):
         if severity not in SEVERITIES and severity not in COLOURS:
             known = ", ".join([*SEVERITIES, *COLOURS])
             raise ParamsInvalid(f"log: unknown severity or colour {severity!r}; expected one of {known}")
-        self._log.say(SEVERITIES.get(severity, logging.INFO), redacted(str(message)), severity)
+        self._log.log_task_message(SEVERITIES.get(severity, logging.INFO), redacted(str(message)), severity)
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
@@ -335,17 +338,17 @@ class Node(Hub):
 
         "forked" means that this process is a forked child, and the node runs in its parent.
         """
-        return self._life.state.value
+        return self._lifecycle.state.value
 
     @property
     def failure(self) -> str | None:
         """The reason why the node stopped on its own, or None if it has not failed."""
-        return self._life.failure
+        return self._lifecycle.failure
 
     async def __aenter__(self) -> Self:
         # called here, so that its exception aborts the import and not a background asyncio task
         refuse_while_imported()
-        await self._life.enter()
+        await self._lifecycle.enter()
         return self
 
     async def __aexit__(
@@ -355,90 +358,92 @@ class Node(Hub):
 
     async def _open(self, stack: AsyncExitStack) -> Driver:
         self._log.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
-        self.settings = it = self.settings.renamed()
-        self.name = self._life.name = it.name
+        self.settings = config = self.settings.renamed()
+        self.name = self._lifecycle.name = config.name
         refuse_greenlets()
         watch_forks()
         self.renew_ids()
-        wrong = "" if it.secret_file is None else who_reads(it.secret_file)
-        if wrong:
-            self._log.warning("! %s: run chmod 600 on the file if this host has other users", wrong)
-        cluster = it.as_cluster()
-        place = self._place = self._data_dir()
-        if place is not None:
-            stack.callback(place.close)
+        exposure = "" if config.secret_file is None else who_reads(config.secret_file)
+        if exposure:
+            self._log.warning("! %s: run chmod 600 on the file if this host has other users", exposure)
+        cluster = config.as_cluster()
+        data_directory = self._data_directory = self._open_data_dir()
+        if data_directory is not None:
+            stack.callback(data_directory.close)
         setup = Setup(
-            site=Site(it.name, cluster, it.bind, it.advertise, __version__),
-            workers=it.workers,
-            limits=it.limits,
-            profile=PROFILES[it.profile],
-            stuck_after_ms=round(it.stuck_after * 1000),
+            site=Site(config.name, cluster, config.bind, config.advertise, __version__),
+            workers=config.workers,
+            limits=config.limits,
+            profile=PROFILES[config.profile],
+            stuck_after_ms=round(config.stuck_after * 1000),
             node=self,
             boundary=lambda call: taken_in(call, self._tasks),
-            on_fact=self._on_fact,
-            on_failure=self._life.on_failure,
+            on_fact=self._handle_event,
+            on_failure=self._lifecycle.on_failure,
             heard=lambda: bool(self._events),
-            journal=None if place is None else partial(journal_in, place.folder, cluster, it.durability),
-            is_journal_optional=it.is_journal_optional,
+            journal=None
+            if data_directory is None
+            else partial(journal_in, data_directory.folder, cluster, config.durability),
+            is_journal_optional=config.is_journal_optional,
             clock=self._clock(),
         )
         driver = Driver(setup, self._handlers, self._log)
-        stack.callback(self._retire)
+        stack.callback(self._unregister)
         for other in list(running_nodes):
-            if isinstance(other, Node) and other._life.is_forked:  # that node runs in the parent process
+            if isinstance(other, Node) and other._lifecycle.is_forked:  # that node runs in the parent process
                 running_nodes.remove(other)
         await driver.open(stack)
         with self._tasks_lock:
             self._driver = driver
             driver.begin(self._specs())
         running_nodes.append(self)
-        has_guests = may_have_guests(setup.site, driver.endpoint, majority=it.limits.majority)
-        if place is not None and it.takes_a_slot and has_guests:
+        can_recover_journals = may_have_guests(setup.site, driver.endpoint, majority=config.limits.majority)
+        if data_directory is not None and config.takes_a_slot and can_recover_journals:
             self._adoption = adoption = Adoption(
-                setup, it.slots, it.durability, driver.members, lambda: not driver.is_settled
+                setup, config.slots, config.durability, driver.members, lambda: not driver.is_settled
             )
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.end
             driver.lookups.is_recovering = adoption.is_recovering
             adoption.begin()
-        watching = asyncio.create_task(self._leave_to_child())
-        stack.callback(lambda: watching.get_loop().is_closed() or watching.cancel())
+        reloader_watch = asyncio.create_task(self._stop_if_reloader())
+        stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
         return driver
 
-    async def _leave_to_child(self) -> None:
+    async def _stop_if_reloader(self) -> None:
         """Stop the node if this process becomes a file watcher whose child serves, as with `app.run(debug=True)`."""
         if await until_reloader():
             self._log.info("· node stopping node=%s: this process is now a reloader, and its child serves", self.name)
-            self._life.stop_within(self.settings.drain_timeout)
+            self._lifecycle.stop_within(self.settings.drain_timeout)
 
     def _clock(self) -> Clock:
         return Clock()
 
-    def _retire(self) -> None:
+    def _unregister(self) -> None:
         if self in running_nodes:
             running_nodes.remove(self)
         for events in self._events:
             events.end()
 
-    def _data_dir(self) -> DataDir | None:
+    def _open_data_dir(self) -> DataDir | None:
         """Lock and return this node's data directory, or return None if the node has no journal.
 
         Raises:
             DataDirLocked: Another process is using the directory.
             DataDirInvalid: The directory cannot be used.
         """
-        it = self.settings
-        if it.data_dir is None or it.durability == "memory":
+        config = self.settings
+        if config.data_dir is None or config.durability == "memory":
             return None
-        if not it.takes_a_slot:
-            return DataDir(it.data_dir)
+        if not config.takes_a_slot:
+            return DataDir(config.data_dir)
         warnings: list[str] = []
         try:
-            found = slot(it.data_dir, warnings, it.former_slots())
+            found = slot(config.data_dir, warnings, config.former_slots())
         except DataDirInvalid as error:
-            if not it.is_journal_optional:
+            if not config.is_journal_optional:
                 raise
-            self._log.warning("! running without a journal node=%s error=%s", it.name, error)
+            self._log.warning("! running without a journal node=%s error=%s", config.name, error)
             return None
         for text in warnings:
             self._log.warning("! %s", text)
@@ -460,11 +465,11 @@ class Node(Hub):
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
-        ended = self._life.stop_within(self._drain_s(drain_timeout))
-        return 0 if ended is None or self._is_in_job() else await self._life.wait_ended()
+        ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout))
+        return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_ended()
 
-    def _drain_s(self, given: float | timedelta | None) -> float:
-        return self.settings.drain_timeout if given is None else _drain_seconds(given)
+    def _drain_timeout_s(self, timeout: float | timedelta | None) -> float:
+        return self.settings.drain_timeout if timeout is None else _parse_drain_timeout(timeout)
 
     def _is_in_job(self) -> bool:
         return self._driver is not None and self._driver.is_in_job
@@ -476,8 +481,8 @@ class Node(Hub):
             NotRunning: The node has not been started in this process.
         """
         if self.state in ("new", "forked"):
-            raise self._life.refusal()
-        await self._life.wait_ended()
+            raise self._lifecycle.refusal()
+        await self._lifecycle.wait_ended()
 
     def start(self) -> None:
         """Start the node from synchronous code, in a background thread with its own event loop.
@@ -490,7 +495,7 @@ class Node(Hub):
             NotRunning: The node has been stopped.
         """
         refuse_while_imported()
-        self._life.start()
+        self._lifecycle.start()
 
     def stop(self, drain_timeout: float | timedelta | None = None) -> int:
         """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
@@ -508,18 +513,18 @@ class Node(Hub):
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
-        limit_s = self._drain_s(drain_timeout)
+        limit_s = self._drain_timeout_s(drain_timeout)
         if self._is_in_job():
-            self._life.stop_within(limit_s)
+            self._lifecycle.stop_within(limit_s)
             return 0
-        return self._life.stop(limit_s)
+        return self._lifecycle.stop(limit_s)
 
     def _on_fork(self) -> None:
         """Close inherited sockets and locks in a forked child, so that they do not outlive the parent."""
         if self._driver is not None:
             self._driver.let_go()
-        if self._place is not None:
-            self._place.close()
+        if self._data_directory is not None:
+            self._data_directory.close()
         if self._adoption is not None:
             self._adoption.let_go()
 
@@ -536,22 +541,22 @@ class Node(Hub):
         """
         driver = self._running()
         if driver.is_here:
-            return self._members(driver)
+            return self._member_views(driver)
         found: concurrent.futures.Future[list[MemberView]] = concurrent.futures.Future()
 
-        def look() -> None:
+        def read_members() -> None:
             try:
-                found.set_result(self._members(driver))
+                found.set_result(self._member_views(driver))
             except BaseException as error:
                 found.set_exception(error)
 
         try:
-            driver.loop.call_soon_threadsafe(look)
+            driver.loop.call_soon_threadsafe(read_members)
         except RuntimeError:  # the loop is closed
             raise NotRunning(f"node {self.name} is not running") from None
-        return found.result(MEMBERS_PATIENCE_S)
+        return found.result(MEMBERS_TIMEOUT_S)
 
-    def _members(self, driver: Driver) -> list[MemberView]:
+    def _member_views(self, driver: Driver) -> list[MemberView]:
         return [MemberView.of(status, driver.me) for status in driver.members()]
 
     @property
@@ -590,30 +595,30 @@ class Node(Hub):
         driver = self._running()
         events = Events(buffer)
         if driver.is_here:
-            self._add_events(driver, events)
+            self._subscribe(driver, events)
         else:
-            driver.loop.call_soon_threadsafe(self._add_events, driver, events)
+            driver.loop.call_soon_threadsafe(self._subscribe, driver, events)
         return events
 
-    def _add_events(self, driver: Driver, events: Events) -> None:
+    def _subscribe(self, driver: Driver, events: Events) -> None:
         if self not in running_nodes:
             events.end()
         else:
             self._events.add(events)
             driver.listen()
 
-    def _on_fact(self, fact: EngineEvent) -> None:
+    def _handle_event(self, engine_event: EngineEvent) -> None:
         """Publish an engine event to subscribers, and react to fatal errors and departed peers. Runs on the loop."""
         if self._events:
-            event = event_of(fact)
+            event = event_of(engine_event)
             if event is not None:
                 for events in self._events:
                     events.push(event)
-        if isinstance(fact, IdentityTaken):
-            self._life.fail("another process has taken its identity")
-        elif isinstance(fact, DiskFailed):
-            self._life.fail("its journal cannot be written")
-        elif isinstance(fact, PeerDied | PeerLeft) and self._adoption is not None:
+        if isinstance(engine_event, IdentityTaken):
+            self._lifecycle.fail("another process has taken its identity")
+        elif isinstance(engine_event, DiskFailed):
+            self._lifecycle.fail("its journal cannot be written")
+        elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
             self._adoption.look_soon()
 
     # --- sending calls ------------------------------------------------------------------------------------------------
@@ -639,28 +644,28 @@ class Node(Hub):
 
     def _running(self) -> Driver:
         driver = self._driver
-        if driver is None or self._life.is_forked:
-            raise self._life.refusal()
+        if driver is None or self._lifecycle.is_forked:
+            raise self._lifecycle.refusal()
         return driver
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager that frees the current job's slot while the job awaits another job."""
         driver = self._running()
-        here = asyncio.get_running_loop() is driver.loop
-        return driver.waiting() if here else contextlib.nullcontext()
+        is_on_node_loop = asyncio.get_running_loop() is driver.loop
+        return driver.waiting() if is_on_node_loop else contextlib.nullcontext()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that frees the current job's slot while its thread waits for another job."""
         return self._running().waiting_sync()
 
 
-def _drain_seconds(given: object) -> float:
-    span = given.total_seconds() if isinstance(given, timedelta) else given
-    if not isinstance(span, int | float) or isinstance(span, bool) or math.isnan(span):
+def _parse_drain_timeout(timeout: object) -> float:
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if not isinstance(seconds, int | float) or isinstance(seconds, bool) or math.isnan(seconds):
         raise ConfigError(
-            f"drain_timeout = {given!r}: must be a number of seconds or a timedelta; the node keeps running"
+            f"drain_timeout = {timeout!r}: must be a number of seconds or a timedelta; the node keeps running"
         )
-    return min(max(0.0, span), BOUNDS["drain_timeout"][1])
+    return min(max(0.0, seconds), BOUNDS["drain_timeout"][1])
 
 
 @task(name="runAction", description="run the action named in params")

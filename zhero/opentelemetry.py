@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Tracing"]
 
-APART = "zhero-apart"
+NEW_TRACE_HEADER = "zhero-apart"
 """Header that makes the run start a new trace."""
 
 _BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10)
@@ -74,7 +74,7 @@ class Tracing(Middleware):
             with self._span(f"enqueue {context.task}", trace.SpanKind.PRODUCER, labels | details) as span:
                 _inject(context)
                 if context.delayed or count > 1:
-                    context.headers[APART] = "1"
+                    context.headers[NEW_TRACE_HEADER] = "1"
                 try:
                     yield
                 except BaseException as error:
@@ -90,7 +90,7 @@ class Tracing(Middleware):
         job, running = current(), RUNNING.get()
         labels = _labels("process", "process", job.task)
         details: dict[str, AttributeValue] = {"messaging.message.id": job.job_id, "zhero.attempt": job.attempt}
-        parent, links = _origin(job)
+        parent, links = _parent_and_links(job)
         self._consumed.add(1, dict(labels))
         token, started = contexts.attach(parent), time.monotonic()
         try:
@@ -154,8 +154,8 @@ def _record_error(span: trace.Span, error: BaseException) -> str:
         message = ""
     stack = "".join(traceback.format_exception(error))
     running = RUNNING.get(None)
-    if running is not None and (veil := running.veil()) is not None:
-        message, stack = veil.over(message), veil.over(stack)
+    if running is not None and (redactor := running.veil()) is not None:
+        message, stack = redactor.over(message), redactor.over(stack)
     name = _set_error(span, type(error), message)
     # Not `record_exception`, which would export the original texts.
     event = {"exception.type": name.removeprefix("builtins."), "exception.message": message}
@@ -170,12 +170,12 @@ def _set_error(span: trace.Span, kind: type[BaseException], message: str) -> str
     return name
 
 
-def _origin(job: Context) -> tuple[contexts.Context, tuple[trace.Link, ...]]:
+def _parent_and_links(job: Context) -> tuple[contexts.Context, tuple[trace.Link, ...]]:
     """Return the parent context of a run, never the one in which the node started, and the links of its span."""
     headers = job.headers
     sent = propagate.extract(headers, contexts.Context())
-    origin = trace.get_current_span(sent).get_span_context()
-    if not origin.is_valid:
+    producer = trace.get_current_span(sent).get_span_context()
+    if not producer.is_valid:
         return sent, ()
-    is_child = job.attempt == 1 and APART not in headers
-    return sent if is_child else trace.set_span_in_context(trace.INVALID_SPAN, sent), (trace.Link(origin),)
+    is_child = job.attempt == 1 and NEW_TRACE_HEADER not in headers
+    return sent if is_child else trace.set_span_in_context(trace.INVALID_SPAN, sent), (trace.Link(producer),)

@@ -36,12 +36,12 @@ from .views.refusals import error_of
 if TYPE_CHECKING:
     from .tasks.task import Task
 
-BUSY_S = 0.05
+BUSY_POLL_S = 0.05
 """The interval at which a lookup polls a schedule whose own job is currently running."""
-TRIES = 100
-PLANS_PER_TURN = 200
+BUSY_POLL_MAX_COUNT = 100
+SCHEDULES_PER_ITERATION = 200
 """The number of schedules that `plans` decodes before it yields to the event loop."""
-LATER_S = 30
+RETRY_MAX_S = 30
 """The longest delay before a schedule tries again to enqueue a job that was not accepted."""
 
 
@@ -72,11 +72,15 @@ class Plan:
     times: int | None
     next_at: datetime | None
     paused: bool
-    _hub: Planning = field(repr=False, compare=False)
+    _hub: ScheduleApi = field(repr=False, compare=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a dict that can be serialized to JSON."""
-        return {it.name: plain(getattr(self, it.name)) for it in fields(self) if it.name != "_hub"}
+        return {
+            attribute.name: plain(getattr(self, attribute.name))
+            for attribute in fields(self)
+            if attribute.name != "_hub"
+        }
 
     async def pause(self) -> None:
         """Pause the schedule. Equivalent to `node.pause_plan(name)`."""
@@ -95,28 +99,28 @@ class Plan:
         await self._hub.remove_plan(self.name)
 
 
-def _shown(order: Order, hub: Planning) -> Plan:
-    fields, zone = parted(order.cron) if order.cron else (None, None)
+def _to_plan(schedule: Order, hub: ScheduleApi) -> Plan:
+    expression_text, zone = parted(schedule.cron) if schedule.cron else (None, None)
 
-    def at(instant_ms: int) -> datetime:
-        return in_zone(instant_ms, zone or "UTC")
+    def to_datetime(time_ms: int) -> datetime:
+        return in_zone(time_ms, zone or "UTC")
 
     return Plan(
-        order.name,
-        order.task,
-        order.params,
-        fields,
+        schedule.name,
+        schedule.task,
+        schedule.params,
+        expression_text,
         zone,
-        order.every_ms,
-        at(order.until_ms) if order.until_ms else None,
-        order.times - order.done if order.times else None,
-        None if order.paused else at(order.at_ms),
-        order.paused,
+        schedule.every_ms,
+        to_datetime(schedule.until_ms) if schedule.until_ms else None,
+        schedule.times - schedule.done if schedule.times else None,
+        None if schedule.paused else to_datetime(schedule.at_ms),
+        schedule.paused,
         hub,
     )
 
 
-class Planning(Channel):
+class ScheduleApi(Channel):
     """The methods of nodes and clients that create, list and change runtime schedules."""
 
     def find_task(self, name: str) -> Task | None:
@@ -166,48 +170,52 @@ class Planning(Channel):
             ParamsInvalid: An argument is invalid. The message names it.
         """
         now_ms = self.time_of_day_ms()
-        known = self.find_task(task) if isinstance(task, str) else task
-        meant = task if isinstance(task, str) else task.name
-        plain = dict(params or {})
-        if known is None:
-            await self._must_be_known(meant)
+        local_task = self.find_task(task) if isinstance(task, str) else task
+        task_name = task if isinstance(task, str) else task.name
+        arguments = dict(params or {})
+        if local_task is None:
+            await self._require_task(task_name)
         else:
-            internals(known).refuse_sensitive(plain, "a schedule")
-            plain = dict(internals(known).plain_params(plain))
-        encode_params(self, meant, plain)
-        order = _read(name, meant, plain, cron, tz, frequency, times)
+            internals(local_task).refuse_sensitive(arguments, "a schedule")
+            arguments = dict(internals(local_task).plain_params(arguments))
+        encode_params(self, task_name, arguments)
+        schedule = _parse_schedule(name, task_name, arguments, cron, tz, frequency, times)
         try:
             end_ms = 0 if until is None else now_ms + options.time_left_ms(until, now_ms)
         except ValueError as error:
             raise ParamsInvalid(f"plan {name}: until={until!r}: {error}") from None
-        order = replace(order, at_ms=now_ms + order.every_ms, until_ms=end_ms)
-        found = await self._find_plan(name)
+        schedule = replace(schedule, at_ms=now_ms + schedule.every_ms, until_ms=end_ms)
+        found = await self._find_schedule(name)
         if found is not None:
-            old = found[1]
+            existing = found[1]
             # A relative `until` yields a different end time on every call, which must not count as a change.
-            order = replace(order, until_ms=old.until_ms) if isinstance(until, timedelta) and old.until_ms else order
-            if order.bare == old.bare:
-                return _shown(old, self)
-            order = replace(order, paused=old.paused, last=old.last)
-        if order.cron:
-            at_ms = order.after(now_ms)
+            schedule = (
+                replace(schedule, until_ms=existing.until_ms)
+                if isinstance(until, timedelta) and existing.until_ms
+                else schedule
+            )
+            if schedule.bare == existing.bare:
+                return _to_plan(existing, self)
+            schedule = replace(schedule, paused=existing.paused, last=existing.last)
+        if schedule.cron:
+            at_ms = schedule.after(now_ms)
             if at_ms is None:
                 raise ParamsInvalid(f"plan {name}: cron={cron!r} is never due before until={until!r}")
-            order = replace(order, at_ms=at_ms)
-        await self._put_plan(order)
-        return _shown(order, self)
+            schedule = replace(schedule, at_ms=at_ms)
+        await self._store_schedule(schedule)
+        return _to_plan(schedule, self)
 
     async def plans(self) -> list[Plan]:
         """Return a snapshot of every runtime schedule, sorted by name."""
         answer = await self.ask(ListJobs(SCHEDULE_TASK))
         if not isinstance(answer, JobList):
-            raise _unexpected(answer)
+            raise _error_for(answer)
         found: dict[str, Plan] = {}
         for number, info in enumerate(answer.jobs, 1):
-            order = _order_of(info)
-            if order is not None:
-                found[order.name] = _shown(order, self)
-            if number % PLANS_PER_TURN == 0:
+            schedule = _decode_schedule(info)
+            if schedule is not None:
+                found[schedule.name] = _to_plan(schedule, self)
+            if number % SCHEDULES_PER_ITERATION == 0:
                 await asyncio.sleep(0)  # let the application's other coroutines run
         return [found[name] for name in sorted(found)]
 
@@ -220,9 +228,9 @@ class Planning(Channel):
         Raises:
             JobNotFound: No schedule has this name.
         """
-        order = (await self._plan_of(name))[1]
-        if not order.paused:
-            await self._put_plan(replace(order, paused=True, params_were_stored=True))
+        schedule = (await self._get_schedule(name))[1]
+        if not schedule.paused:
+            await self._store_schedule(replace(schedule, paused=True, params_were_stored=True))
 
     async def resume_plan(self, name: str) -> None:
         """Resume a paused runtime schedule from its next due time.
@@ -233,13 +241,13 @@ class Planning(Channel):
         Raises:
             JobNotFound: No schedule has this name.
         """
-        order = (await self._plan_of(name))[1]
-        if order.paused:
-            at_ms = order.after(self.time_of_day_ms())
+        schedule = (await self._get_schedule(name))[1]
+        if schedule.paused:
+            at_ms = schedule.after(self.time_of_day_ms())
             if at_ms is None:
                 await self.remove_plan(name)
             else:
-                await self._put_plan(replace(order, paused=False, at_ms=at_ms, params_were_stored=True))
+                await self._store_schedule(replace(schedule, paused=False, at_ms=at_ms, params_were_stored=True))
 
     async def run_plan(self, name: str) -> Job[Any]:
         """Enqueue an extra job of a runtime schedule now. The regular runs are not affected.
@@ -253,8 +261,10 @@ class Planning(Channel):
         Raises:
             JobNotFound: No schedule has this name.
         """
-        order = (await self._plan_of(name))[1]
-        return await enqueue_encoded(self, order.task, encode_params(self, order.task, order.params), JobOptions())
+        schedule = (await self._get_schedule(name))[1]
+        return await enqueue_encoded(
+            self, schedule.task, encode_params(self, schedule.task, schedule.params), JobOptions()
+        )
 
     async def remove_plan(self, name: str) -> None:
         """Remove a runtime schedule. Jobs that it has already enqueued still run.
@@ -265,10 +275,10 @@ class Planning(Channel):
         Raises:
             JobNotFound: No schedule has this name.
         """
-        job, _ = await self._plan_of(name)
+        job, _ = await self._get_schedule(name)
         answer = await self.ask(CancelJob(job))
         if not isinstance(answer, ActionResult):
-            raise _unexpected(answer)
+            raise _error_for(answer)
 
     async def follow_plan(self, order: Order, job: JobId) -> None:
         """Enqueue the due job of a schedule, and store the schedule's next state. For internal use by `runPlan`.
@@ -283,34 +293,34 @@ class Planning(Channel):
         now_ms = self.time_of_day_ms()
         if order.at_ms > now_ms:
             raise Snooze("the schedule is not due yet", run_in=timedelta(milliseconds=order.at_ms - now_ms))
-        instant_ms, last = order.latest(now_ms), order.last
-        ran = not (last and await self._is_live(last))
-        if not ran:
+        time_ms, last = order.latest(now_ms), order.last
+        should_run = not (last and await self._is_unfinished(last))
+        if not should_run:
             LOG.warning(
                 "! scheduled run skipped id=%r previous=%r: the previous job has not finished",
-                order.job_id(instant_ms),
+                order.job_id(time_ms),
                 last,
             )
         else:
-            last = order.job_id(instant_ms)
+            last = order.job_id(time_ms)
             data = encode_params(self, order.task, order.params)
             try:
                 await enqueue_encoded(self, order.task, data, JobOptions(key=last))
             except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
-                period_s = order.every_ms / 1000 or LATER_S
-                raise Snooze(str(error), run_in=min(period_s, LATER_S)) from error
-        following = order.next(instant_ms, last, ran)
-        if following is not None:
-            await self._put_plan(following, job)
+                period_s = order.every_ms / 1000 or RETRY_MAX_S
+                raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error
+        successor = order.next(time_ms, last, should_run)
+        if successor is not None:
+            await self._store_schedule(successor, job)
 
-    async def _is_live(self, job_id: str) -> bool:
+    async def _is_unfinished(self, job_id: str) -> bool:
         answer = await self.ask(FindJob(NO_JOB, job_id))
-        over = (JobState.ABSENT, JobState.DEAD)
-        return isinstance(answer, JobList) and any(it.state not in over for it in answer.jobs)
+        finished_states = (JobState.ABSENT, JobState.DEAD)
+        return isinstance(answer, JobList) and any(info.state not in finished_states for info in answer.jobs)
 
     # --- private ------------------------------------------------------------------------------------------------------
 
-    async def _must_be_known(self, task: str) -> None:
+    async def _require_task(self, task: str) -> None:
         """Raise `TaskNotFound` if no node has the task, because its schedule would silently do nothing."""
         (job,) = self.take_ids(1)
         # the invalid priority ensures a refusal
@@ -318,30 +328,30 @@ class Planning(Channel):
         if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
             raise TaskNotFound(f"no task {task!r} in the cluster")
 
-    async def _plan_of(self, name: str) -> tuple[JobId, Order]:
-        found = await self._find_plan(name)
+    async def _get_schedule(self, name: str) -> tuple[JobId, Order]:
+        found = await self._find_schedule(name)
         if found is None:
             raise JobNotFound(f"there is no runtime schedule named {name!r}")
         return found
 
-    async def _find_plan(self, name: str) -> tuple[JobId, Order] | None:
+    async def _find_schedule(self, name: str) -> tuple[JobId, Order] | None:
         """Return the job id and state of a schedule, or None. If its job is running, wait briefly for the successor."""
         found: list[JobInfo] = []
         waiting: list[JobInfo] = []
-        for _ in range(TRIES):
+        for _ in range(BUSY_POLL_MAX_COUNT):
             answer = await self.ask(FindJob(NO_JOB, name))
-            found = [it for it in answer.jobs if it.task == SCHEDULE_TASK] if isinstance(answer, JobList) else []
-            waiting = [it for it in found if it.state in (JobState.DELAYED, JobState.READY)]
+            found = [info for info in answer.jobs if info.task == SCHEDULE_TASK] if isinstance(answer, JobList) else []
+            waiting = [info for info in found if info.state in (JobState.DELAYED, JobState.READY)]
             if waiting or not found:
                 break
-            await asyncio.sleep(BUSY_S)
+            await asyncio.sleep(BUSY_POLL_S)
         if not found:
             return None
-        it = (waiting or found)[0]
-        order = _order_of(it)
-        return None if order is None else (it.job, order)
+        info = (waiting or found)[0]
+        schedule = _decode_schedule(info)
+        return None if schedule is None else (info.job, schedule)
 
-    async def _put_plan(self, order: Order, follows: JobId = NO_JOB) -> bool:
+    async def _store_schedule(self, schedule: Order, follows: JobId = NO_JOB) -> bool:
         """Store a schedule, replacing any with the same name.
 
         Returns:
@@ -349,18 +359,20 @@ class Planning(Channel):
             removed.
         """
         (job,) = self.take_ids(1)
-        data = encode_params(self, SCHEDULE_TASK, order.to_params())
-        delay_ms = order.delay_ms(self.time_of_day_ms())
-        call = Enqueue(SCHEDULE_TASK, [(job, data)], delay_ms=delay_ms, key=order.name, replaces=True, follows=follows)
+        data = encode_params(self, SCHEDULE_TASK, schedule.to_params())
+        delay_ms = schedule.delay_ms(self.time_of_day_ms())
+        call = Enqueue(
+            SCHEDULE_TASK, [(job, data)], delay_ms=delay_ms, key=schedule.name, replaces=True, follows=follows
+        )
         answer = await self.ask(call)
         if isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED and follows:
             return False
         if not isinstance(answer, Accepted):
-            raise _unexpected(answer)
+            raise _error_for(answer)
         return True
 
 
-def _read(
+def _parse_schedule(
     name: object, task: str, params: dict[str, Any], cron: object, tz: object, frequency: object, times: object
 ) -> Order:
     """Validate the arguments of `plan`, and return the schedule without its timestamps.
@@ -370,7 +382,7 @@ def _read(
     """
     field_name, value = "name", name
     try:
-        read_name = options.name(name)
+        checked_name = options.name(name)
         field_name, value = "frequency", frequency
         every_ms = options.frequency_ms(frequency)
         field_name, value = "cron", cron
@@ -384,13 +396,13 @@ def _read(
             raise ValueError("expected an integer of at least 1, or None for no maximum")
     except ValueError as error:
         raise ParamsInvalid(f"plan {name}: {field_name}={value!r}: {error}") from None
-    return Order(read_name, task, params, f"{fields} {zone}" if fields else "", every_ms, times=times or 0)
+    return Order(checked_name, task, params, f"{fields} {zone}" if fields else "", every_ms, times=times or 0)
 
 
-def _order_of(info: JobInfo) -> Order | None:
+def _decode_schedule(info: JobInfo) -> Order | None:
     params: Any = decode(info.params)
     return Order.of(cast("dict[str, Any]", params)) if isinstance(params, dict) and "order" in params else None
 
 
-def _unexpected(answer: object) -> Exception:
+def _error_for(answer: object) -> Exception:
     return error_of(answer) if isinstance(answer, Refused) else Bug(f"unexpected reply: {answer}")

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from .node import Node
-from .substitute import substituted
+from .substitute import redirect_nodes_to
 from .tasks.loader import load
 from .testing import TestNode
 
@@ -39,19 +39,19 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def _tasks(request: pytest.FixtureRequest) -> list[Any]:
     """Return the tasks from the test's `zhero_tasks` marker, or else from the configuration."""
-    marked = request.node.get_closest_marker("zhero_tasks")
-    if marked is not None:
+    marker = request.node.get_closest_marker("zhero_tasks")
+    if marker is not None:
         # The marker takes a list, because pytest treats a marker called with a single function as a decorator.
-        return [task for tasks in marked.args for task in tasks]
-    return [task for place in request.config.getini("zhero_tasks") for task in load([_module_or_path(place)])]
+        return [task for tasks in marker.args for task in tasks]
+    return [task for source in request.config.getini("zhero_tasks") for task in load([_module_or_path(source)])]
 
 
-def _module_or_path(place: str) -> Any:
-    return place if os.sep in place or place.endswith(".py") or os.path.isdir(place) else import_module(place)
+def _module_or_path(source: str) -> Any:
+    return source if os.sep in source or source.endswith(".py") or os.path.isdir(source) else import_module(source)
 
 
 @contextmanager
-def _started(
+def _run_test_node(
     request: pytest.FixtureRequest, workers: int | None = None, *, inline: bool = False
 ) -> Generator[TestNode]:
     node = TestNode(_tasks(request), workers=workers, inline=inline)
@@ -60,7 +60,7 @@ def _started(
     else:
         node.start()
     try:
-        with substituted(node):
+        with redirect_nodes_to(node):
             yield node
     finally:
         node.stop(0)
@@ -69,21 +69,21 @@ def _started(
 @pytest.fixture
 def zhero_node(request: pytest.FixtureRequest) -> Iterator[TestNode]:
     """Provide a running `zhero.testing.TestNode`, whose clock the test can move with `advance`."""
-    with _started(request) as node:
+    with _run_test_node(request) as node:
         yield node
 
 
 @pytest.fixture
 def zhero_inline(request: pytest.FixtureRequest) -> Iterator[TestNode]:
     """Provide a `TestNode` on which an enqueue runs its job and all jobs that it enqueues. Delayed jobs still wait."""
-    with _started(request, inline=True) as node:
+    with _run_test_node(request, inline=True) as node:
         yield node
 
 
 @pytest.fixture
 def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
     """Run no jobs, and return a function that lists the arguments of the enqueued jobs: all, or of one task."""
-    with _started(request, 0) as node:
+    with _run_test_node(request, 0) as node:
 
         def enqueued(name: Any = None) -> list[dict[str, Any]]:
             if hasattr(name, "module_path"):  # a Django task

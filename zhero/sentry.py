@@ -76,9 +76,9 @@ class Sentry(Middleware):
             if parent := sentry_sdk.get_traceparent():
                 context.headers["sentry-trace"] = parent
             context.add_baggage(sentry_sdk.get_baggage() or "")
-            if self._monitors and (plan := _running_plan()) is not None:
+            if self._monitors and (schedule := _running_schedule()) is not None:
                 # The job of a runtime schedule is an ordinary job, so its worker cannot look the schedule up.
-                context.headers[_MONITOR_HEADER] = json.dumps(_monitor(plan.name, plan.cron, plan.every_ms))
+                context.headers[_MONITOR_HEADER] = json.dumps(_monitor(schedule.name, schedule.cron, schedule.every_ms))
                 context.optional.add(_MONITOR_HEADER)
             yield
 
@@ -144,7 +144,10 @@ def _capture_report(report: FailureReport) -> None:
         "mechanism": {"type": "zhero", "handled": False},
     }
     last_traceback = failure.traceback.rpartition("Traceback (most recent call last):")[2]
-    frames = [{"filename": at[0], "lineno": int(at[1]), "function": at[2]} for at in _FRAME.findall(last_traceback)]
+    frames = [
+        {"filename": frame[0], "lineno": int(frame[1]), "function": frame[2]}
+        for frame in _FRAME.findall(last_traceback)
+    ]
     if frames:
         exception["stacktrace"] = {"frames": frames}
     with _job_scope(report.task, report.job_id, report.attempt):
@@ -169,19 +172,19 @@ def _redact_event(running: Running, event: Any, hint: Any) -> Any:
     for holder in (event, *exceptions, *event.get("threads", {}).get("values", [])):
         for frame in holder.get("stacktrace", {}).get("frames", []):
             frame.pop("vars", None)
-    veil = running.veil()
-    if veil is None:
+    redactor = running.veil()
+    if redactor is None:
         return event
-    _redact_fields(veil, event, _FREE_FORM_FIELDS)
-    _redact_fields(veil, event.get("contexts", {}), tuple(event.get("contexts", {}).keys() - {"trace", "runtime"}))
+    _redact_fields(redactor, event, _FREE_FORM_FIELDS)
+    _redact_fields(redactor, event.get("contexts", {}), tuple(event.get("contexts", {}).keys() - {"trace", "runtime"}))
     for exception in exceptions:
-        _redact_fields(veil, exception, ("value",))
+        _redact_fields(redactor, exception, ("value",))
     if "breadcrumbs" in event:  # copied, because the scope keeps the originals
         event["breadcrumbs"]["values"] = [dict(crumb) for crumb in event["breadcrumbs"]["values"]]
         for crumb in event["breadcrumbs"]["values"]:
-            _redact_fields(veil, crumb, ("message", "data"))
+            _redact_fields(redactor, crumb, ("message", "data"))
     for span in event.get("spans", []):
-        _redact_fields(veil, span, ("description", "data", "tags"))
+        _redact_fields(redactor, span, ("description", "data", "tags"))
     return event
 
 
@@ -189,24 +192,24 @@ def _redact_streamed_spans() -> None:
     """Hook into the current client, because the spans of version 3 bypass event processors."""
     client = sentry_sdk.get_client()
     options: dict[str, Any] = client.options
-    own = options.get("before_send_span") or options.get("_experiments", {}).get("before_send_span")
-    if client.is_active() and getattr(own, "func", None) is not _redact_span:
-        options["before_send_span"] = functools.partial(_redact_span, own)
+    user_hook = options.get("before_send_span") or options.get("_experiments", {}).get("before_send_span")
+    if client.is_active() and getattr(user_hook, "func", None) is not _redact_span:
+        options["before_send_span"] = functools.partial(_redact_span, user_hook)
 
 
-def _redact_span(own: Callable[[Any, Any], Any] | None, span: Any, hint: Any) -> Any:
+def _redact_span(user_hook: Callable[[Any, Any], Any] | None, span: Any, hint: Any) -> Any:
     """Redact a span that ends inside a job, then pass it to the application's own `before_send_span`."""
     running = RUNNING.get(None)
-    if running is not None and (veil := running.veil()) is not None:
-        _redact_fields(veil, span, ("name",))
+    if running is not None and (redactor := running.veil()) is not None:
+        _redact_fields(redactor, span, ("name",))
         attributes = span.get("attributes", {})
-        _redact_fields(veil, attributes, tuple(key for key in attributes if not key.startswith("sentry.")))
-    return span if own is None else own(span, hint)
+        _redact_fields(redactor, attributes, tuple(key for key in attributes if not key.startswith("sentry.")))
+    return span if user_hook is None else user_hook(span, hint)
 
 
-def _redact_fields(veil: Veil, holder: dict[str, Any], names: tuple[str, ...]) -> None:
+def _redact_fields(redactor: Veil, holder: dict[str, Any], names: tuple[str, ...]) -> None:
     for name in holder.keys() & names:
-        holder[name] = veil.over_data(holder[name])
+        holder[name] = redactor.over_data(holder[name])
 
 
 @contextmanager
@@ -271,7 +274,7 @@ def _check_in(monitor: Mapping[str, object], running: Running) -> Generator[None
         _sdk.capture_event({**check_in, "status": status, "duration": time.monotonic() - started})
 
 
-def _running_plan() -> Order | None:
+def _running_schedule() -> Order | None:
     """Return the runtime schedule that is enqueueing its job in this context, if any."""
     running = RUNNING.get(None)
     if running is None or running.run.header.task != SCHEDULE_TASK:

@@ -22,8 +22,8 @@ from .node import Node
 from .runtime.execution import forks
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
-SAME_S = 0.5
-NUMBERS = (signal.SIGINT, signal.SIGTERM)  # SIGTERM last: once its handler is visible, both are installed
+SIGNAL_MERGE_S = 0.5
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # SIGTERM last: once its handler is visible, both are installed
 
 _log = LOG
 
@@ -55,11 +55,11 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
             Subclasses such as `BindFailed` mean that the node could not start.
         NotRunning: The node stopped because of a failure, which its log describes.
     """
-    _refuse_other_threads()
+    _require_main_thread()
     with contextlib.suppress(RuntimeError):
         asyncio.get_running_loop()
         raise NodeError("zhero.run() would block the event loop of this thread: use `await zhero.serve(node)`")
-    with _Signals() as signals, asyncio.Runner(loop_factory=loop_factory()) as runner:
+    with _SignalCounter() as signals, asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(_serve(node, signals, drain_timeout))
 
 
@@ -80,44 +80,44 @@ async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -
         NodeError: This is not the main thread, or the node could not start.
         NotRunning: The node stopped because of a failure, which its log describes.
     """
-    _refuse_other_threads()
-    with _Signals() as signals:
+    _require_main_thread()
+    with _SignalCounter() as signals:
         return await _serve(node, signals, drain_timeout)
 
 
-async def _serve(node: Node, signals: _Signals, drain_timeout: float | timedelta | None) -> int:
+async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | timedelta | None) -> int:
     if node.state == "new":
         await node.__aenter__()
-    ended = asyncio.ensure_future(node.wait_stopped())
-    if await _first(signals.wait(1), ended):
+    stopped = asyncio.ensure_future(node.wait_stopped())
+    if await _signal_came_first(signals.wait(1), stopped):
         _log.info("· draining: waiting for running jobs; signal again to stop immediately")
         draining = asyncio.ensure_future(node.aclose(drain_timeout))
-        if await _first(signals.wait(2), draining):
+        if await _signal_came_first(signals.wait(2), draining):
             await node.aclose(0)
     elif node.failure is not None:
         raise NotRunning(f"node {node.name} stopped because of a failure (see its log): {node.failure}")
-    await ended
+    await stopped
     return await node.aclose()
 
 
-def _refuse_other_threads() -> None:
+def _require_main_thread() -> None:
     if threading.current_thread() is not threading.main_thread():
         raise NodeError(
             "only the main thread receives signals: run the node there, or use node.start() and node.stop()"
         )
 
 
-async def _first(signalled: Coroutine[Any, Any, object], ended: asyncio.Future[Any]) -> bool:
+async def _signal_came_first(signalled: Coroutine[Any, Any, object], stopped: asyncio.Future[Any]) -> bool:
     """Wait until `signalled` or `stopped` completes, and return whether `signalled` did."""
     waiting = asyncio.ensure_future(signalled)
     try:
-        await asyncio.wait([waiting, ended], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([waiting, stopped], return_when=asyncio.FIRST_COMPLETED)
         return waiting.done()
     finally:
         waiting.cancel()
 
 
-class _Signals:
+class _SignalCounter:
     """A context manager that counts stop signals, and terminates the process on the third.
 
     It uses `signal.signal`, not the event loop's handlers, so that it also works while a job blocks the loop. It is
@@ -125,37 +125,37 @@ class _Signals:
     """
 
     def __init__(self) -> None:
-        self._seen, self._last = 0, -SAME_S
-        self._changed: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
-        self._before: dict[signal.Signals, Any] = {}
+        self._count, self._last_signal_at_s = 0, -SIGNAL_MERGE_S
+        self._wakeup: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> Self:
-        self._before = {number: signal.signal(number, self._on_signal) for number in NUMBERS}
-        forks.replaced_handlers.update(self._before)
+        self._previous_handlers = {number: signal.signal(number, self._on_signal) for number in STOP_SIGNALS}
+        forks.replaced_handlers.update(self._previous_handlers)
         forks.watch_forks()
         return self
 
     def __exit__(self, *_: object) -> None:
         forks.replaced_handlers.clear()
-        for number, handler in self._before.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
     async def wait(self, count: int) -> None:
         """Wait until `count` signals have arrived."""
         changed = asyncio.Event()
-        self._changed = asyncio.get_running_loop(), changed
-        while self._seen < count:
+        self._wakeup = asyncio.get_running_loop(), changed
+        while self._count < count:
             await changed.wait()
             changed.clear()
 
     def _on_signal(self, number: int, frame: object) -> None:
         now = time.monotonic()
-        if now - self._last < SAME_S:
+        if now - self._last_signal_at_s < SIGNAL_MERGE_S:
             return
-        self._seen, self._last = self._seen + 1, now
-        if self._seen <= 2:
-            if self._changed is not None:
-                loop, changed = self._changed
+        self._count, self._last_signal_at_s = self._count + 1, now
+        if self._count <= 2:
+            if self._wakeup is not None:
+                loop, changed = self._wakeup
                 with contextlib.suppress(RuntimeError):  # the loop has just been closed
                     loop.call_soon_threadsafe(changed.set)
         elif os.getpid() == 1:  # the default action of a signal does not terminate PID 1

@@ -33,21 +33,21 @@ _ABORTED = "! jobs discarded: a statement has failed, so PostgreSQL rolls the tr
 
 
 @dataclass
-class _Pending:
+class _TransactionJobs:
     jobs: list[PreparedJob] = field(default_factory=list[PreparedJob])
     connections: set[Connection] = field(default_factory=set[Connection])
     committed: bool = False
 
 
 @dataclass
-class _Held:
+class _DeferredJobs:
     """The jobs of a committed session, and the number of connections that have yet to commit its changes."""
 
     jobs: list[PreparedJob]
     uncommitted: int
 
 
-_pending: WeakKeyDictionary[SessionTransaction, _Pending] = WeakKeyDictionary()
+_pending: WeakKeyDictionary[SessionTransaction, _TransactionJobs] = WeakKeyDictionary()
 _outer_transactions: WeakKeyDictionary[Connection, _OuterTransaction] = WeakKeyDictionary()
 
 
@@ -85,7 +85,7 @@ def enqueue_after_commit(
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
     sync = cast("Session", getattr(current, "sync_session", current))
     transaction = _innermost(sync) or sync.begin()
-    _pending.setdefault(transaction, _Pending()).jobs.append(job)
+    _pending.setdefault(transaction, _TransactionJobs()).jobs.append(job)
 
 
 def _innermost(session: Session) -> SessionTransaction | None:
@@ -94,7 +94,7 @@ def _innermost(session: Session) -> SessionTransaction | None:
 
 @event.listens_for(Session, "after_begin")
 def _on_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    _pending.setdefault(transaction, _Pending()).connections.add(connection)
+    _pending.setdefault(transaction, _TransactionJobs()).connections.add(connection)
 
 
 @event.listens_for(Session, "before_commit")
@@ -125,7 +125,7 @@ def _is_aborted(connection: Connection) -> bool:
 def _on_commit(session: Session) -> None:
     # Only mark it: the application's own after_commit listeners may still add jobs.
     if (transaction := _innermost(session)) is not None:
-        _pending.setdefault(transaction, _Pending()).committed = True
+        _pending.setdefault(transaction, _TransactionJobs()).committed = True
 
 
 @event.listens_for(Session, "after_transaction_end")
@@ -135,18 +135,18 @@ def _on_end(session: Session, transaction: SessionTransaction) -> None:
     if pending is None or not pending.committed or not pending.jobs:
         return
     if (enclosing := _innermost(session)) is not None:
-        _pending.setdefault(enclosing, _Pending()).jobs.extend(pending.jobs)
+        _pending.setdefault(enclosing, _TransactionJobs()).jobs.extend(pending.jobs)
         return
     outer = [bind for bind in {session.bind, *pending.connections} if _has_outer_transaction(bind)]
     # SQLAlchemy's recipe for test suites wraps each test in an outer transaction that never commits.
     if not outer or is_test() or any(isinstance(node, TestNode) for node in running_nodes):
         _enqueue(pending.jobs)  # The transaction is closed by now, so an error leaves the session usable.
         return
-    held = _Held(pending.jobs, len(outer))
+    deferred = _DeferredJobs(pending.jobs, len(outer))
     for connection in outer:
         if connection not in _outer_transactions:
             _outer_transactions[connection] = _OuterTransaction(connection)
-        _outer_transactions[connection].held.append(held)
+        _outer_transactions[connection].deferred.append(deferred)
 
 
 def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
@@ -171,18 +171,18 @@ def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed
         raise errors[0]
 
 
-def _release(committed: list[_Held]) -> list[PreparedJob]:
+def _release(committed: list[_DeferredJobs]) -> list[PreparedJob]:
     """Count the commit of one connection, and return the jobs that wait for no other."""
-    for held in committed:
-        held.uncommitted -= 1
-    return [job for held in committed if not held.uncommitted for job in held.jobs]
+    for deferred in committed:
+        deferred.uncommitted -= 1
+    return [job for deferred in committed if not deferred.uncommitted for job in deferred.jobs]
 
 
 class _OuterTransaction:
     """Holds the jobs of committed sessions until the transaction of their connection commits."""
 
     def __init__(self, connection: Connection) -> None:
-        self.held: list[_Held] = []
+        self.deferred: list[_DeferredJobs] = []
         self._savepoints: list[int] = []  # The length of `deferred` at the start of each open savepoint.
         event.listen(connection, "savepoint", self._on_savepoint)
         event.listen(connection, "release_savepoint", self._on_release)
@@ -198,12 +198,12 @@ class _OuterTransaction:
 
     def _enqueue_after(self, connection: Connection, commit: Callable[..., None]) -> Callable[..., None]:
         def commit_and_enqueue(*args: Any, **kwargs: Any) -> None:
-            held = self._take()
-            if held and _is_aborted(connection):
+            deferred = self._take()
+            if deferred and _is_aborted(connection):
                 LOG.warning(_ABORTED)
-                held = []
+                deferred = []
             commit(*args, **kwargs)
-            _enqueue(_release(held))
+            _enqueue(_release(deferred))
 
         return commit_and_enqueue
 
@@ -213,16 +213,16 @@ class _OuterTransaction:
             LOG.warning("! enqueueing just before the commit: upgrade zhero for this version of SQLAlchemy")
             _enqueue(jobs, "The transaction was about to commit")
 
-    def _take(self, *_: object) -> list[_Held]:
-        held, self.held, self._savepoints = self.held, [], []
-        return held
+    def _take(self, *_: object) -> list[_DeferredJobs]:
+        deferred, self.deferred, self._savepoints = self.deferred, [], []
+        return deferred
 
     def _on_savepoint(self, *_: object) -> None:
-        self._savepoints.append(len(self.held))
+        self._savepoints.append(len(self.deferred))
 
     def _on_release(self, *_: object) -> None:
         del self._savepoints[-1:]
 
     def _on_rollback_to_savepoint(self, *_: object) -> None:
         # A savepoint that is not on the stack began before the first job.
-        del self.held[self._savepoints.pop() if self._savepoints else 0 :]
+        del self.deferred[self._savepoints.pop() if self._savepoints else 0 :]

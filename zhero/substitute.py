@@ -14,49 +14,59 @@ from typing import Any
 from .node import Node
 from .testing import TestNode
 
-ASKED = ("ask", "ask_soon", "run_sync", "wait", "waiting", "waiting_sync", "wall_ms", "time_of_day_ms", "_running")
+FORWARDED_METHODS = (
+    "ask",
+    "ask_soon",
+    "run_sync",
+    "wait",
+    "waiting",
+    "waiting_sync",
+    "wall_ms",
+    "time_of_day_ms",
+    "_running",
+)
 """The methods that are forwarded to the test node. All other operations of a running node are built on them."""
 
 
 @contextmanager
-def substituted(node: TestNode) -> Generator[None]:
+def redirect_nodes_to(node: TestNode) -> Generator[None]:
     """Redirect every `Node` that is not a `TestNode` to the given running node, for the duration of the block."""
-    originals = {name: getattr(Node, name) for name in (*ASKED, *_LIFE, "state")}
-    known: list[Node] = []
+    originals = {name: getattr(Node, name) for name in (*FORWARDED_METHODS, *_LIFECYCLE_STUBS, "state")}
+    adopted: list[Node] = []
 
-    def learn(other: Node) -> None:
-        if all(it is not other for it in known):
-            known.append(other)
+    def adopt(other: Node) -> None:
+        if all(node_seen is not other for node_seen in adopted):
+            adopted.append(other)
             node.learn(other)
 
-    def asked(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+    def forwarding(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
         def method(self: Node, *args: Any, **kwargs: Any) -> Any:
             if isinstance(self, TestNode):
                 return original(self, *args, **kwargs)
-            learn(self)
+            adopt(self)
             return getattr(node, name)(*args, **kwargs)
 
         return method
 
-    def lived(original: Callable[..., Any], instead: Callable[..., Any]) -> Callable[..., Any]:
+    def stubbing(original: Callable[..., Any], stub: Callable[..., Any]) -> Callable[..., Any]:
         def method(self: Node, *args: Any, **kwargs: Any) -> Any:
             if isinstance(self, TestNode):
                 return original(self, *args, **kwargs)
-            learn(self)
-            return instead(self)
+            adopt(self)
+            return stub(self)
 
         return method
 
     def state(self: Node) -> str:
         if self is not node:
-            learn(self)
+            adopt(self)
         return str(originals["state"].fget(node))
 
     setattr(Node, "state", property(state))  # noqa: B010  # type checkers reject assignment to a property
-    for name in ASKED:
-        setattr(Node, name, asked(name, originals[name]))
-    for name, instead in _LIFE.items():
-        setattr(Node, name, lived(originals[name], instead))
+    for name in FORWARDED_METHODS:
+        setattr(Node, name, forwarding(name, originals[name]))
+    for name, stub in _LIFECYCLE_STUBS.items():
+        setattr(Node, name, stubbing(originals[name], stub))
     try:
         yield
     finally:
@@ -64,17 +74,17 @@ def substituted(node: TestNode) -> Generator[None]:
             setattr(Node, name, original)
 
 
-async def _entered(node: Node) -> Node:
+async def _stub_aenter(node: Node) -> Node:
     return node
 
 
-async def _left(node: Node) -> int:
+async def _stub_aclose(node: Node) -> int:
     return 0
 
 
-_LIFE: dict[str, Callable[[Node], Any]] = {
-    "__aenter__": _entered,
-    "aclose": _left,
+_LIFECYCLE_STUBS: dict[str, Callable[[Node], Any]] = {
+    "__aenter__": _stub_aenter,
+    "aclose": _stub_aclose,
     "start": lambda node: None,
     "stop": lambda node: 0,
 }

@@ -40,14 +40,16 @@ from .views.models import JobView
 __all__ = ["TestNode"]
 
 T = TypeVar("T")
-ENDS = frozenset({"succeeded", "failed", "timed_out", "crashed", "discarded", "cancelled", "lost", "skipped"})
-QUIET_TURNS = 3
+FINAL_EVENT_KINDS = frozenset(
+    {"succeeded", "failed", "timed_out", "crashed", "discarded", "cancelled", "lost", "skipped"}
+)
+IDLE_ITERATIONS = 3
 """Consecutive idle loop iterations after which the node counts as idle. A waiting job needs one to wake up."""
-SPINS = 50
+SPIN_COUNT = 50
 """The number of idle checks that are made once per loop iteration, before slowing down to one every `POLL_S`."""
-LOOK_S = 0.001
-ENDS_KEPT = 1_000_000
-ANSWER_S = 10.0
+POLL_S = 0.001
+EVENTS_MAX_COUNT = 1_000_000
+LIST_TIMEOUT_S = 10.0
 
 
 class TestNode(Node):
@@ -88,7 +90,7 @@ class TestNode(Node):
         middleware: Iterable[Around] = (),
         inline: bool = False,
     ) -> None:
-        self._begins_ms = None if now is None else instant_ms(now)
+        self._start_at_ms = None if now is None else instant_ms(now)
         self._inline = inline
         super().__init__(
             tasks,
@@ -107,8 +109,8 @@ class TestNode(Node):
         )
         self._lock = threading.Lock()
         self._enqueue_order: dict[str, None] = {}  # Job IDs, as an ordered set.
-        self._asking: Counter[str] = Counter()  # the number of unanswered calls, by the id of the calling job
-        self._caller: CallerThread | None = None  # set by `start`, in a synchronous test
+        self._pending_calls: Counter[str] = Counter()  # the number of unanswered calls, by the id of the calling job
+        self._test_thread: CallerThread | None = None  # set by `start`, in a synchronous test
 
     def start(self) -> None:
         """Start the node for a synchronous test.
@@ -116,12 +118,12 @@ class TestNode(Node):
         Tasks that are plain functions run in the calling thread, while it waits for a job or advances the clock. They
         can therefore see the test's uncommitted database transaction.
         """
-        caller = CallerThread()
+        test_thread = CallerThread()
         super().start()
-        if self._caller is None:
-            self._caller = caller
+        if self._test_thread is None:
+            self._test_thread = test_thread
             driver = self._running()
-            driver.loop.call_soon_threadsafe(driver.run_threads_in, caller)
+            driver.loop.call_soon_threadsafe(driver.run_threads_in, test_thread)
 
     def learn(self, other: Node) -> None:
         """Add the tasks and middleware of another node to this one. Tasks that this node already has are kept."""
@@ -132,18 +134,18 @@ class TestNode(Node):
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
         """Block until the future completes. In the thread that started the node, run jobs while waiting."""
-        return future.result(timeout) if self._caller is None else self._caller.wait(future, timeout)
+        return future.result(timeout) if self._test_thread is None else self._test_thread.wait(future, timeout)
 
     def run_sync(self, question: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the node's event loop and return its result, so that this thread is free to run jobs."""
         return self.wait(asyncio.run_coroutine_threadsafe(question, self._running().loop), None)
 
     def _clock(self) -> Clock:
-        return Clock(begins_ms=self._begins_ms)
+        return Clock(begins_ms=self._start_at_ms)
 
     def wall_ms(self) -> float:
         """Return the time against which `run_at` is measured: the test's clock if `now` was given, else real time."""
-        return super().wall_ms() if self._begins_ms is None else self._running().clock.now_ms()
+        return super().wall_ms() if self._start_at_ms is None else self._running().clock.now_ms()
 
     def time_of_day_ms(self) -> int:
         """Return the time that schedules use, which `advance` moves forward."""
@@ -174,13 +176,13 @@ class TestNode(Node):
         """
         driver = self._running()
         if not driver.is_here:
-            return await asyncio.wrap_future(self._advance_there(driver, seconds, timeout))
+            return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
         until_ms = deadline_after(driver.clock.now_ms(), span_ms(seconds))
-        events = self.events(ENDS_KEPT)
-        while (next_ms := await self._rest(driver, timeout)) <= until_ms:
+        events = self.events(EVENTS_MAX_COUNT)
+        while (next_ms := await self._wait_until_idle(driver, timeout)) <= until_ms:
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
         driver.skip(max(0, until_ms - driver.clock.now_ms()))
-        return [event for event in events.take() if isinstance(event, JobEvent) and event.kind in ENDS]
+        return [event for event in events.take() if isinstance(event, JobEvent) and event.kind in FINAL_EVENT_KINDS]
 
     def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
         """Advance the clock like `advance`, in a synchronous test whose node was started with `start()`.
@@ -191,7 +193,7 @@ class TestNode(Node):
         driver = self._running()
         if driver.is_here:
             raise RuntimeError("advance_sync() would block the loop of this node: await node.advance() here")
-        return self.wait(self._advance_there(driver, seconds, timeout), None)
+        return self.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
     def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
         """Return the arguments of the waiting jobs, oldest first. With `workers=0`, these are all enqueued jobs.
@@ -211,7 +213,7 @@ class TestNode(Node):
         name = name.name if isinstance(name, Task) else name
         if name is not None and name not in self.tasks:
             raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
-        jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(name), driver.loop).result(ANSWER_S)
+        jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(name), driver.loop).result(LIST_TIMEOUT_S)
         periodic = {spec.name for spec in self._specs() if spec.is_periodic}
         with self._lock:
             ordered = [jobs.pop(job) for job in self._enqueue_order if job in jobs]
@@ -219,78 +221,78 @@ class TestNode(Node):
         ordered += [job for _, job in sorted(jobs.items()) if job.name not in periodic]
         return [dict(job.params) for job in ordered]
 
-    def _record(self, call: Call) -> None:
+    def _record_enqueue(self, call: Call) -> None:
         """Remember the order of enqueues, which IDs chosen by the application do not reveal."""
         if isinstance(call, Enqueue):
             with self._lock:
                 self._enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
 
-    def _advance_there(
+    def _advance_on_node_loop(
         self, driver: Driver, seconds: float | timedelta, timeout: float
     ) -> concurrent.futures.Future[list[JobEvent]]:
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)
 
     async def ask(self, call: Call) -> Answer:
         """Send a call like `Node.ask`, and record that the current job is waiting for a reply."""
-        asker = _asker()
-        self._count(asker, 1)
-        self._record(call)
+        job_id = _current_job_id()
+        self._count_pending_calls(job_id, 1)
+        self._record_enqueue(call)
         try:
             answer = await super().ask(call)
         finally:
-            self._count(asker, -1)
+            self._count_pending_calls(job_id, -1)
         if self._runs_inline(call):
             await self.advance()
         return answer
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call like `Node.ask_soon`, and record that the current job is waiting for a reply."""
-        asker = _asker()
-        self._count(asker, 1)
-        self._record(call)
+        job_id = _current_job_id()
+        self._count_pending_calls(job_id, 1)
+        self._record_enqueue(call)
         future = super().ask_soon(call)
-        future.add_done_callback(lambda _: self._count(asker, -1))
+        future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
         if self._runs_inline(call) and not self._running().is_here:
             self.advance_sync()
         return future
 
     def _runs_inline(self, call: Call) -> bool:
         """Return whether the call must wait for its jobs. Inside a job it need not: the outermost enqueue waits."""
-        return self._inline and isinstance(call, Enqueue) and not _asker()
+        return self._inline and isinstance(call, Enqueue) and not _current_job_id()
 
-    def _count(self, asker: str, more: int) -> None:
+    def _count_pending_calls(self, job_id: str, delta: int) -> None:
         with self._lock:
-            self._asking[asker] += more
-            if not self._asking[asker]:
-                del self._asking[asker]
+            self._pending_calls[job_id] += delta
+            if not self._pending_calls[job_id]:
+                del self._pending_calls[job_id]
 
-    async def _rest(self, driver: Driver, timeout: float) -> int:
+    async def _wait_until_idle(self, driver: Driver, timeout: float) -> int:
         """Wait until the node is idle, and return the next due time on the node's clock."""
-        late_s, quiet = time.monotonic() + timeout, 0
-        for look in itertools.count():
+        deadline_s, idle_count = time.monotonic() + timeout, 0
+        for poll in itertools.count():
             next_ms = driver.rests_until_ms()
-            quiet = 0 if next_ms is None else quiet + 1
-            if next_ms is not None and quiet >= QUIET_TURNS and not await self._goes_on():
+            idle_count = 0 if next_ms is None else idle_count + 1
+            if next_ms is not None and idle_count >= IDLE_ITERATIONS and not await self._has_runnable_job():
                 return next_ms
-            if time.monotonic() > late_s:
+            if time.monotonic() > deadline_s:
                 break
-            await asyncio.sleep(0 if look < SPINS else LOOK_S)
+            await asyncio.sleep(0 if poll < SPIN_COUNT else POLL_S)
         # not only the running ones: on a busy machine, a job may not have started
         jobs = (await self.all_jobs()).values()
         running = [f"{job.name} ({job.id})" for job in jobs if job.state != "delayed"]
         raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
 
-    async def _goes_on(self) -> bool:
+    async def _has_runnable_job(self) -> bool:
         """Return whether a running job can make progress, because it is not waiting for a reply."""
         if not await self.queue_length("processing"):
             return False
-        return any(not self._asking[job.id] for job in await self._running_jobs())
+        return any(not self._pending_calls[job.id] for job in await self._running_jobs())
 
     async def _running_jobs(self) -> list[JobView]:
         return [job for job in (await self.all_jobs()).values() if job.state == "running"]
 
 
-def _asker() -> str:
+def _current_job_id() -> str:
     """Return the id of the current job, or an empty string outside a job."""
     running = RUNNING.get(None)
     return "" if running is None else display_id(running.run.job, running.run.header.key)

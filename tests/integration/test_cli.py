@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from zhero.cli.main import main
-from zhero.serving import SAME_S
+from zhero.serving import SIGNAL_MERGE_S
 
 PATIENCE_S = 20.0
 
@@ -439,7 +439,7 @@ def test_second_signal_stops_immediately_and_reports_lost_jobs(project: Path, zh
         until((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)
         until(lambda: "drain" in node.log, "the node did not log that it is draining")
-        time.sleep(SAME_S)
+        time.sleep(SIGNAL_MERGE_S)
         assert node.stop() == 1
         assert node.log.splitlines()[-1] == "zhero: accepted jobs that were lost at shutdown: 1"
         assert not (project / "ended").exists()
@@ -451,7 +451,7 @@ def test_second_signal_does_not_wait_for_a_thread(project: Path, zhero: Shell) -
         until((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)
         until(lambda: "drain" in node.log, "the node did not log that it is draining")
-        time.sleep(SAME_S)
+        time.sleep(SIGNAL_MERGE_S)
         assert node.stop() == 1
 
 

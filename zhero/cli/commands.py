@@ -13,7 +13,7 @@ from typing import cast
 
 from ..client import Client
 from ..core.schema.values import NodeId
-from ..dead_letters import each_failed
+from ..dead_letters import for_each_dead_letter
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
 from ..runtime.journal.data_dir import unheld
 from ..settings import resolve as settings
@@ -360,14 +360,16 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
-        print(f"{_count(await each_failed(client, args.all, client.retry), 'job')} of {args.all} will run again")
+        print(
+            f"{_count(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will run again"
+        )
         return True
     return _did(await client.retry(args.id), f"job {args.id} is not in the list of failed jobs")
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
-        print(f"{_count(await each_failed(client, args.all, client.discard), 'job')} of {args.all} discarded")
+        print(f"{_count(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded")
         return True
     return _did(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
 

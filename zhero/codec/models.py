@@ -17,7 +17,7 @@ from enum import Enum
 from pathlib import PurePath
 from typing import Any, cast
 
-from ..spelling import nearest
+from ..spelling import closest_match
 from .adapter import Adapter, Misfit, dumped, loaded, named
 from .values import supported_type
 
@@ -90,7 +90,7 @@ class RecordAdapter:
         given = cast("Mapping[str, object]", value)
         for key in given:
             if key not in self._attributes:
-                near = nearest(str(key), self._attributes)
+                near = closest_match(str(key), self._attributes)
                 raise Misfit(f"{name} has no field {key!r}{f'; did you mean {near!r}?' if near else ''}")
         missing = next((key for key in self._required if key not in given), None)
         if missing is not None:

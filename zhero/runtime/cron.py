@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
 
 from ..errors import TaskInvalid
-from ..spelling import nearest
+from ..spelling import closest_match
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -78,7 +78,7 @@ def zone_name(value: object) -> str:
         known = {it.lower(): it for it in available_timezones()}
         if not known:
             raise ValueError(_LACKS_ZONES) from None
-        near = nearest(name.lower(), known)
+        near = closest_match(name.lower(), known)
         hint = f"; did you mean {known[near]!r}?" if near else '; use a name such as "Europe/Berlin"'
         raise ValueError(f"unknown time zone{hint}") from None
     return name

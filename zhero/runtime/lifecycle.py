@@ -443,7 +443,7 @@ class Lifecycle:
         with contextlib.suppress(TimeoutError):
             ended.exception(SAY_AFTER_S)
         if not ended.done():
-            self._log.say(
+            self._log.log_task_message(
                 logging.INFO, f"· program is exiting; waiting up to {self._drain_s:g} s for jobs node={self.name}"
             )
             self._wait(ended)

@@ -31,7 +31,7 @@ from ..cluster.text_files import decoded
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import HEIR_WAIT_MS, NAME_MAX_LENGTH, STUCK_AFTER_MS, Limits
 from ..errors import ConfigError
-from ..spelling import nearest
+from ..spelling import closest_match
 from ..views.redaction import without_keys
 from .fields import FROM_TEXT, READERS, SLOTS, Wrong, is_service_link
 from .process_kind import id_of_test_run, is_reloader, is_test
@@ -478,6 +478,6 @@ def _refuse_unknown(found: Iterable[str], known: Iterable[str], what: str, where
     known = list(known)
     for name in found:
         if name not in known:
-            near = nearest(name, known)
+            near = closest_match(name, known)
             hint = f"did you mean {near}?" if near else f"valid names are {', '.join(known)}"
             raise ConfigError(f"unknown {what} {name}{where}: {hint}")

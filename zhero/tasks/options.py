@@ -34,7 +34,7 @@ from ..errors import TaskInvalid
 from ..logger import LOG
 from ..runtime import cron
 from ..runtime.execution.handlers import Backoff
-from ..spelling import nearest
+from ..spelling import closest_match
 from . import limits, middleware, unique
 from .middleware import Around
 
@@ -404,7 +404,7 @@ def respelt(fields: Mapping[str, object], known: Iterable[str], word: str) -> di
     for given, value in cast("Mapping[object, object]", fields).items():
         plain = plain_spelling(given) if isinstance(given, str) else ""
         if plain not in known:
-            near = _MEANT.get(plain) or nearest(plain, known)
+            near = _MEANT.get(plain) or closest_match(plain, known)
             hint = f"did you mean {near}?" if near else f"expected one of {', '.join(known)}"
             raise ValueError(f"unknown {word} {given!r}; {hint}")
         if plain in found:
@@ -418,7 +418,7 @@ def misspelt(word: str) -> str | None:
     plain = plain_spelling(word)
     if plain in NAMES:
         return plain if plain != word else None
-    return nearest(plain, [it for it in NAMES if it not in _LIKE_PLAIN_WORDS], _NEAR_ENOUGH)
+    return closest_match(plain, [it for it in NAMES if it not in _LIKE_PLAIN_WORDS], _NEAR_ENOUGH)
 
 
 def read(field: str, value: object, place: str) -> Any:

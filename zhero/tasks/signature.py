@@ -26,7 +26,7 @@ from ..codec.annotations import is_data, takes_dict
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
 from ..errors import ParamsInvalid
-from ..spelling import nearest
+from ..spelling import closest_match
 from .functions import form_of
 from .typed import guessed, read_as, refuses_strings
 
@@ -116,7 +116,7 @@ class Signature:
         """Return an error message for the first name that the function does not accept, or None if it accepts all."""
         for name in names:
             if name not in self._names and not self._open:
-                near = nearest(name, self._names)
+                near = closest_match(name, self._names)
                 hint = f"; did you mean {near!r}?" if near else ""
                 return f"the function has no parameter {name!r}{hint}"
         return None
@@ -210,7 +210,7 @@ class Signature:
             if not isinstance(key, str):
                 raise ParamsInvalid(f"task {task}: the argument name {key!r} is not a string")
             if not self._open or (key == "api" and self.takes_api and not self.takes_dict):
-                near = nearest(key, self._names)
+                near = closest_match(key, self._names)
                 hint = f"; did you mean {near!r}?" if near else ""
                 raise ParamsInvalid(f"task {task}: unexpected argument {key!r}{hint}")
         for name in self._required:

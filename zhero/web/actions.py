@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any, cast
 
-from ..dead_letters import each_failed
+from ..dead_letters import for_each_dead_letter
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
 from ..logger import LOG
@@ -67,7 +67,7 @@ async def _of_letters(hub: Hub, asked: Asked, act: Callable[[str], Awaitable[boo
     """Apply an operation to the dead letters that the request selects, and return how many it affected."""
     if asked.get("all") is True:
         task, text = _text(asked, "task", optional=True), _text(asked, "text", optional=True)
-        return await each_failed(hub, task or None, act, text)
+        return await for_each_dead_letter(hub, task or None, act, text)
     return await _each(asked, act)
 
 

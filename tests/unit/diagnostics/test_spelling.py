@@ -6,15 +6,15 @@ import sys
 
 import pytest
 
-from zhero.spelling import nearest
+from zhero.spelling import closest_match
 
 
 def test_closest_match_requires_minimum_similarity() -> None:
-    assert nearest("retrys", ["timeout", "retries"]) == "retries"
-    assert nearest("retrys", ["timeout", "retries"], 0.9) is None
-    assert nearest("colour", ["timeout", "retries"]) is None
+    assert closest_match("retrys", ["timeout", "retries"]) == "retries"
+    assert closest_match("retrys", ["timeout", "retries"], 0.9) is None
+    assert closest_match("colour", ["timeout", "retries"]) is None
 
 
 def test_no_suggestion_when_difflib_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "difflib", None)
-    assert nearest("retrys", ["retries"]) is None
+    assert closest_match("retrys", ["retries"]) is None
