@@ -19,7 +19,7 @@ from ..settings.resolve import Settings
 
 Level = Literal["ok", "warning", "problem"]
 
-NEEDED = {"python": (3, 11), "pyzmq": (26, 0), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
+MIN_VERSIONS = {"python": (3, 11), "pyzmq": (26, 0), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
 """The oldest supported versions."""
 CLOCK_WARNING_MS, CLOCK_PROBLEM_MS = 1_000, 60_000
 """Thresholds for clock skew. Skew matters because the node that accepts a job converts `run_at` with its own clock."""
@@ -27,7 +27,7 @@ DESCRIPTORS_BASE, DESCRIPTORS_PER_MEMBER = 64, 8
 """The file descriptors that a node needs. It uses 20 plus 5 or 6 per member, and the application uses some too."""
 FREE_WARNING_BYTES, FREE_PROBLEM_BYTES = 256 * 1024 * 1024, 16 * 1024 * 1024
 """Thresholds for free space on the journal disk. On a full disk, a node frees a few MiB to record running jobs."""
-ROOM_COUNT = 50
+HEADROOM_MEMBER_COUNT = 50
 """The cluster size for which the descriptor limit should suffice, even if the cluster is smaller now."""
 
 
@@ -35,25 +35,25 @@ ROOM_COUNT = 50
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RuntimeDirState:
     """The state of a runtime directory. `error` is the reason why a node would reject it, or "" if it is usable."""
 
     path: str
     exists: bool
-    wrong: str = ""
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class LocalEntry:
     """A node's entry in the runtime directory. `is_running` is whether a process with the entry's pid exists."""
 
     entry: Entry
     endpoint: str
-    runs: bool
+    is_running: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Seed:
+class SeedState:
     """One address from the `join` setting, after name resolution.
 
     Attributes:
@@ -65,12 +65,12 @@ class Seed:
 
     name: str
     endpoints: tuple[str, ...] = ()
-    far: bool = False
-    wrong: str = ""
+    is_remote: bool = False
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Journals:
+class JournalDisk:
     """The journal directory of nodes started here, and the free space on its disk."""
 
     path: str
@@ -78,7 +78,7 @@ class Journals:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class NodeProbe:
     """The result of contacting one endpoint.
 
     Attributes:
@@ -95,21 +95,21 @@ class Answer:
         silent: The names of members that did not reply to the node.
     """
 
-    wrong: str = ""
+    error: str = ""
     refused: bool = False
     node: str = ""
     name: str = ""
     version: str = ""
     ahead_ms: int | None = None
-    within_ms: int = 0
+    uncertainty_ms: int = 0
     members: Mapping[str, str] | None = None
-    late: tuple[str, ...] = ()
+    lagging: tuple[str, ...] = ()
     suspects: tuple[str, ...] = ()
     silent: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class SetupState:
     """The observations that require valid settings.
 
     Attributes:
@@ -128,19 +128,19 @@ class Site:
 
     settings: Settings
     cluster: Cluster
-    places: tuple[Place, ...]
-    shown: tuple[Shown, ...] = ()
+    runtime_dirs: tuple[RuntimeDirState, ...]
+    entries: tuple[LocalEntry, ...] = ()
     unreadable: tuple[str, ...] = ()
-    bind_wrong: str = ""
-    seeds: tuple[Seed, ...] = ()
-    known: Mapping[str, str] = field(default_factory=dict[str, str])
-    answers: Mapping[str, Answer] = field(default_factory=dict[str, Answer])
-    journals: Journals | None = None
-    secret_wrong: str = ""
+    bind_error: str = ""
+    seeds: tuple[SeedState, ...] = ()
+    discovered: Mapping[str, str] = field(default_factory=dict[str, str])
+    results: Mapping[str, NodeProbe] = field(default_factory=dict[str, NodeProbe])
+    journals: JournalDisk | None = None
+    secret_warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Observations:
     """Everything that the probes observed.
 
     Attributes:
@@ -151,7 +151,7 @@ class Found:
 
     versions: Mapping[str, str]
     descriptors: int | None
-    site: Site | str
+    setup: SetupState | str
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,80 +174,91 @@ class Finding:
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-def judge(found: Found) -> list[Finding]:
+def evaluate(observations: Observations) -> list[Finding]:
     """Run all checks. Return the findings in the order in which an operator should fix them."""
-    lines = [_versions(found.versions)]
-    if isinstance(found.site, str):
-        lines.append(Finding("settings", "problem", found.site, "fix this first; dependent checks were skipped"))
-        lines.append(_descriptors(found.descriptors, 1))
-        return lines
-    site = found.site
-    members = len({node for answer in site.answers.values() for node in answer.members or ()})
-    lines += [_settings(site), _descriptors(found.descriptors, members), _place(site.places)]
-    if site.secret_wrong:
-        advice = "run chmod 600 on it, unless it is mounted in a container that has no other users"
-        lines.append(Finding("secret", "warning", site.secret_wrong, advice))
-    lines += [
-        Finding("runtime file", "warning", f"{file} is not a valid node entry", "remove it") for file in site.unreadable
+    findings = [_check_versions(observations.versions)]
+    if isinstance(observations.setup, str):
+        findings.append(
+            Finding("settings", "problem", observations.setup, "fix this first; dependent checks were skipped")
+        )
+        findings.append(_check_descriptors(observations.descriptors, 1))
+        return findings
+    setup = observations.setup
+    members = len({node for result in setup.results.values() for node in result.members or ()})
+    findings += [
+        _check_settings(setup),
+        _check_descriptors(observations.descriptors, members),
+        _check_runtime_dirs(setup.runtime_dirs),
     ]
-    lines += [
+    if setup.secret_warning:
+        advice = "run chmod 600 on it, unless it is mounted in a container that has no other users"
+        findings.append(Finding("secret", "warning", setup.secret_warning, advice))
+    findings += [
+        Finding("runtime file", "warning", f"{file} is not a valid node entry", "remove it")
+        for file in setup.unreadable
+    ]
+    findings += [
         Finding(
-            f"entry {it.entry.name}",
+            f"entry {local.entry.name}",
             "warning",
-            f"left behind by process {it.entry.pid}, which no longer exists",
+            f"left behind by process {local.entry.pid}, which no longer exists",
             "zhero doctor --fix removes it",
         )
-        for it in left_behind(site)
+        for local in stale_entries(setup)
     ]
-    if site.journals is not None:
-        lines.append(_journals(site.journals))
-    lines.append(_bind(site))
-    lines += [_seed(seed, site) for seed in site.seeds]
-    lines += _nodes(site, found.versions["zhero"])
-    return lines
+    if setup.journals is not None:
+        findings.append(_check_journal_disk(setup.journals))
+    findings.append(_check_bind(setup))
+    findings += [_check_seed(seed, setup) for seed in setup.seeds]
+    findings += _check_nodes(setup, observations.versions["zhero"])
+    return findings
 
 
-def left_behind(site: Site) -> list[Shown]:
+def stale_entries(setup: SetupState) -> list[LocalEntry]:
     """Return the entries of nodes whose process no longer exists and whose endpoint does not respond."""
-    return [it for it in site.shown if not it.runs and it.endpoint in site.answers and site.answers[it.endpoint].wrong]
+    return [
+        local
+        for local in setup.entries
+        if not local.is_running and local.endpoint in setup.results and setup.results[local.endpoint].error
+    ]
 
 
-def worst(findings: Iterable[Finding]) -> Level:
+def worst_level(findings: Iterable[Finding]) -> Level:
     """Return the most severe level among the findings."""
     levels = {finding.level for finding in findings}
     return "problem" if "problem" in levels else "warning" if "warning" in levels else "ok"
 
 
-def _versions(versions: Mapping[str, str]) -> Finding:
-    told = ", ".join(f"{name} {version}" for name, version in versions.items())
+def _check_versions(versions: Mapping[str, str]) -> Finding:
+    summary = ", ".join(f"{name} {version}" for name, version in versions.items())
     old = [
         f"{name} {'.'.join(map(str, needed))}"
-        for name, needed in NEEDED.items()
+        for name, needed in MIN_VERSIONS.items()
         if tuple(map(int, re.findall(r"\d+", versions[name])[: len(needed)])) < needed
     ]
     if old:
-        return Finding("versions", "problem", told, f"install {' and '.join(old)} or newer")
-    return Finding("versions", "ok", told)
+        return Finding("versions", "problem", summary, f"install {' and '.join(old)} or newer")
+    return Finding("versions", "ok", summary)
 
 
-def _settings(site: Site) -> Finding:
-    cluster = site.cluster
-    said = [f"{name} ({origin})" for name, _, origin in site.settings.explain() if origin != "default"]
+def _check_settings(setup: SetupState) -> Finding:
+    cluster = setup.cluster
+    overrides = [f"{name} ({origin})" for name, _, origin in setup.settings.explain() if origin != "default"]
     origin_note = f" ({cluster.why})" if cluster.why else ""
-    told = f"cluster {cluster.name}{origin_note}; non-default settings: {', '.join(said) or 'none'}"
+    summary = f"cluster {cluster.name}{origin_note}; non-default settings: {', '.join(overrides) or 'none'}"
     if cluster.doubt:
-        return Finding("settings", "warning", f"{told}; {cluster.doubt}", NAME_IT)
-    return Finding("settings", "ok", told)
+        return Finding("settings", "warning", f"{summary}; {cluster.doubt}", NAME_IT)
+    return Finding("settings", "ok", summary)
 
 
-def _descriptors(limit: int | None, members: int) -> Finding:
+def _check_descriptors(limit: int | None, members: int) -> Finding:
     if limit is None:
         return Finding("descriptors", "ok", "no limit")
     needed = DESCRIPTORS_BASE + DESCRIPTORS_PER_MEMBER * members
-    roomy = DESCRIPTORS_BASE + DESCRIPTORS_PER_MEMBER * max(ROOM_COUNT, 2 * members)
-    if limit >= roomy:
+    recommended = DESCRIPTORS_BASE + DESCRIPTORS_PER_MEMBER * max(HEADROOM_MEMBER_COUNT, 2 * members)
+    if limit >= recommended:
         return Finding("descriptors", "ok", f"the limit is {limit} open files")
-    advice = f"raise the limit of open files: ulimit -n {max(4096, 2 * roomy)}"
+    advice = f"raise the limit of open files: ulimit -n {max(4096, 2 * recommended)}"
     if limit < needed:
         return Finding(
             "descriptors", "problem", f"the limit is {limit} open files, but {members} members need {needed}", advice
@@ -260,21 +271,21 @@ def _descriptors(limit: int | None, members: int) -> Finding:
     )
 
 
-def _place(places: Collection[Place]) -> Finding:
-    wrong = [place.wrong for place in places if place.wrong]
-    if len(wrong) == len(places):
-        return Finding("runtime directory", "problem", wrong[0])
-    if wrong:
+def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
+    errors = [directory.error for directory in directories if directory.error]
+    if len(errors) == len(directories):
+        return Finding("runtime directory", "problem", errors[0])
+    if errors:
         return Finding(
-            "runtime directory", "warning", wrong[0], "processes that use only this directory will find no node"
+            "runtime directory", "warning", errors[0], "processes that use only this directory will find no node"
         )
-    there = [place.path for place in places if place.exists]
-    if there:
-        return Finding("runtime directory", "ok", f"{', '.join(there)}, private to this user")
-    return Finding("runtime directory", "ok", f"{next(iter(places)).path} will be created by the first node")
+    existing = [directory.path for directory in directories if directory.exists]
+    if existing:
+        return Finding("runtime directory", "ok", f"{', '.join(existing)}, private to this user")
+    return Finding("runtime directory", "ok", f"{next(iter(directories)).path} will be created by the first node")
 
 
-def _journals(journals: Journals) -> Finding:
+def _check_journal_disk(journals: JournalDisk) -> Finding:
     found = f"{journals.free_bytes // 1024**2:,} MiB are free at {journals.path}"
     if journals.free_bytes >= FREE_WARNING_BYTES:
         return Finding("journals", "ok", found)
@@ -282,132 +293,143 @@ def _journals(journals: Journals) -> Finding:
     return Finding("journals", level, found, "free some space: a node with a full disk refuses new jobs")
 
 
-def _bind(site: Site) -> Finding:
-    bind = site.settings.bind
+def _check_bind(setup: SetupState) -> Finding:
+    bind = setup.settings.bind
     host, port = address_of(bind) or ("", 0)
-    if is_loopback(host) and site.settings.advertise is None:
-        far = [seed.name for seed in site.seeds if seed.far]
-        if far:
+    if is_loopback(host) and setup.settings.advertise is None:
+        remote_seeds = [seed.name for seed in setup.seeds if seed.is_remote]
+        if remote_seeds:
             return Finding(
                 "bind",
                 "problem",
-                f"{bind} is reachable only from this host, so the remote seed {far[0]} cannot connect back",
+                f"{bind} is reachable only from this host, so the remote seed {remote_seeds[0]} cannot connect back",
                 "bind to an address that the seed can reach (use insecure = true only in a fully trusted network)",
             )
-    if not site.bind_wrong:
+    if not setup.bind_error:
         return Finding("bind", "ok", f"{bind} is free" if port else f"{bind}: any free port")
-    names = [it.entry.name for it in site.shown if it.runs and address_of(it.entry.endpoint) == (host, port)]
+    names = [
+        local.entry.name
+        for local in setup.entries
+        if local.is_running and address_of(local.entry.endpoint) == (host, port)
+    ]
     if names and port:
         return Finding("bind", "ok", f"{bind} is in use by node {names[0]} of this cluster")
-    return Finding("bind", "problem", site.bind_wrong, "choose another port, or port 0 for a free one")
+    return Finding("bind", "problem", setup.bind_error, "choose another port, or port 0 for a free one")
 
 
-def _seed(seed: Seed, site: Site) -> Finding:
+def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
     what = f"seed {seed.name}"
-    if seed.wrong:
+    if seed.error:
         return Finding(
-            what, "problem", f"the name cannot be resolved ({seed.wrong})", "check its spelling and the DNS server"
+            what, "problem", f"the name cannot be resolved ({seed.error})", "check its spelling and the DNS server"
         )
-    tried = {endpoint: site.answers[endpoint] for endpoint in seed.endpoints if endpoint in site.answers}
-    bad = {endpoint: answer for endpoint, answer in tried.items() if answer.wrong}
-    told = "; ".join(it.wrong if endpoint == seed.name else f"{endpoint} {it.wrong}" for endpoint, it in bad.items())
-    if len(bad) < len(tried):
-        if not bad:
+    tried = {endpoint: setup.results[endpoint] for endpoint in seed.endpoints if endpoint in setup.results}
+    failed = {endpoint: result for endpoint, result in tried.items() if result.error}
+    summary = "; ".join(
+        result.error if endpoint == seed.name else f"{endpoint} {result.error}" for endpoint, result in failed.items()
+    )
+    if len(failed) < len(tried):
+        if not failed:
             return Finding(what, "ok", "responds" if len(tried) == 1 else f"all {len(tried)} addresses respond")
-        found = f"{len(bad)} of {len(tried)} addresses do not respond: {told}"
+        found = f"{len(failed)} of {len(tried)} addresses do not respond: {summary}"
         return Finding(what, "warning", found, "this is normal while those nodes start or stop")
-    if all(answer.refused for answer in bad.values()):
+    if all(result.refused for result in failed.values()):
         advice = "start a node there, or join a running one; a node that reaches no seed starts alone after 5 s"
     else:
-        advice = f"check that a node of cluster {site.cluster.name} runs there, and that no firewall blocks it"
-    return Finding(what, "problem", told or "resolves to no address", advice)
+        advice = f"check that a node of cluster {setup.cluster.name} runs there, and that no firewall blocks it"
+    return Finding(what, "problem", summary or "resolves to no address", advice)
 
 
-def _nodes(site: Site, version: str) -> Iterator[Finding]:
-    gone = {it.endpoint for it in left_behind(site)}
-    names = {**{it.endpoint: it.entry.name for it in site.shown}, **site.known}
-    late = {name for answer in site.answers.values() for name in answer.late}
-    met: dict[str, Answer] = {}  # By node id, because a node may have several endpoints.
-    for endpoint, answer in site.answers.items():
-        if answer.node in met:
+def _check_nodes(setup: SetupState, version: str) -> Iterator[Finding]:
+    stale = {local.endpoint for local in stale_entries(setup)}
+    names = {**{local.endpoint: local.entry.name for local in setup.entries}, **setup.discovered}
+    lagging = {name for result in setup.results.values() for name in result.lagging}
+    responses: dict[str, NodeProbe] = {}  # By node id, because a node may have several endpoints.
+    for endpoint, result in setup.results.items():
+        if result.node in responses:
             continue
-        if not answer.wrong:
-            met[answer.node] = answer
-            yield _node(endpoint, answer, version)
-        elif endpoint in names and endpoint not in gone:
-            yield _mute(names[endpoint], endpoint, answer, names[endpoint] in late)
-    yield _cluster(list(met.values()))
+        if not result.error:
+            responses[result.node] = result
+            yield _check_responding_node(endpoint, result, version)
+        elif endpoint in names and endpoint not in stale:
+            yield _check_unresponsive_node(names[endpoint], endpoint, result, names[endpoint] in lagging)
+    yield _check_membership(list(responses.values()))
 
 
-def _node(endpoint: str, answer: Answer, version: str) -> Finding:
+def _check_responding_node(endpoint: str, result: NodeProbe, version: str) -> Finding:
     """Check the version, clock and member list of a node that responds."""
-    found, advice = [f"responds at {endpoint}", f"zhero {answer.version}"], list[str]()
+    found, advice = [f"responds at {endpoint}", f"zhero {result.version}"], list[str]()
     level: Level = "ok"
-    if answer.version != version:
+    if result.version != version:
         level = "warning"
         advice.append(f"this command is zhero {version}: run the same version everywhere")
-    if answer.ahead_ms is not None:
-        off_ms = max(0, abs(answer.ahead_ms) - answer.within_ms)
-        where = "ahead" if answer.ahead_ms > 0 else "behind"
-        within = f" (+/- {answer.within_ms} ms)" if off_ms else ""
-        found.append(f"its clock is {abs(answer.ahead_ms)} ms {where}{within}" if off_ms else "its clock is in sync")
+    if result.ahead_ms is not None:
+        off_ms = max(0, abs(result.ahead_ms) - result.uncertainty_ms)
+        direction = "ahead" if result.ahead_ms > 0 else "behind"
+        within = f" (+/- {result.uncertainty_ms} ms)" if off_ms else ""
+        found.append(
+            f"its clock is {abs(result.ahead_ms)} ms {direction}{within}" if off_ms else "its clock is in sync"
+        )
         if off_ms > CLOCK_WARNING_MS:
             level = "problem" if off_ms > CLOCK_PROBLEM_MS else "warning"
             advice.append("synchronize the clocks with NTP, then restart the node: it reads its clock only at startup")
-    if answer.members is None:
+    if result.members is None:
         level = "problem"
         found.append("it does not report its member list")
         advice.append("check its log, or restart it")
-    return Finding(f"node {answer.name}", level, ", ".join(found), "; ".join(advice))
+    return Finding(f"node {result.name}", level, ", ".join(found), "; ".join(advice))
 
 
-def _mute(name: str, endpoint: str, answer: Answer, late: bool) -> Finding:
+def _check_unresponsive_node(name: str, endpoint: str, result: NodeProbe, is_lagging: bool) -> Finding:
     """Report the likely cause for a known node that does not respond."""
-    if late:
-        found = f"{endpoint} {answer.wrong}; peers still receive its heartbeats, so its event loop is blocked"
+    if is_lagging:
+        found = f"{endpoint} {result.error}; peers still receive its heartbeats, so its event loop is blocked"
         return Finding(
             f"node {name}", "problem", found, "its log names the job that blocks it; use a thread or a process"
         )
-    if answer.refused:
+    if result.refused:
         advice = "it has just stopped, or it listens at another address: check its advertise setting"
     else:
         advice = "it may be stopped or overloaded, or a firewall may block it"
-    return Finding(f"node {name}", "problem", f"{endpoint} {answer.wrong}", advice)
+    return Finding(f"node {name}", "problem", f"{endpoint} {result.error}", advice)
 
 
-def _cluster(met: list[Answer]) -> Finding:
+def _check_membership(responses: list[NodeProbe]) -> Finding:
     """Check that the responding nodes agree on the member list, and that all members are healthy."""
-    views = {answer.name: answer.members for answer in met if answer.members is not None}
+    views = {result.name: result.members for result in responses if result.members is not None}
     if not views:
         return Finding("cluster", "ok", "no node responds, so there is no cluster to check")
-    if are_split(met):
-        told = "; ".join(f"{name} sees {', '.join(sorted(view.values()))}" for name, view in views.items())
+    if member_lists_differ(responses):
+        summary = "; ".join(f"{name} sees {', '.join(sorted(view.values()))}" for name, view in views.items())
         return Finding(
             "cluster",
             "problem",
-            f"nodes do not agree on the member list: {told}",
+            f"nodes do not agree on the member list: {summary}",
             "check that they can reach each other (addresses, firewall); connected nodes agree within seconds",
         )
     count = len(next(iter(views.values())))
-    told = f"{count} members, and all responding nodes agree" if count > 1 else "one member"
-    suspects = sorted({name for answer in met for name in answer.suspects})
+    summary = f"{count} members, and all responding nodes agree" if count > 1 else "one member"
+    suspects = sorted({name for result in responses for name in result.suspects})
     if suspects:
         return Finding(
-            "cluster", "warning", f"{told}; no recent heartbeat from {', '.join(suspects)}", "check again soon"
+            "cluster", "warning", f"{summary}; no recent heartbeat from {', '.join(suspects)}", "check again soon"
         )
-    silent = sorted({name for answer in met for name in answer.silent})
+    silent = sorted({name for result in responses for name in result.silent})
     if silent:
         return Finding(
-            "cluster", "warning", f"{told}; {', '.join(silent)} did not reply to other members", "check the log there"
+            "cluster",
+            "warning",
+            f"{summary}; {', '.join(silent)} did not reply to other members",
+            "check the log there",
         )
-    late = sorted({name for answer in met for name in answer.late})
-    if late:
+    lagging = sorted({name for result in responses for name in result.lagging})
+    if lagging:
         return Finding(
-            "cluster", "warning", f"{told}; the event loop is lagging on {', '.join(late)}", "check the log there"
+            "cluster", "warning", f"{summary}; the event loop is lagging on {', '.join(lagging)}", "check the log there"
         )
-    return Finding("cluster", "ok", told)
+    return Finding("cluster", "ok", summary)
 
 
-def are_split(met: Iterable[Answer]) -> bool:
+def member_lists_differ(responses: Iterable[NodeProbe]) -> bool:
     """Return whether the responding nodes report different sets of members."""
-    return len({frozenset(answer.members) for answer in met if answer.members is not None}) > 1
+    return len({frozenset(result.members) for result in responses if result.members is not None}) > 1

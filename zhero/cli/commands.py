@@ -22,19 +22,19 @@ from ..tasks.job import NO_OPTIONS, enqueue_typed
 from ..views.models import ClusterView, JobView, JobViews
 from ..views.outcomes import Outcomes
 from ..views.redaction import text_of
-from .output import moment, printable_lines, say, show_fields, show_json, show_table, span
-from .parser import LIMIT_COUNT
+from .output import format_duration, format_time, print_notice, printable_lines, show_fields, show_json, show_table
+from .parser import DEFAULT_LIST_COUNT
+from .pauses import format_pause as shown_pause
 from .pauses import pause, resume
-from .pauses import shown as shown_pause
 from .plans import plan
-from .schedules import schedules, show_plans
+from .schedules import schedules, show_periodic_tasks
 from .top import top
 from .ui import ui
 
-ENDED_WITHIN_S = 5.0
+RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the outcome of a job that is no longer in any queue."""
 
-_ENDS: dict[type[JobFailed], str] = {
+_STATE_BY_ERROR: dict[type[JobFailed], str] = {
     JobCancelled: "cancelled",
     JobTimedOut: "timed out",
     JobCrashed: "crashed",
@@ -46,10 +46,10 @@ Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
-    given = NO_OPTIONS.given(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
-    job = await enqueue_typed(client, args.name, args.json, dict(args.params), given)
+    options = NO_OPTIONS.given(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
+    job = await enqueue_typed(client, args.name, args.json, dict(args.params), options)
     if job.existed:
-        say("this is a duplicate of an existing unique job, so that job is used")
+        print_notice("this is a duplicate of an existing unique job, so that job is used")
     if not args.wait:
         print(job.id)
         return True
@@ -61,14 +61,14 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     show_json(
         {
             name: {
-                "status": it.status,
-                "value": _return_value(it.value),
-                "error": str(it.error) if it.error is not None else None,
+                "status": outcome.status,
+                "value": _return_value(outcome.value),
+                "error": str(outcome.error) if outcome.error is not None else None,
             }
-            for name, it in outcomes.items()
+            for name, outcome in outcomes.items()
         }
     )
-    return _did(outcomes.ok, f"{args.name} did not succeed on every member")
+    return _report_if_failed(outcomes.ok, f"{args.name} did not succeed on every member")
 
 
 def _return_value(result: object) -> object:
@@ -81,93 +81,99 @@ def _return_value(result: object) -> object:
 
 
 async def status(client: Client, args: argparse.Namespace) -> bool:
-    found = await client.status()
+    view = await client.status()
     if args.json:
-        show_json({"cluster": client.cluster, **found.to_dict()})
+        show_json({"cluster": client.cluster, **view.to_dict()})
         return True
     if args.long:
-        _show_details(client, found)
+        _show_details(client, view)
     else:
-        print(f"cluster {client.cluster}: {', '.join(summary(found))}")
-        _say_silent(found.silent)
-    if found.degraded:
-        say(f"{_count(found.degraded, 'job')} under-replicated (fewer backups than configured)")
-    for folder, jobs in _waiting_journals(args, found):
-        say(f"no node uses the journal in {folder}: start one more node to recover {jobs} from it")
-    for member in found.members:
+        print(f"cluster {client.cluster}: {', '.join(summary(view))}")
+        _warn_unresponsive(view.silent)
+    if view.degraded:
+        print_notice(f"{_pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
+    for folder, jobs in _orphaned_journals(args, view):
+        print_notice(f"no node uses the journal in {folder}: start one more node to recover {jobs} from it")
+    for member in view.members:
         if member.fenced:
-            say(f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it does")
-    for task in found.missing:
-        say(f"jobs are waiting for {task}, but no member defines it: was it renamed? (`zhero jobs --name {task}`)")
-    for task in found.mixed:
-        say(f"members have different definitions of {task}: the highest version is used; on a tie, the owner's")
+            print_notice(
+                f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it does"
+            )
+    for task in view.missing:
+        print_notice(
+            f"jobs are waiting for {task}, but no member defines it: was it renamed? (`zhero jobs --name {task}`)"
+        )
+    for task in view.mixed:
+        print_notice(
+            f"members have different definitions of {task}: the highest version is used; on a tie, the owner's"
+        )
     return True
 
 
-def _waiting_journals(args: argparse.Namespace, found: ClusterView) -> Iterator[tuple[Path, str]]:
+def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[tuple[Path, str]]:
     """Yield the folder and a job count, as text, for each journal that has jobs but no running node."""
-    alive = {NodeId(bytes.fromhex(it.id)) for it in found.members if it.standing in ("alive", "suspect")}
+    alive = {NodeId(bytes.fromhex(member.id)) for member in view.members if member.standing in ("alive", "suspect")}
     for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
         for folder in unheld(slots):
             from ..runtime.journal.leftovers import leftover  # Imported late: most commands need no database.
 
-            left = leftover(folder)
-            if left.is_needed(alive):
-                yield folder, _count(left.jobs, "job") if left.jobs else "jobs"
+            journal = leftover(folder)
+            if journal.is_needed(alive):
+                yield folder, _pluralize(journal.jobs, "job") if journal.jobs else "jobs"
 
 
-def summary(found: ClusterView) -> Iterator[str]:
+def summary(view: ClusterView) -> Iterator[str]:
     """Yield the phrases of a one-line cluster summary. Counts of zero are omitted."""
-    if found.pauses:
-        yield f"PAUSED {', '.join(map(shown_pause, found.pauses))}"
-    here = [member for member in found.members if member.standing in ("alive", "suspect")]
-    yield _count(len(here), "member")
-    queues = found.queues
+    if view.pauses:
+        yield f"PAUSED {', '.join(map(shown_pause, view.pauses))}"
+    active = [member for member in view.members if member.standing in ("alive", "suspect")]
+    yield _pluralize(len(active), "member")
+    queues = view.queues
     counts = {
         "running": queues["processing"],
         "waiting": queues["global"] + queues["local"],
         "scheduled": queues["delayed"],
-        "failed": found.dead,
+        "failed": view.dead,
     }
-    told = [(what, count) for what, count in counts.items() if count]
-    for number, (what, count) in enumerate(told):
-        yield f"{_count(count, 'job') if not number else count} {what}"
-    for limit, count in found.limited.items():
+    nonzero = [(label, count) for label, count in counts.items() if count]
+    for number, (label, count) in enumerate(nonzero):
+        yield f"{_pluralize(count, 'job') if not number else count} {label}"
+    for limit, count in view.limited.items():
         yield f"{count} waiting for the limit {limit}"
-    if not told:
+    if not nonzero:
         yield "no jobs"
 
 
-def _count(count: int, what: str) -> str:
-    return f"{count} {what}{'' if count == 1 else 's'}"
+def _pluralize(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def _show_details(client: Client, found: ClusterView) -> None:
+def _show_details(client: Client, view: ClusterView) -> None:
     """Print the output of `zhero status --long`."""
-    owner = found.owner.name if found.owner is not None else "no member"
-    for it in found.pauses:
-        print("PAUSED", shown_pause(it))
-    print(f"cluster {client.cluster}, delayed queue owned by {owner}, up {span(found.uptime_ms)}")
-    print("queues  ", "  ".join(f"{queue} {count}" for queue, count in found.queues.items()), f" dead {found.dead}")
-    if found.limited:
-        print("limits  ", "  ".join(f"{limit} {count}" for limit, count in found.limited.items()))
+    owner = view.owner.name if view.owner is not None else "no member"
+    for pause_view in view.pauses:
+        print("PAUSED", shown_pause(pause_view))
+    print(f"cluster {client.cluster}, delayed queue owned by {owner}, up {format_duration(view.uptime_ms)}")
+    print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" dead {view.dead}")
+    if view.limited:
+        print("limits  ", "  ".join(f"{limit} {count}" for limit, count in view.limited.items()))
     print()
-    _show_members(found)
-    if found.plans:
+    _show_members(view)
+    if view.plans:
         print()
-        show_plans(found.plans)
+        show_periodic_tasks(view.plans)
 
 
 async def members(client: Client, args: argparse.Namespace) -> bool:
-    found = await client.status()
+    view = await client.status()
     if args.json:
-        show_json(found.members)
+        show_json(view.members)
     else:
-        _show_members(found)
+        _show_members(view)
     return True
 
 
-def _show_members(found: ClusterView) -> None:
+def _show_members(view: ClusterView) -> None:
     """Print a table of the members, and a notice about those that did not reply."""
     show_table(
         (
@@ -178,84 +184,101 @@ def _show_members(found: ClusterView) -> None:
             (
                 member.name,
                 member.standing,
-                _yes(member.lagging),
-                _yes(member.owner),
+                _yes_no(member.lagging),
+                _yes_no(member.owner),
                 member.joined or None,
                 f"{member.busy}/{member.slots}",
                 member.degraded,
-                _yes(member.answered),
-                f"{span(member.silent_ms)} ago",
+                _yes_no(member.answered),
+                f"{format_duration(member.silent_ms)} ago",
                 member.endpoint,
                 member.pid,
                 member.version,
                 ", ".join(member.tasks),
             )
-            for member in found.members
+            for member in view.members
         ),
     )
-    _say_silent(found.silent)
+    _warn_unresponsive(view.silent)
 
 
-def _say_silent(names: Sequence[str]) -> None:
+def _warn_unresponsive(names: Sequence[str]) -> None:
     """Warn that the output is incomplete, if any members did not reply."""
     if names:
-        say(f"no reply from {', '.join(names)}: their jobs are not counted")
+        print_notice(f"no reply from {', '.join(names)}: their jobs are not counted")
 
 
-def _yes(so: bool) -> str:
-    return "yes" if so else "no"
+def _yes_no(flag: bool) -> str:
+    return "yes" if flag else "no"
 
 
 async def jobs(client: Client, args: argparse.Namespace) -> bool:
-    found = await client.all_jobs(args.name, text=args.text, limit=_limit(args))
+    page = await client.all_jobs(args.name, text=args.text, limit=_limit(args))
     if args.json:
-        show_json(list(found.values()))
+        show_json(list(page.values()))
     else:
         show_table(
             ("ID", "TASK", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS"),
             (
-                (job.id, job.name, _place(job), job.node, job.attempt, job.run_at, _progress(job), _params(job))
-                for job in found.values()
+                (
+                    job.id,
+                    job.name,
+                    _queue_label(job),
+                    job.node,
+                    job.attempt,
+                    job.run_at,
+                    _format_progress(job),
+                    _format_params(job),
+                )
+                for job in page.values()
             ),
         )
-        _say_more(found)
-    _say_silent(found.silent)
+        _note_more_pages(page)
+    _warn_unresponsive(page.silent)
     return True
 
 
 def _limit(args: argparse.Namespace) -> int | None:
     """Return the maximum number of jobs to list. JSON output is for programs, so it has no default limit."""
-    return args.limit or (None if args.json else LIMIT_COUNT)
+    return args.limit or (None if args.json else DEFAULT_LIST_COUNT)
 
 
-def _say_more(found: JobViews) -> None:
-    if found.more is not None:
-        say(f"showing the first {len(found)} of {found.total} jobs: --limit {found.total} shows all")
+def _note_more_pages(page: JobViews) -> None:
+    if page.more is not None:
+        print_notice(f"showing the first {len(page)} of {page.total} jobs: --limit {page.total} shows all")
 
 
-def _place(job: JobView) -> str | None:
+def _queue_label(job: JobView) -> str | None:
     """Return the job's queue, or "doubtful" if the job waits for an operator or for a lost member to return."""
     return "doubtful" if job.state == "doubtful" else job.queue
 
 
 async def failed(client: Client, args: argparse.Namespace) -> bool:
-    found = await client.failed_jobs(args.name, text=args.text, limit=_limit(args))
+    page = await client.failed_jobs(args.name, text=args.text, limit=_limit(args))
     if args.json:
-        show_json(list(found.values()))
+        show_json(list(page.values()))
     else:
         show_table(
             ("ID", "TASK", "STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"),
             (
-                (job.id, job.name, job.status, job.ended_at or job.started_at, job.attempt, job.error, _params(job))
-                for job in found.values()
+                (
+                    job.id,
+                    job.name,
+                    job.status,
+                    job.ended_at or job.started_at,
+                    job.attempt,
+                    job.error,
+                    _format_params(job),
+                )
+                for job in page.values()
             ),
         )
-        _say_more(found)
-    _say_silent(found.silent)
+        _note_more_pages(page)
+    _warn_unresponsive(page.silent)
     return True
 
 
-def _params(job: JobView) -> str:
+def _format_params(job: JobView) -> str:
     return " ".join(f"{key}={text_of(value)}" for key, value in job.params.items())
 
 
@@ -263,45 +286,47 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
     if args.stack:
         stack = await client.stack(args.id)
         print(printable_lines(stack))
-        return _did(bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node")
+        return _report_if_failed(
+            bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node"
+        )
     try:
-        found = await client.job(args.id)
+        view = await client.job(args.id)
     except JobNotFound:
-        await _show_ended(client, args)
+        await _show_finished(client, args)
         return True
     if args.json:
-        show_json(found)
+        show_json(view)
     else:
-        show_fields(_told(found))
-        if found.traceback is not None:
-            print("\n" + printable_lines(found.traceback.rstrip()))
+        show_fields(_job_fields(view))
+        if view.traceback is not None:
+            print("\n" + printable_lines(view.traceback.rstrip()))
     return True
 
 
-async def _show_ended(client: Client, args: argparse.Namespace) -> None:
+async def _show_finished(client: Client, args: argparse.Namespace) -> None:
     """Print the outcome of a finished job.
 
     Raises:
         JobNotFound: The job never existed, or its result has expired.
     """
-    told: dict[str, object] = {"id": args.id, "state": "succeeded"}
+    fields: dict[str, object] = {"id": args.id, "state": "succeeded"}
     try:
-        told["result"] = _return_value(await client.result(args.id, timeout=ENDED_WITHIN_S))
+        fields["result"] = _return_value(await client.result(args.id, timeout=RESULT_TIMEOUT_S))
     except JobFailed as error:
-        told |= {"state": _ENDS.get(type(error), "failed"), "error": str(error)}
+        fields |= {"state": _STATE_BY_ERROR.get(type(error), "failed"), "error": str(error)}
     if args.json:
-        show_json(told)
+        show_json(fields)
     else:
-        show_fields((key, value if isinstance(value, str) else text_of(value)) for key, value in told.items())
+        show_fields((key, value if isinstance(value, str) else text_of(value)) for key, value in fields.items())
 
 
-def _told(job: JobView) -> Iterator[tuple[str, object]]:
+def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
     """Yield the labels and values that `zhero job` prints for a job."""
     yield "id", job.id
     yield "task", job.name
-    yield "state", " ".join(_whereabouts(job))
+    yield "state", " ".join(_describe_state(job))
     if job.progress is not None:
-        yield "progress", _progress(job)
+        yield "progress", _format_progress(job)
     yield "enqueued", job.enqueued_at
     yield "attempts", job.attempt
     yield from ((f"param {key}", text_of(value)) for key, value in job.params.items())
@@ -311,81 +336,85 @@ def _told(job: JobView) -> Iterator[tuple[str, object]]:
         yield "error", job.error
 
 
-def _progress(job: JobView) -> str | None:
+def _format_progress(job: JobView) -> str | None:
     """Format a job's progress, such as `40/200 page 40`, and the steps that it waits for."""
     waits = f"waits for {', '.join(job.waits_for)}" if job.waits_for else None
     if job.progress is None:
         return waits
-    done, total, text = job.progress.done, job.progress.total, job.progress.text
-    return " ".join(filter(None, (f"{done}/{total}" if total else str(done), text, waits)))
+    succeeded, total, text = job.progress.done, job.progress.total, job.progress.text
+    return " ".join(filter(None, (f"{succeeded}/{total}" if total else str(succeeded), text, waits)))
 
 
-def _whereabouts(job: JobView) -> Iterator[str]:
+def _describe_state(job: JobView) -> Iterator[str]:
     if job.waits_for:
         yield f"waiting for {', '.join(job.waits_for)}"
         return
     if job.state == "delayed" and job.status == "cancelled":  # A step of a failed workflow.
         yield "cancelled"
         return
-    words = {"lent": "assigned", "ready": "waiting", "delayed": "scheduled", "dead": job.status or "failed"}
-    yield words.get(job.state, job.state)
+    labels = {"lent": "assigned", "ready": "waiting", "delayed": "scheduled", "dead": job.status or "failed"}
+    yield labels.get(job.state, job.state)
     if job.state == "dead":
-        yield f"at {moment(job.ended_at)}, `zhero retry {job.id}` runs it again" if job.ended_at else ""
+        yield f"at {format_time(job.ended_at)}, `zhero retry {job.id}` runs it again" if job.ended_at else ""
     elif job.state == "delayed" and job.run_at is not None:
-        yield f"at {moment(job.run_at)}"
+        yield f"at {format_time(job.run_at)}"
     elif job.node is not None:
         yield f"on {job.node}"
         if job.started_at is not None:
-            yield f"since {moment(job.started_at)}"
+            yield f"since {format_time(job.started_at)}"
 
 
 async def stats(client: Client, args: argparse.Namespace) -> bool:
-    found = await client.stats()
+    view = await client.stats()
     if args.json:
-        show_json(found)
+        show_json(view)
     else:
-        names = list(found.totals)
-        rows = [(task, *(counts.get(name) for name in names)) for task, counts in sorted(found.tasks.items())]
-        show_table(("TASK", *(name.upper() for name in names)), [*rows, ("all", *found.totals.values())])
-        if found.dropped:
+        names = list(view.totals)
+        rows = [(task, *(counts.get(name) for name in names)) for task, counts in sorted(view.tasks.items())]
+        show_table(("TASK", *(name.upper() for name in names)), [*rows, ("all", *view.totals.values())])
+        if view.dropped:
             print()
-            show_table(("REJECTED OR DROPPED", "COUNT"), sorted(found.dropped.items()))
-    _say_silent(found.silent)
+            show_table(("REJECTED OR DROPPED", "COUNT"), sorted(view.dropped.items()))
+    _warn_unresponsive(view.silent)
     return True
 
 
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
-    return _did(await client.cancel(args.id), f"job {args.id} was not cancelled: it has finished, or cannot be stopped")
+    return _report_if_failed(
+        await client.cancel(args.id), f"job {args.id} was not cancelled: it has finished, or cannot be stopped"
+    )
 
 
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
         print(
-            f"{_count(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will run again"
+            f"{_pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will run again"
         )
         return True
-    return _did(await client.retry(args.id), f"job {args.id} is not in the list of failed jobs")
+    return _report_if_failed(await client.retry(args.id), f"job {args.id} is not in the list of failed jobs")
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
     if args.all is not None:
-        print(f"{_count(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded")
+        print(
+            f"{_pluralize(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded"
+        )
         return True
-    return _did(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
+    return _report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
 
 
 async def stop_task(client: Client, args: argparse.Namespace) -> bool:
-    return _did(await client.stop_task(args.name), f"task {args.name} is already stopped")
+    return _report_if_failed(await client.stop_task(args.name), f"task {args.name} is already stopped")
 
 
 async def start_task(client: Client, args: argparse.Namespace) -> bool:
-    return _did(await client.start_task(args.name), f"task {args.name} is not stopped")
+    return _report_if_failed(await client.start_task(args.name), f"task {args.name} is not stopped")
 
 
-def _did(done: bool, otherwise: str) -> bool:
-    if not done:
-        say(otherwise)
-    return done
+def _report_if_failed(succeeded: bool, message: str) -> bool:
+    if not succeeded:
+        print_notice(message)
+    return succeeded
 
 
 COMMANDS: dict[str, Command] = {

@@ -29,16 +29,18 @@ complete -F _zhero zhero"""
 _ZSH = "autoload -U +X bashcompinit && bashcompinit\n"
 
 
-def script(shell: str, parser: argparse.ArgumentParser) -> str:
+def completion_script(shell: str, parser: argparse.ArgumentParser) -> str:
     """Return the completion script for "bash", "zsh" or "fish"."""
     commands = commands_of(parser)
     if shell == "fish":
-        return "\n".join(_fish(commands))
-    cases = "\n".join(f'            {name}) words="{" ".join(options_of(it))}" ;;' for name, it in commands.items())
+        return "\n".join(_fish_lines(commands))
+    cases = "\n".join(
+        f'            {name}) words="{" ".join(options_of(command))}" ;;' for name, command in commands.items()
+    )
     return (_ZSH if shell == "zsh" else "") + _BASH.format(commands=" ".join(commands), cases=cases)
 
 
-def _fish(commands: dict[str, argparse.ArgumentParser]) -> list[str]:
+def _fish_lines(commands: dict[str, argparse.ArgumentParser]) -> list[str]:
     lines = ["complete -c zhero -f -n __fish_use_subcommand -a " + shlex.quote(" ".join(commands))]
     for name, command in commands.items():
         seen = shlex.quote(f"__fish_seen_subcommand_from {name}")

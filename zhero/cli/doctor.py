@@ -8,9 +8,9 @@ from collections import Counter
 from ..errors import ConfigError
 from ..settings.resolve import Settings, resolve
 from ..views.log import printable
-from .checks import Finding, Found, Site, judge, left_behind, worst
+from .checks import Finding, Observations, SetupState, evaluate, stale_entries, worst_level
 from .output import show_json
-from .probes import look
+from .probes import observe
 
 
 def doctor(args: argparse.Namespace) -> bool:
@@ -22,25 +22,26 @@ def doctor(args: argparse.Namespace) -> bool:
     Raises:
         ConfigError: A command-line option is invalid.
     """
-    found = look(_settings(args))
-    findings = judge(found)
-    fixed = _fix(found) if args.fix else []
+    observations = observe(_resolve_settings(args))
+    findings = evaluate(observations)
+    fixed = _remove_stale_entries(observations) if args.fix else []
     if args.json:
         show_json(
             {
-                "worst": worst(findings),
+                "worst": worst_level(findings),
                 "fixed": fixed,
                 "checks": [
-                    {"what": it.what, "level": it.level, "found": it.found, "advice": it.advice} for it in findings
+                    {"what": finding.what, "level": finding.level, "found": finding.found, "advice": finding.advice}
+                    for finding in findings
                 ],
             }
         )
     else:
-        _show(findings, fixed)
-    return worst(findings) != "problem"
+        _print_findings(findings, fixed)
+    return worst_level(findings) != "problem"
 
 
-def _settings(args: argparse.Namespace) -> Settings | str:
+def _resolve_settings(args: argparse.Namespace) -> Settings | str:
     """Return the settings, or an error message if the environment or a configuration file is invalid.
 
     Such an error is a finding to report. An invalid command-line option is a usage error, as in every other command, so
@@ -54,22 +55,22 @@ def _settings(args: argparse.Namespace) -> Settings | str:
     return resolve(**{name: getattr(args, name) for name in names})
 
 
-def _fix(found: Found) -> list[str]:
+def _remove_stale_entries(observations: Observations) -> list[str]:
     """Remove the runtime directory entries of dead nodes, and return the names of those nodes."""
-    if not isinstance(found.site, Site):
+    if not isinstance(observations.setup, SetupState):
         return []
-    gone, meeting = left_behind(found.site), found.site.cluster.meeting()
-    for it in gone:
-        meeting.remove_stale(it.entry)
-    return [it.entry.name for it in gone]
+    stale, meeting = stale_entries(observations.setup), observations.setup.cluster.meeting()
+    for local in stale:
+        meeting.remove_stale(local.entry)
+    return [local.entry.name for local in stale]
 
 
-def _show(findings: list[Finding], fixed: list[str]) -> None:
-    width = max(len(printable(it.what)) for it in findings)
-    for it in findings:
-        advice = f"; {it.advice}" if it.advice else ""
-        print(f"{it.level:<7}  {printable(it.what):<{width}}  {printable(it.found + advice)}")
+def _print_findings(findings: list[Finding], fixed: list[str]) -> None:
+    width = max(len(printable(finding.what)) for finding in findings)
+    for finding in findings:
+        advice = f"; {finding.advice}" if finding.advice else ""
+        print(f"{finding.level:<7}  {printable(finding.what):<{width}}  {printable(finding.found + advice)}")
     for name in fixed:
         print(f"removed  entry {printable(name)}")
-    counts = Counter(it.level for it in findings)
+    counts = Counter(finding.level for finding in findings)
     print(f"problems: {counts['problem']}, warnings: {counts['warning']}")

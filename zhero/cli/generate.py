@@ -13,7 +13,7 @@ from pathlib import Path
 from ..errors import TaskInvalid
 from ..tasks import options
 
-TASK = '''\
+TASK_TEMPLATE = '''\
 """The {function} task."""
 
 {imports}import zhero
@@ -24,7 +24,7 @@ async def {function}() -> None:
     """Describe the task here. Add its arguments as annotated parameters."""
 '''
 
-TEST = '''\
+TEST_TEMPLATE = '''\
 """Run the {function} task directly, without a node."""
 
 import asyncio
@@ -63,7 +63,7 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
         FileExistsError: One of the files already exists.
         OSError: A file cannot be written.
     """
-    function = snake(name)
+    function = to_snake_case(name)
     if not re.fullmatch(r"[A-Za-z0-9_ .:-]+", name) or not function.isidentifier() or function in RESERVED:
         raise TaskInvalid(f"name {name!r}: use a valid Python function name, such as say_hello")
     package = folder.resolve().name
@@ -75,10 +75,10 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
         raise TaskInvalid(f"frequency {frequency_ms}: {error}") from None
     imports = "from datetime import timedelta\n\n" if frequency_ms else ""
     files = {
-        folder / f"{function}.py": TASK.format(
+        folder / f"{function}.py": TASK_TEMPLATE.format(
             function=function, imports=imports, options=_format_options(scope, frequency_ms)
         ),
-        folder.parent / "tests" / f"test_{function}.py": TEST.format(function=function, package=package),
+        folder.parent / "tests" / f"test_{function}.py": TEST_TEMPLATE.format(function=function, package=package),
     }
     for file in files:
         if file.exists():
@@ -99,7 +99,7 @@ def _format_options(scope: str, frequency_ms: int) -> str:
     return f"({', '.join(arguments)})" if arguments else ""
 
 
-def snake(name: str) -> str:
+def to_snake_case(name: str) -> str:
     """Convert a name such as `sayHello`, `SayHello` or `say-hello` to `say_hello`."""
-    parted = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name)
-    return re.sub(r"\W+", "_", parted).strip("_").lower()
+    separated = re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name)
+    return re.sub(r"\W+", "_", separated).strip("_").lower()

@@ -31,14 +31,14 @@ from ..errors import ConfigError, NotReached, TaskError, ZheroError
 from ..settings import resolve as settings
 from ..settings.schema import schema
 from .commands import COMMANDS
-from .completion import script
+from .completion import completion_script
 from .doctor import doctor
 from .generate import generate
-from .output import say, show_json, show_table
-from .parser import build
+from .output import print_notice, show_json, show_table
+from .parser import build_parser
 from .run import run
 
-FINE, FAILED, WRONG_USAGE, NOT_REACHED, INTERRUPTED = 0, 1, 2, 3, 130
+SUCCESS, FAILED, WRONG_USAGE, NOT_REACHED, INTERRUPTED = 0, 1, 2, 3, 130
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -51,28 +51,28 @@ def main(argv: Sequence[str] | None = None) -> int:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on a character that the terminal cannot show.
     try:
-        parser = build(_version())
+        parser = build_parser(_version())
         args = parser.parse_args(argv)
         if args.command is None:
             parser.print_help()
             return WRONG_USAGE
-        done = _do(args, parser)
+        succeeded = _run_command(args, parser)
         sys.stdout.flush()
     except SystemExit as stop:  # argparse has already printed its message.
         return stop.code if isinstance(stop.code, int) else FAILED
     except BrokenPipeError:
         # Discard buffered output, so that the flush at interpreter exit does not raise again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return FINE
+        return SUCCESS
     except KeyboardInterrupt:
         return INTERRUPTED
     except (ZheroError, OSError) as error:
-        say(str(error))
-        return _code(error)
-    return FINE if done else FAILED
+        print_notice(str(error))
+        return _exit_code(error)
+    return SUCCESS if succeeded else FAILED
 
 
-def _do(args: argparse.Namespace, parser: argparse.ArgumentParser) -> bool:
+def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> bool:
     if args.command == "run":
         return run(args)
     if args.command == "generate":
@@ -93,16 +93,16 @@ def _do(args: argparse.Namespace, parser: argparse.ArgumentParser) -> bool:
             _show_config(as_json=args.json)
         return True
     if args.command == "completion":
-        print(script(args.shell, parser))
+        print(completion_script(args.shell, parser))
         return True
     if args.command == "doctor":
         return doctor(args)
-    return asyncio.run(_ask(args))
+    return asyncio.run(_run_client_command(args))
 
 
-async def _ask(args: argparse.Namespace) -> bool:
-    protection = {name: getattr(args, name) for name in ("secret_file", "insecure", "key_file", "allow")}
-    async with Client(args.cluster, args.join, **protection) as client:
+async def _run_client_command(args: argparse.Namespace) -> bool:
+    security = {name: getattr(args, name) for name in ("secret_file", "insecure", "key_file", "allow")}
+    async with Client(args.cluster, args.join, **security) as client:
         return await COMMANDS[args.command](client, args)
 
 
@@ -120,7 +120,7 @@ def _with_text_paths(value: object) -> object:
     return str(value) if isinstance(value, PurePath) else value
 
 
-def _code(error: Exception) -> int:
+def _exit_code(error: Exception) -> int:
     if isinstance(error, NotReached):
         return NOT_REACHED
     return WRONG_USAGE if isinstance(error, ConfigError | TaskError) else FAILED

@@ -38,36 +38,36 @@ def _escape_unprintable(match: re.Match[str]) -> str:
 def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table. A value of None is shown as "-"."""
     if sys.stdout.isatty() and importlib.util.find_spec("rich") is not None:
-        _draw(headers, rows)
+        _show_rich_table(headers, rows)
         return
-    for line in table(headers, rows):
+    for line in format_table(headers, rows):
         print(line)
 
 
-def table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
+def format_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
     """Format a table as lines of plain text."""
-    cells = [headers, *([_cell(value) for value in row] for row in rows)]
+    cells = [headers, *([_format_cell(value) for value in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells]
 
 
-def _draw(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+def _show_rich_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
-    drawn = Table(*headers, box=None, pad_edge=False, header_style="bold")
+    rich_table = Table(*headers, box=None, pad_edge=False, header_style="bold")
     for row in rows:
-        drawn.add_row(*(Text(_cell(value)) for value in row))
-    Console().print(drawn)
+        rich_table.add_row(*(Text(_format_cell(value)) for value in row))
+    Console().print(rich_table)
 
 
 def show_fields(fields: Iterable[tuple[str, object]]) -> None:
     """Print one aligned line for each name and value. Values of None are omitted."""
-    told = [(name, value) for name, value in fields if value is not None]
-    width = max((len(name) for name, _ in told), default=0)
-    for name, value in told:
-        text = moment(value) if isinstance(value, datetime) else printable(str(value))
+    present = [(name, value) for name, value in fields if value is not None]
+    width = max((len(name) for name, _ in present), default=0)
+    for name, value in present:
+        text = format_time(value) if isinstance(value, datetime) else printable(str(value))
         print(f"{name.ljust(width)}  {text}")
 
 
@@ -76,17 +76,17 @@ def printable_lines(text: str) -> str:
     return "\n".join(map(printable, text.splitlines()))
 
 
-def moment(at: datetime) -> str:
+def format_time(at: datetime) -> str:
     """Format a timestamp in the local time zone."""
     return at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
 
 
-def say(text: str) -> None:
+def print_notice(text: str) -> None:
     """Print a one-line notice on stderr, with secret keys redacted."""
     print(f"zhero: {printable(without_keys(text))}", file=sys.stderr)
 
 
-def span(ms: int) -> str:
+def format_duration(ms: int) -> str:
     """Format a duration in the largest unit that fits, such as "1.5h"."""
     for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
         if ms >= size_ms:
@@ -94,10 +94,10 @@ def span(ms: int) -> str:
     return f"{ms}ms"
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     if value is None:
         return "-"
     if isinstance(value, datetime):
-        return moment(value)
+        return format_time(value)
     text = printable(str(value))
     return text if len(text) <= CELL_MAX_LENGTH else text[: CELL_MAX_LENGTH - 3] + "..."

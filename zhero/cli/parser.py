@@ -22,9 +22,9 @@ from ..settings.fields import number_of
 from ..views.log import printable
 from ..views.redaction import without_keys
 
-LIMIT_COUNT = 50
+DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
-PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 3600
+REFRESH_MIN_S, REFRESH_MAX_S = 0.1, 3600
 """Bounds of the refresh interval of `zhero top`. Each refresh queries every member."""
 
 
@@ -32,18 +32,18 @@ class Parser(argparse.ArgumentParser):
     """An `ArgumentParser` that prints errors on one line and suggests corrections for typos."""
 
     def error(self, message: str) -> NoReturn:
-        self.exit(2, f"zhero: {printable(without_keys(self._said(message)))} (see {self.prog} --help)\n")
+        self.exit(2, f"zhero: {printable(without_keys(self._with_suggestion(message)))} (see {self.prog} --help)\n")
 
-    def _said(self, message: str) -> str:
+    def _with_suggestion(self, message: str) -> str:
         """Add the closest known command or option to an error message about an unknown one."""
         known = list(commands_of(self))
-        typed = re.match(r"argument COMMAND: invalid choice: '([^']*)'", message)
-        if typed is not None:
-            message = f"unknown command {typed[1]!r}"
-        elif typed := re.match(r"unrecognized arguments:.* (--[a-z-]+)", message):
-            known = [option for one in commands_of(self).values() for option in options_of(one)]
-        near = difflib.get_close_matches(typed[1], known, 1) if typed else []
-        return f"{message}; did you mean {near[0]}?" if near else message
+        unknown = re.match(r"argument COMMAND: invalid choice: '([^']*)'", message)
+        if unknown is not None:
+            message = f"unknown command {unknown[1]!r}"
+        elif unknown := re.match(r"unrecognized arguments:.* (--[a-z-]+)", message):
+            known = [option for command in commands_of(self).values() for option in options_of(command)]
+        suggestions = difflib.get_close_matches(unknown[1], known, 1) if unknown else []
+        return f"{message}; did you mean {suggestions[0]}?" if suggestions else message
 
 
 def commands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
@@ -65,7 +65,7 @@ _JOB_ID_HELP = "id of the job, as `zhero jobs` or `zhero failed` lists it"
 _JSON_HELP = "print the output as one JSON document"
 
 
-def build(version: str) -> Parser:
+def build_parser(version: str) -> Parser:
     """Build the parser for all commands. The parsed namespace has the command's name in `command`."""
     parser = Parser(
         prog="zhero",
@@ -75,88 +75,92 @@ def build(version: str) -> Parser:
     parser.add_argument("--version", action="version", version=f"zhero {version}")
     commands = parser.add_subparsers(dest="command", metavar="COMMAND")
 
-    def add(name: str, what: str, example: str) -> argparse.ArgumentParser:
+    def add(name: str, help_text: str, example: str) -> argparse.ArgumentParser:
         return commands.add_parser(
             name,
-            help=what,
-            description=f"{what[0].upper()}{what[1:]}.",
+            help=help_text,
+            description=f"{help_text[0].upper()}{help_text[1:]}.",
             epilog=f"example:\n  {example}",
             formatter_class=argparse.RawDescriptionHelpFormatter,
             allow_abbrev=False,
         )
 
-    what = "run a node until SIGTERM or Ctrl-C, then shut it down gracefully"
-    _add_run(add("run", what, "zhero run --tasks tasks --workers 16"))
+    help_text = "run a node until SIGTERM or Ctrl-C, then shut it down gracefully"
+    _add_run(add("run", help_text, "zhero run --tasks tasks --workers 16"))
     _add_enqueue(add("enqueue", "enqueue a job", "zhero enqueue send_email -p to=ann@example.com --wait"))
 
     status = add("status", "summarize the cluster: members, jobs and problems", "zhero status --long")
     status.add_argument("--long", action="store_true", help="show each member, queue and schedule")
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
     failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
-    one = add("job", "show the state, arguments and error of one job", "zhero job order-17")
-    one.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
-    one.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
+    job = add("job", "show the state, arguments and error of one job", "zhero job order-17")
+    job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
     members = add("members", "list the members of the cluster", "zhero members")
     schedules = add("schedules", "list the schedules and their next runs", "zhero schedules")
     stats = add("stats", "show job counters since the members started", "zhero stats")
-    for reading in (jobs, failed):
-        reading.add_argument("--name", metavar="TASK", help="list only jobs of this task")
-        reading.add_argument("--text", default="", help="list only jobs whose arguments or error contain this text")
-        what = f"maximum number of jobs; default: {LIMIT_COUNT}, or all with --json"
-        reading.add_argument("--limit", type=_count, metavar="COUNT", help=what)
-    for reading in (status, schedules, jobs, failed, one, members, stats):
-        reading.add_argument("--json", action="store_true", help=_JSON_HELP)
-        _add_place(reading)
+    for query_command in (jobs, failed):
+        query_command.add_argument("--name", metavar="TASK", help="list only jobs of this task")
+        query_command.add_argument(
+            "--text", default="", help="list only jobs whose arguments or error contain this text"
+        )
+        help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
+        query_command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
+    for query_command in (status, schedules, jobs, failed, job, members, stats):
+        query_command.add_argument("--json", action="store_true", help=_JSON_HELP)
+        _add_connection_options(query_command)
 
-    watching = add("top", "show live cluster activity until Ctrl-C", "zhero top --every 5")
-    watching.add_argument("--every", type=_pause, default=1.0, metavar="SECONDS", help="refresh interval; default: 1")
-    watching.add_argument("--json", action="store_true", help="print one line of JSON for each refresh")
-    _add_place(watching)
+    top = add("top", "show live cluster activity until Ctrl-C", "zhero top --every 5")
+    top.add_argument(
+        "--every", type=_parse_refresh_interval, default=1.0, metavar="SECONDS", help="refresh interval; default: 1"
+    )
+    top.add_argument("--json", action="store_true", help="print one line of JSON for each refresh")
+    _add_connection_options(top)
 
-    an_id = "0123456789abcdef0123456789abcdef"
-    for name, what in (
+    example_id = "0123456789abcdef0123456789abcdef"
+    for name, help_text in (
         ("cancel", "cancel a waiting or running job"),
         ("retry", "run a failed job again"),
         ("discard", "delete a failed job"),
     ):
-        command = add(name, what, f"zhero {name} {an_id}")
-        which = command.add_mutually_exclusive_group(required=True) if name != "cancel" else command
+        command = add(name, help_text, f"zhero {name} {example_id}")
+        target = command.add_mutually_exclusive_group(required=True) if name != "cancel" else command
         count = "?" if name != "cancel" else None
-        which.add_argument("id", nargs=count, metavar="ID", help=_JOB_ID_HELP)
+        target.add_argument("id", nargs=count, metavar="ID", help=_JOB_ID_HELP)
         if name != "cancel":
-            which.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
-        _add_place(command)
-    for name, what in (
+            target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
+        _add_connection_options(command)
+    for name, help_text in (
         ("stop-task", "stop the schedule of a periodic task, even during a run"),
         ("start-task", "restart the stopped schedule of a periodic task"),
     ):
-        command = add(name, what, f"zhero {name} say_hello")
+        command = add(name, help_text, f"zhero {name} say_hello")
         command.add_argument("name", metavar="NAME", help="name of the task")
-        _add_place(command)
+        _add_connection_options(command)
 
     _add_plan(add("plan", "create, change or remove a named schedule", _PLAN_EXAMPLE))
-    what = "pause a task: its jobs are still accepted, but do not start"
-    pause = add("pause", what, "zhero pause send_email -p customer=7 --for 1h")
-    what = "length of the pause, such as 90s, 10m, 1h or 2d; default: until resumed"
-    pause.add_argument("--for", dest="for_s", type=_span, metavar="DURATION", help=what)
+    help_text = "pause a task: its jobs are still accepted, but do not start"
+    pause = add("pause", help_text, "zhero pause send_email -p customer=7 --for 1h")
+    help_text = "length of the pause, such as 90s, 10m, 1h or 2d; default: until resumed"
+    pause.add_argument("--for", dest="for_s", type=_parse_duration, metavar="DURATION", help=help_text)
     resume = add("resume", "resume a paused task", "zhero resume send_email -p customer=7")
     for command in (pause, resume):
         command.add_argument("name", metavar="NAME", help="name of the task")
         _add_params(command, "select only jobs that were enqueued with this argument")
-        _add_place(command)
+        _add_connection_options(command)
 
     _add_generate(add("generate", "create the file of a new task, and a test for it", "zhero generate say_hello"))
     keygen = add("keygen", "generate a secret that all nodes of a cluster share", "zhero keygen zhero.secret")
-    place = keygen.add_mutually_exclusive_group()
-    what = "write the secret to this file, readable only by you; default: print it"
-    place.add_argument("file", nargs="?", type=Path, metavar="FILE", help=what)
-    what = "write a private key for one node to this file instead, and print its public key"
-    place.add_argument("--node", type=Path, metavar="FILE", help=what)
+    destination = keygen.add_mutually_exclusive_group()
+    help_text = "write the secret to this file, readable only by you; default: print it"
+    destination.add_argument("file", nargs="?", type=Path, metavar="FILE", help=help_text)
+    help_text = "write a private key for one node to this file instead, and print its public key"
+    destination.add_argument("--node", type=Path, metavar="FILE", help=help_text)
     config = add("config", "show each setting, its value and where it was set", "zhero config")
-    form = config.add_mutually_exclusive_group()
-    form.add_argument("--json", action="store_true", help=_JSON_HELP)
-    what = "print the JSON schema of [tool.zhero] and zhero.toml, for editors"
-    form.add_argument("--schema", action="store_true", help=what)
+    output_format = config.add_mutually_exclusive_group()
+    output_format.add_argument("--json", action="store_true", help=_JSON_HELP)
+    help_text = "print the JSON schema of [tool.zhero] and zhero.toml, for editors"
+    output_format.add_argument("--schema", action="store_true", help=help_text)
     completion = add("completion", "print a shell completion script", "zhero completion bash")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"), help="the shell that will load the script")
     ui = add("ui", "serve the dashboard and open it in a browser, until Ctrl-C", "zhero ui")
@@ -164,18 +168,18 @@ def build(version: str) -> Parser:
     ui.add_argument("--no-browser", action="store_true", help="print the URL without opening a browser")
     ui.add_argument("--print-token", action="store_true", help="print the token of a mounted dashboard and exit")
     ui.add_argument("--read-only", action="store_true", help="disable all actions in the dashboard")
-    _add_place(ui)
+    _add_connection_options(ui)
     doctor = add("doctor", "check this host and the cluster for problems, and suggest fixes", "zhero doctor")
     doctor.add_argument("--fix", action="store_true", help="remove entries of dead nodes from the runtime directory")
     doctor.add_argument("--json", action="store_true", help=_JSON_HELP)
-    _add_place(doctor)
+    _add_connection_options(doctor)
     return parser
 
 
-def _add_place(command: argparse.ArgumentParser) -> None:
+def _add_connection_options(command: argparse.ArgumentParser) -> None:
     """Add the options that a client command needs to find the cluster and connect to it."""
     _add_cluster(command)
-    _add_protection(command, "connect without encryption, to nodes that run with --insecure")
+    _add_security_options(command, "connect without encryption, to nodes that run with --insecure")
     command.add_argument(
         "--join",
         action="append",
@@ -188,7 +192,7 @@ def _add_cluster(command: argparse.ArgumentParser) -> None:
     command.add_argument("--cluster", metavar="NAME", help="name of the cluster; default: derived from this project")
 
 
-def _add_protection(command: argparse.ArgumentParser, insecure: str) -> None:
+def _add_security_options(command: argparse.ArgumentParser, insecure_help: str) -> None:
     """Add the options for secrets and keys. None takes the secret itself, which the process list would reveal."""
     command.add_argument("--secret-file", metavar="FILE", help="file with the cluster's secret; or set ZHERO_SECRET")
     command.add_argument(
@@ -197,11 +201,13 @@ def _add_protection(command: argparse.ArgumentParser, insecure: str) -> None:
     command.add_argument(
         "--allow", action="append", metavar="KEY", help="public key that may connect, or a file with one key per line"
     )
-    command.add_argument("--insecure", action="store_true", default=None, help=insecure)
+    command.add_argument("--insecure", action="store_true", default=None, help=insecure_help)
 
 
-def _add_web(command: argparse.ArgumentParser, option: str, what: str) -> None:
-    command.add_argument(option, type=_address, metavar="[HOST:]PORT", help=f"{what}; HOST defaults to 127.0.0.1")
+def _add_web(command: argparse.ArgumentParser, option: str, help_text: str) -> None:
+    command.add_argument(
+        option, type=_parse_address, metavar="[HOST:]PORT", help=f"{help_text}; HOST defaults to 127.0.0.1"
+    )
 
 
 def _add_run(run: argparse.ArgumentParser) -> None:
@@ -224,21 +230,21 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
         "--workers", type=number_of, metavar="COUNT", help="number of concurrent jobs; 0 leaves them to other nodes"
     )
-    keeping = run.add_mutually_exclusive_group()
-    keeping.add_argument(
+    storage = run.add_mutually_exclusive_group()
+    storage.add_argument(
         "--data-dir", metavar="DIR", help="journal folder; default: the first unused one of .zhero/CLUSTER/0, 1, ..."
     )
-    keeping.add_argument("--no-data", action="store_true", help="disable the journal and keep jobs only in memory")
+    storage.add_argument("--no-data", action="store_true", help="disable the journal and keep jobs only in memory")
     run.add_argument(
         "--durability", metavar="LEVEL", help="durability of accepted jobs: memory, process (the default) or power"
     )
     run.add_argument(
         "--drain-timeout", type=number_of, metavar="SECONDS", help="time that running jobs get to finish at shutdown"
     )
-    _add_protection(run, "disable authentication and encryption; use only in a fully trusted network")
+    _add_security_options(run, "disable authentication and encryption; use only in a fully trusted network")
     _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready at this address")
-    what = "file with a password for the dashboard; default: a token is required"
-    run.add_argument("--web-password-file", type=Path, metavar="FILE", help=what)
+    help_text = "file with a password for the dashboard; default: a token is required"
+    run.add_argument("--web-password-file", type=Path, metavar="FILE", help=help_text)
     run.add_argument("--reload", action="store_true", help="reload task files when they change")
     run.add_argument("--verbose", action="store_true", help="also log debug messages")
     _add_cluster(run)
@@ -247,19 +253,21 @@ def _add_run(run: argparse.ArgumentParser) -> None:
 def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
     enqueue.add_argument("name", metavar="NAME", help="name of the task")
     _add_params(enqueue, "an argument of the task; the value is converted to its annotated type")
-    enqueue.add_argument("--json", type=_params, default={}, metavar="PARAMS", help="all arguments, as a JSON object")
+    enqueue.add_argument(
+        "--json", type=_parse_json_params, default={}, metavar="PARAMS", help="all arguments, as a JSON object"
+    )
     enqueue.add_argument("--priority", type=int, metavar="N", help="priority from -100 to 100; higher runs first")
     when = enqueue.add_mutually_exclusive_group()
     when.add_argument("--in", dest="run_in", type=float, metavar="SECONDS", help="delay the job by this many seconds")
     when.add_argument(
         "--at",
         dest="run_at",
-        type=_instant,
+        type=_parse_time,
         metavar="TIME",
         help="delay the job until this time, such as 2030-01-31T12:00:00",
     )
     enqueue.add_argument("--wait", action="store_true", help="wait for the job to finish, and print its result")
-    _add_place(enqueue)
+    _add_connection_options(enqueue)
 
 
 def _add_plan(plan: argparse.ArgumentParser) -> None:
@@ -269,29 +277,38 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
     when = plan.add_mutually_exclusive_group()
     when.add_argument("--cron", metavar="FIELDS", help='cron expression, such as "0 9 * * mon-fri"')
     when.add_argument(
-        "--every", dest="every_s", type=_span, metavar="DURATION", help="interval, such as 90s, 10m, 1h or 2d"
+        "--every", dest="every_s", type=_parse_duration, metavar="DURATION", help="interval, such as 90s, 10m, 1h or 2d"
     )
     plan.add_argument(
         "--tz", default="UTC", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin; default: UTC"
     )
     plan.add_argument(
-        "--until", type=_instant, metavar="TIME", help="end the schedule at this time, such as 2030-01-31T12:00:00"
+        "--until", type=_parse_time, metavar="TIME", help="end the schedule at this time, such as 2030-01-31T12:00:00"
     )
-    plan.add_argument("--times", type=_count, metavar="COUNT", help="end the schedule after this many jobs")
-    acts = plan.add_mutually_exclusive_group()
-    for act, what in (
+    plan.add_argument("--times", type=_parse_count, metavar="COUNT", help="end the schedule after this many jobs")
+    actions = plan.add_mutually_exclusive_group()
+    for action, help_text in (
         ("pause", "pause the schedule"),
         ("resume", "resume the schedule from its next run"),
         ("run-now", "enqueue one extra job now"),
         ("remove", "remove the schedule"),
     ):
-        acts.add_argument(f"--{act}", dest="act", action="store_const", const=act.replace("-", "_"), help=what)
-    _add_place(plan)
+        actions.add_argument(
+            f"--{action}", dest="act", action="store_const", const=action.replace("-", "_"), help=help_text
+        )
+    _add_connection_options(plan)
 
 
-def _add_params(command: argparse.ArgumentParser, what: str) -> None:
+def _add_params(command: argparse.ArgumentParser, help_text: str) -> None:
     command.add_argument(
-        "-p", "--param", dest="params", action="append", default=[], type=_param, metavar="KEY=VALUE", help=what
+        "-p",
+        "--param",
+        dest="params",
+        action="append",
+        default=[],
+        type=_parse_param,
+        metavar="KEY=VALUE",
+        help=help_text,
     )
 
 
@@ -301,7 +318,7 @@ def _add_generate(generate: argparse.ArgumentParser) -> None:
         "--scope", choices=("any", "all"), default="any", help="run each job on one member (any) or on all members"
     )
     generate.add_argument(
-        "--frequency", type=_frequency, default=0, metavar="MS", help="run the task periodically at this interval"
+        "--frequency", type=_parse_frequency, default=0, metavar="MS", help="run the task periodically at this interval"
     )
     generate.add_argument("--dir", type=Path, default=Path("tasks"), metavar="DIR", help="tasks folder; default: tasks")
 
@@ -309,13 +326,13 @@ def _add_generate(generate: argparse.ArgumentParser) -> None:
 # --- option values ----------------------------------------------------------------------------------------------------
 
 
-def _count(text: str) -> int:
+def _parse_count(text: str) -> int:
     if not text.isdecimal() or not int(text):
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)
 
 
-def _address(text: str) -> tuple[str, int]:
+def _parse_address(text: str) -> tuple[str, int]:
     """Parse `[HOST:]PORT`. An IPv6 host must be in brackets."""
     host, _, port = text.rpartition(":")
     is_bare = ":" in host and not (host.startswith("[") and host.endswith("]"))
@@ -324,35 +341,35 @@ def _address(text: str) -> tuple[str, int]:
     return host.strip("[]") or "127.0.0.1", int(port)
 
 
-def _pause(text: str) -> float:
+def _parse_refresh_interval(text: str) -> float:
     try:
-        pause_s = float(text)
+        interval_s = float(text)
     except ValueError:
-        pause_s = 0
-    if not PAUSE_MIN_S <= pause_s <= PAUSE_MAX_S:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds from {PAUSE_MIN_S} to {PAUSE_MAX_S}")
-    return pause_s
+        interval_s = 0
+    if not REFRESH_MIN_S <= interval_s <= REFRESH_MAX_S:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds from {REFRESH_MIN_S} to {REFRESH_MAX_S}")
+    return interval_s
 
 
-def _span(text: str) -> float:
+def _parse_duration(text: str) -> float:
     """Parse a duration such as "90s" or "2d", and return it in seconds."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
-    span_s = float(found[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[found[2]] if found else 0.0
-    if not 0 < span_s * 1000 <= SPAN_MAX_MS:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
+    duration_s = float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]] if match else 0.0
+    if not 0 < duration_s * 1000 <= SPAN_MAX_MS:
         raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 10m, 1h or 2d")
-    return span_s
+    return duration_s
 
 
-def _param(text: str) -> tuple[str, str]:
+def _parse_param(text: str) -> tuple[str, str]:
     key, equals, value = text.partition("=")
     if not key or not equals:
         raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
     return key, value
 
 
-def _params(text: str) -> dict[str, Any]:
+def _parse_json_params(text: str) -> dict[str, Any]:
     try:
-        params = _json(text)
+        params = _parse_json(text)
     except (ValueError, RecursionError) as error:
         raise argparse.ArgumentTypeError(f"the arguments are not valid JSON: {error}") from None
     if not isinstance(params, dict):
@@ -360,15 +377,15 @@ def _params(text: str) -> dict[str, Any]:
     return cast("dict[str, Any]", params)
 
 
-def _json(text: str) -> object:
-    return json.loads(text, parse_constant=_no_constant)
+def _parse_json(text: str) -> object:
+    return json.loads(text, parse_constant=_reject_constant)
 
 
-def _no_constant(text: str) -> NoReturn:
+def _reject_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not allowed in JSON")
 
 
-def _instant(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     """Parse an ISO 8601 timestamp. A timestamp without an offset is in local time."""
     try:
         return datetime.fromisoformat(text).astimezone()
@@ -376,7 +393,7 @@ def _instant(text: str) -> datetime:
         raise argparse.ArgumentTypeError(f"{text!r} is not an ISO time such as 2030-01-31T12:00:00") from None
 
 
-def _frequency(text: str) -> int:
+def _parse_frequency(text: str) -> int:
     try:
         frequency_ms = int(text)
     except ValueError:

@@ -7,7 +7,7 @@ import argparse
 from ..client import Client
 from ..tasks.typed import guessed
 from ..views.pauses import PauseView
-from .output import moment, say
+from .output import format_time, print_notice
 
 
 async def pause(client: Client, args: argparse.Namespace) -> bool:
@@ -16,7 +16,7 @@ async def pause(client: Client, args: argparse.Namespace) -> bool:
     for_ms = args.for_s and max(1, round(args.for_s * 1000))
     silent = await client.pause_typed(args.name, where, texts, for_ms=for_ms or 0)
     if silent:
-        say(f"no reply from {', '.join(silent)}: they may still start such jobs")
+        print_notice(f"no reply from {', '.join(silent)}: they may still start such jobs")
     return True
 
 
@@ -25,10 +25,10 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
     where = {name: guessed(text) for name, text in texts.items()}
     if await client.pause_typed(args.name, where, texts, lifted=True) is not None:
         return True
-    say(f"{args.name} has no such pause: `zhero status` lists the active pauses")
+    print_notice(f"{args.name} has no such pause: `zhero status` lists the active pauses")
     return False
 
 
-def shown(pause: PauseView) -> str:
+def format_pause(pause: PauseView) -> str:
     """Describe which jobs a pause covers and when it ends."""
-    return f"{pause} until {'resumed' if pause.until is None else moment(pause.until)}"
+    return f"{pause} until {'resumed' if pause.until is None else format_time(pause.until)}"

@@ -9,7 +9,7 @@ from ..client import Client
 from ..planning import Plan
 from ..runtime.cron import in_words
 from ..tasks.typed import guessed
-from .output import moment, say, show_table, span
+from .output import format_duration, format_time, print_notice, show_table
 
 
 async def plan(client: Client, args: argparse.Namespace) -> bool:
@@ -23,7 +23,7 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
         if job is not None:
             print(job.id)
         return True
-    made = await client.plan(
+    schedule = await client.plan(
         args.name,
         args.task,
         {name: guessed(text) for name, text in args.params},
@@ -33,21 +33,25 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
         until=args.until,
         times=args.times,
     )
-    say(f"next run of {made.name}: {_next(made)}")
+    print_notice(f"next run of {schedule.name}: {_format_next_run(schedule)}")
     return True
 
 
-def show_made(plans: Sequence[Plan]) -> None:
+def show_runtime_schedules(plans: Sequence[Plan]) -> None:
     """Print a table of the schedules that were created at runtime."""
-    show_table(("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT"), [_row(it) for it in plans])
+    show_table(("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT"), [_row(schedule) for schedule in plans])
 
 
-def _row(it: Plan) -> Sequence[object]:
-    when = f"every {span(it.frequency)}" if it.cron is None else in_words(f"{it.cron} {it.tz}")
-    return it.name, it.task, it.params or None, when, it.tz, _next(it)
+def _row(schedule: Plan) -> Sequence[object]:
+    when = (
+        f"every {format_duration(schedule.frequency)}"
+        if schedule.cron is None
+        else in_words(f"{schedule.cron} {schedule.tz}")
+    )
+    return schedule.name, schedule.task, schedule.params or None, when, schedule.tz, _format_next_run(schedule)
 
 
-def _next(it: Plan) -> str:
-    if it.next_at is None:
+def _format_next_run(schedule: Plan) -> str:
+    if schedule.next_at is None:
         return "paused"
-    return moment(it.next_at) if it.cron is None else f"{it.next_at:%a %Y-%m-%d %H:%M %Z}"
+    return format_time(schedule.next_at) if schedule.cron is None else f"{schedule.next_at:%a %Y-%m-%d %H:%M %Z}"

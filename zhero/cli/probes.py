@@ -31,18 +31,27 @@ from ..errors import RuntimeDirInvalid, ZheroError
 from ..settings.fields import AUTO
 from ..settings.resolve import Settings
 from ..settings.resolve import resolve as resolve_settings
-from .checks import Answer, Found, Journals, Place, Seed, Shown, Site, are_split
+from .checks import (
+    JournalDisk,
+    LocalEntry,
+    NodeProbe,
+    Observations,
+    RuntimeDirState,
+    SeedState,
+    SetupState,
+    member_lists_differ,
+)
 
-ANSWER_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 """The timeout for each reply from a node."""
-AGAIN_S = 2.0
+RECHECK_DELAY_S = 2.0
 """The delay before nodes that disagree on the member list are probed a second time."""
-AT_ONCE = 16
+PROBE_CONCURRENCY = 16
 NODES_MAX_COUNT = 500
 """The maximum number of endpoints to probe in one pass."""
 
 
-def look(settings: Settings | str) -> Found:
+def observe(settings: Settings | str) -> Observations:
     """Run all probes.
 
     Args:
@@ -55,11 +64,11 @@ def look(settings: Settings | str) -> Found:
         "libzmq": zmq.zmq_version(),
         "msgpack": metadata.version("msgpack"),
     }
-    site = settings if isinstance(settings, str) else asyncio.run(_look(settings))
-    return Found(versions, _descriptors(), site)
+    setup = settings if isinstance(settings, str) else asyncio.run(_observe_setup(settings))
+    return Observations(versions, _descriptor_limit(), setup)
 
 
-def _descriptors() -> int | None:
+def _descriptor_limit() -> int | None:
     """Return this process's limit on open files, or None if there is no limit."""
     if sys.platform == "win32":
         return None
@@ -69,59 +78,63 @@ def _descriptors() -> int | None:
     return None if soft == resource.RLIM_INFINITY else soft
 
 
-async def _look(settings: Settings) -> Site:
+async def _observe_setup(settings: Settings) -> SetupState:
     cluster = await settings.as_cluster().at_present()
     meeting = cluster.meeting()
-    shown = tuple(Shown(entry, nearby(entry.endpoint), _runs(entry.pid)) for entry in meeting.entries())
-    seeds = tuple(await asyncio.gather(*map(_seed, settings.join)))
-    site = Site(
+    entries = tuple(
+        LocalEntry(entry, nearby(entry.endpoint), _process_exists(entry.pid)) for entry in meeting.entries()
+    )
+    seeds = tuple(await asyncio.gather(*map(_resolve_seed, settings.join)))
+    setup = SetupState(
         settings,
         cluster,
-        tuple(_place(path, cluster.name) for path in meeting.paths),
-        shown,
+        tuple(_inspect_runtime_dir(path, cluster.name) for path in meeting.paths),
+        entries,
         tuple(map(str, meeting.unreadable())),
-        _bind_wrong(settings.bind),
+        _bind_error(settings.bind),
         seeds,
-        journals=journals_of(settings),
-        secret_wrong="" if settings.secret_file is None else who_reads(settings.secret_file),
+        journals=inspect_journal_disk(settings),
+        secret_warning="" if settings.secret_file is None else who_reads(settings.secret_file),
     )
-    site = await _meet(site)
-    if are_split(site.answers.values()):
+    setup = await _probe_cluster(setup)
+    if member_lists_differ(setup.results.values()):
         # Member lists differ briefly after each join, so only a lasting difference is a problem.
-        await asyncio.sleep(AGAIN_S)
-        site = await _meet(site)
-    return site
+        await asyncio.sleep(RECHECK_DELAY_S)
+        setup = await _probe_cluster(setup)
+    return setup
 
 
 # --- this host ----------------------------------------------------------------------------------------------------
 
 
-def _place(path: Path, cluster: str) -> Place:
+def _inspect_runtime_dir(path: Path, cluster: str) -> RuntimeDirState:
     try:
         refuse_shared(path)
         if (path / cluster).exists():
             refuse_shared(path / cluster)
     except FileNotFoundError:
-        above = next(parent for parent in path.parents if parent.exists())
-        able = os.access(above, os.W_OK | os.X_OK)
-        return Place(str(path), False, "" if able else f"{path} cannot be created: {above} is not writable")
+        ancestor = next(parent for parent in path.parents if parent.exists())
+        is_writable = os.access(ancestor, os.W_OK | os.X_OK)
+        return RuntimeDirState(
+            str(path), False, "" if is_writable else f"{path} cannot be created: {ancestor} is not writable"
+        )
     except RuntimeDirInvalid as error:
-        return Place(str(path), True, str(error))
+        return RuntimeDirState(str(path), True, str(error))
     except OSError as error:
-        return Place(str(path), False, f"{path} cannot be inspected: {error.strerror}")
-    return Place(str(path), True)
+        return RuntimeDirState(str(path), False, f"{path} cannot be inspected: {error.strerror}")
+    return RuntimeDirState(str(path), True)
 
 
-def journals_of(settings: Settings) -> Journals | None:
+def inspect_journal_disk(settings: Settings) -> JournalDisk | None:
     """Return the free space in `data_dir`, or in the default journal folder of `zhero run` if that is not set."""
     folder = settings.data_dir or resolve_settings(cluster=settings.cluster, data_dir=AUTO).data_dir
     try:
-        return None if folder is None else Journals(str(folder), shutil.disk_usage(folder).free)
+        return None if folder is None else JournalDisk(str(folder), shutil.disk_usage(folder).free)
     except OSError:
         return None
 
 
-def _runs(pid: int) -> bool:
+def _process_exists(pid: int) -> bool:
     """Return whether a process exists, even if another user owns it. Return True if that cannot be determined."""
     if sys.platform == "win32":  # On Windows, signal 0 is Ctrl-C.
         return True
@@ -134,123 +147,126 @@ def _runs(pid: int) -> bool:
     return True
 
 
-def _bind_wrong(endpoint: str) -> str:
+def _bind_error(endpoint: str) -> str:
     """Return the reason why a node could not bind the endpoint and its heartbeat port, or "" if it could."""
     host, port = address_of(endpoint) or ("", 0)
     if port == PORT_MAX:
         return f"{endpoint}: heartbeats need the next port, which does not exist"
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     for number in (port, port + 1) if port else (0,):
-        with socket.socket(family, socket.SOCK_STREAM) as trying:
+        with socket.socket(family, socket.SOCK_STREAM) as sock:
             if sys.platform != "win32":  # Like libzmq, treat a recently closed port as free.
-                trying.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                trying.bind(("" if host == "*" else host, number))
-                trying.listen(1)
+                sock.bind(("" if host == "*" else host, number))
+                sock.listen(1)
             except OSError as error:
-                what = f" (port {number}, for heartbeats)" if number != port else ""
-                return f"{endpoint}{what}: {error.strerror}"
+                port_note = f" (port {number}, for heartbeats)" if number != port else ""
+                return f"{endpoint}{port_note}: {error.strerror}"
     return ""
 
 
 # --- seeds and nodes ----------------------------------------------------------------------------------------------
 
 
-async def _seed(name: str) -> Seed:
+async def _resolve_seed(name: str) -> SeedState:
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
             endpoints = tuple(await resolve(name))
     except TimeoutError:
-        return Seed(name, wrong="timed out")
+        return SeedState(name, error="timed out")
     except OSError as error:
-        return Seed(name, wrong=error.strerror or str(error))
-    return Seed(name, endpoints, not all(map(_is_here, endpoints)))
+        return SeedState(name, error=error.strerror or str(error))
+    return SeedState(name, endpoints, not all(map(_is_local, endpoints)))
 
 
-def _is_here(endpoint: str) -> bool:
+def _is_local(endpoint: str) -> bool:
     """Return whether the endpoint is an address of this host. Only such an address can be bound."""
     host, _ = address_of(endpoint) or ("", 0)
     if is_loopback(host) or host in ANY_HOST:
         return True
     try:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as trying:
-            trying.bind((host, 0))
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.bind((host, 0))
     except OSError:
         return False
     return True
 
 
-async def _meet(site: Site) -> Site:
+async def _probe_cluster(setup: SetupState) -> SetupState:
     """Probe the local entries and the seeds, and then the members that those nodes report."""
-    first = [*(it.endpoint for it in site.shown), *(one for seed in site.seeds for one in seed.endpoints)]
-    answers, known = await _ask_all(first, site)
-    met = {answer.node for answer in answers.values() if not answer.wrong}
-    further = {endpoint: name for endpoint, (node, name) in known.items() if node not in met}
-    more, _ = await _ask_all([it for it in further if it not in answers], site)
-    return replace(site, answers={**answers, **more}, known=further)
+    first = [
+        *(candidate.endpoint for candidate in setup.entries),
+        *(endpoint for seed in setup.seeds for endpoint in seed.endpoints),
+    ]
+    results, known = await _probe_all(first, setup)
+    responded = {result.node for result in results.values() if not result.error}
+    discovered = {endpoint: name for endpoint, (node, name) in known.items() if node not in responded}
+    more, _ = await _probe_all([candidate for candidate in discovered if candidate not in results], setup)
+    return replace(setup, results={**results, **more}, discovered=discovered)
 
 
-_Known = dict[str, tuple[str, str]]
+_KnownMembers = dict[str, tuple[str, str]]
 """The id and name of each member, by endpoint."""
 
 
-async def _ask_all(endpoints: Iterable[str], site: Site) -> tuple[dict[str, Answer], _Known]:
+async def _probe_all(endpoints: Iterable[str], setup: SetupState) -> tuple[dict[str, NodeProbe], _KnownMembers]:
     """Probe the endpoints concurrently. Return their results and the members that they report."""
     tried = list(dict.fromkeys(endpoints))[:NODES_MAX_COUNT]
-    limit = asyncio.Semaphore(AT_ONCE)
-    known: _Known = {}
+    limit = asyncio.Semaphore(PROBE_CONCURRENCY)
+    known: _KnownMembers = {}
 
-    async def ask(endpoint: str) -> Answer:
+    async def probe(endpoint: str) -> NodeProbe:
         async with limit:
-            return await _ask(endpoint, site, known)
+            return await _probe(endpoint, setup, known)
 
-    answers = await asyncio.gather(*map(ask, tried))
-    return dict(zip(tried, answers, strict=True)), known
+    results = await asyncio.gather(*map(probe, tried))
+    return dict(zip(tried, results, strict=True)), known
 
 
-async def _ask(endpoint: str, site: Site, known: _Known) -> Answer:
-    settings = site.settings
+async def _probe(endpoint: str, setup: SetupState, known: _KnownMembers) -> NodeProbe:
+    settings = setup.settings
     if await is_refused(endpoint):
-        return Answer("refuses connections: nothing is listening there", refused=True)
+        return NodeProbe("refuses connections: nothing is listening there", refused=True)
     secret = list(settings.secret.texts) if settings.secret is not None else None
     client = Client(
-        site.cluster.name,
+        setup.cluster.name,
         [endpoint],
-        ANSWER_S,
+        PROBE_TIMEOUT_S,
         secret=secret,
         insecure=settings.insecure or None,
         key_file=settings.key_file,
         allow=list(settings.allow) or None,
     )
-    began_ms = time.time_ns() / 1e6
+    started_ms = time.time_ns() / 1e6
     try:
         async with client:
             ended_ms = time.time_ns() / 1e6
-            answer = _met(client, began_ms, ended_ms)
+            result = _result_from_handshake(client, started_ms, ended_ms)
             try:
                 status = await client.status()
             except ZheroError:
-                return answer
+                return result
     except ZheroError as error:
-        return Answer(str(error).removeprefix(endpoint).lstrip(": "))
-    known.update((it.endpoint, (it.id, it.name)) for it in status.members)
+        return NodeProbe(str(error).removeprefix(endpoint).lstrip(": "))
+    known.update((member.endpoint, (member.id, member.name)) for member in status.members)
     return replace(
-        answer,
-        members={it.id: it.name for it in status.members},
-        late=tuple(it.name for it in status.members if it.lagging),
-        suspects=tuple(it.name for it in status.members if it.standing == "suspect"),
+        result,
+        members={member.id: member.name for member in status.members},
+        lagging=tuple(member.name for member in status.members if member.lagging),
+        suspects=tuple(member.name for member in status.members if member.standing == "suspect"),
         silent=status.silent,
     )
 
 
-def _met(client: Client, began_ms: float, ended_ms: float) -> Answer:
+def _result_from_handshake(client: Client, started_ms: float, ended_ms: float) -> NodeProbe:
     """Build a probe result from a node's handshake. The node read its clock between the two given times."""
     welcome = client.welcome
-    ahead_ms = round(welcome.now_ms - (began_ms + ended_ms) / 2) if welcome.now_ms else None
-    return Answer(
+    ahead_ms = round(welcome.now_ms - (started_ms + ended_ms) / 2) if welcome.now_ms else None
+    return NodeProbe(
         node=welcome.member.incarnation.node.hex(),
         name=welcome.member.name,
         version=welcome.member.version,
         ahead_ms=ahead_ms,
-        within_ms=round((ended_ms - began_ms) / 2) + 1,
+        uncertainty_ms=round((ended_ms - started_ms) / 2) + 1,
     )

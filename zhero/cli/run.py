@@ -22,15 +22,15 @@ from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
 from ..settings.process_kind import is_test
 from ..tasks.loader import Reloader
-from .output import say
+from .output import print_notice
 
-LOOK_EVERY_S = 0.5
+RELOAD_INTERVAL_S = 0.5
 """The interval between checks for changed task files."""
 
 PASSWORD_MIN_LENGTH = 12
 
-_OF_LEVELS = {logging.DEBUG: "2", logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
-_BY_NAME = {
+_CODE_BY_LEVEL = {logging.DEBUG: "2", logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
+_CODE_BY_COLOUR = {
     **{colour: str(code) for code, colour in enumerate(COLOURS[:8], 30)},
     **dict.fromkeys(("grey", "gray"), "90"),
     "bold": "1",
@@ -38,7 +38,7 @@ _BY_NAME = {
 """The ANSI code of each colour that a task can pass to `api.log(message, colour)`."""
 
 
-class Lines(logging.Formatter):
+class ConsoleFormatter(logging.Formatter):
     """A log formatter for `HH:MM:SS.mmm message`. It uses the record's colour, or else the colour of its level."""
 
     def __init__(self, *, colours: bool) -> None:
@@ -47,7 +47,7 @@ class Lines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         text = super().format(record)
-        colour = _BY_NAME.get(getattr(record, "colour", ""), _OF_LEVELS.get(record.levelno))
+        colour = _CODE_BY_COLOUR.get(getattr(record, "colour", ""), _CODE_BY_LEVEL.get(record.levelno))
         return f"\x1b[{colour}m{text}\x1b[0m" if self._colours and colour else text
 
 
@@ -62,7 +62,7 @@ def run(args: argparse.Namespace) -> bool:
             `BindFailed`.
     """
     handler = logging.StreamHandler()
-    handler.setFormatter(Lines(colours=sys.stderr.isatty()))
+    handler.setFormatter(ConsoleFormatter(colours=sys.stderr.isatty()))
     logger = logging.getLogger("zhero")
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG if args.verbose else logging.INFO)
@@ -72,15 +72,15 @@ def run(args: argparse.Namespace) -> bool:
     finally:
         logger.removeHandler(handler)
     if lost:
-        say(f"accepted jobs that were lost at shutdown: {lost}")
+        print_notice(f"accepted jobs that were lost at shutdown: {lost}")
     return not lost
 
 
 async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
-    password = None if args.web_password_file is None else _password(args.web_password_file)
+    password = None if args.web_password_file is None else _read_password(args.web_password_file)
     if password is not None and args.web is None:
         raise ConfigError("--web-password-file requires --web, which serves the dashboard")
-    node, reloader = _node(args)
+    node, reloader = _make_node(args)
     async with AsyncExitStack() as stack:
         if args.web is not None:
             from ..web.server import Server  # Imported late: most nodes serve no dashboard.
@@ -91,11 +91,11 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
             # Printed, not logged: the application's log handlers must not receive the token.
             print(f"dashboard at {site.link(web.url)}", file=sys.stderr, flush=True)
         if reloader is not None:
-            stack.callback(asyncio.ensure_future(_reload(node, reloader, logger)).cancel)
+            stack.callback(asyncio.ensure_future(_watch_task_files(node, reloader, logger)).cancel)
         return await serve(node, drain_timeout=args.drain_timeout)
 
 
-def _password(file: Path) -> str:
+def _read_password(file: Path) -> str:
     """Read a password from the first line of a file.
 
     Raises:
@@ -110,10 +110,10 @@ def _password(file: Path) -> str:
     return password
 
 
-async def _reload(node: Node, reloader: Reloader, logger: logging.Logger) -> None:
+async def _watch_task_files(node: Node, reloader: Reloader, logger: logging.Logger) -> None:
     """Reload the node's tasks whenever their files change. If a reload fails, the old tasks stay in use."""
     while True:
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(RELOAD_INTERVAL_S)
         if reloader.changed():
             try:
                 node.set_tasks(reloader.reload())
@@ -123,53 +123,55 @@ async def _reload(node: Node, reloader: Reloader, logger: logging.Logger) -> Non
                 logger.info("· tasks reloaded")
 
 
-def _node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
+def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     """Create or import the node. With `--reload`, also return a reloader for its task files."""
     sys.path.insert(0, str(Path.cwd()))  # Let task files and the application import each other by module name.
-    given: dict[str, Any] = {
+    options: dict[str, Any] = {
         name: getattr(args, name)
         for name in (
             *("tasks", "name", "bind", "join", "advertise", "profile", "cluster", "workers"),
             *("secret_file", "insecure", "key_file", "allow"),
         )
     }
-    given["data_dir"] = NO_DATA if args.no_data else args.data_dir
-    given["durability"] = args.durability
+    options["data_dir"] = NO_DATA if args.no_data else args.data_dir
+    options["durability"] = args.durability
     if args.node is None:
         paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
         reloader = Reloader(paths) if args.reload else None
-        is_unset = given["data_dir"] is None and settings.resolve(durability="memory").origins["data_dir"] == "default"
+        is_unset = (
+            options["data_dir"] is None and settings.resolve(durability="memory").origins["data_dir"] == "default"
+        )
         if is_unset and not is_test():  # A test cluster has a journal only on request.
-            given["data_dir"] = AUTO
-        given["tasks"] = paths if reloader is None else reloader.load()
-        return Node(**given, drain_timeout=args.drain_timeout), reloader
-    said = [name for name, value in given.items() if value is not None]
-    if said:
-        raise ConfigError(f"{args.node} has its own settings, so --{said[0]} cannot be used with it")
+            options["data_dir"] = AUTO
+        options["tasks"] = paths if reloader is None else reloader.load()
+        return Node(**options, drain_timeout=args.drain_timeout), reloader
+    conflicting = [name for name, value in options.items() if value is not None]
+    if conflicting:
+        raise ConfigError(f"{args.node} has its own settings, so --{conflicting[0]} cannot be used with it")
     if args.reload:
         raise ConfigError(f"--reload works only with task folders (--tasks), but {args.node} has its own tasks")
-    return imported(args.node), None
+    return import_node(args.node), None
 
 
-def imported(place: str) -> Node:
+def import_node(reference: str) -> Node:
     """Import the node that `module:name` refers to. If the name is a function, call it to get the node.
 
     Raises:
         ConfigError: The import fails, or does not produce a node.
     """
-    module_name, colon, name = place.partition(":")
+    module_name, colon, name = reference.partition(":")
     if not module_name or not colon or not name:
-        raise ConfigError(f"{place!r} is not MODULE:NODE, such as app.main:node")
+        raise ConfigError(f"{reference!r} is not MODULE:NODE, such as app.main:node")
     try:
-        found: Any = importlib.import_module(module_name)
+        target: Any = importlib.import_module(module_name)
         for part in name.split("."):
-            found = getattr(found, part)
-        if not isinstance(found, Node) and callable(found):
-            found = found()
+            target = getattr(target, part)
+        if not isinstance(target, Node) and callable(target):
+            target = target()
     except ZheroError:
         raise
     except Exception as error:  # Application code can raise anything.
-        raise ConfigError(f"cannot load a node from {place}: {type(error).__name__}: {error}") from error
-    if not isinstance(found, Node):
-        raise ConfigError(f"{place} is neither a zhero.Node nor a function that returns one")
-    return found
+        raise ConfigError(f"cannot load a node from {reference}: {type(error).__name__}: {error}") from error
+    if not isinstance(target, Node):
+        raise ConfigError(f"{reference} is neither a zhero.Node nor a function that returns one")
+    return target

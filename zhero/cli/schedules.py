@@ -8,39 +8,45 @@ from collections.abc import Sequence
 from ..client import Client
 from ..runtime.cron import in_words
 from ..views.models import PlanView
-from .output import say, show_json, show_table, span
-from .plans import show_made
+from .output import format_duration, print_notice, show_json, show_table
+from .plans import show_runtime_schedules
 
 
 async def schedules(client: Client, args: argparse.Namespace) -> bool:
-    found, made = await client.status(), await client.plans()
+    status, runtime_schedules = await client.status(), await client.plans()
     if args.json:
-        show_json([*found.plans, *[it.to_dict() for it in made]])
+        show_json([*status.plans, *[schedule.to_dict() for schedule in runtime_schedules]])
         return True
-    if found.plans:
-        show_plans(found.plans)
-    if made:
-        show_made(made)
-    if not (found.plans or made):
-        say("there are no schedules")
+    if status.plans:
+        show_periodic_tasks(status.plans)
+    if runtime_schedules:
+        show_runtime_schedules(runtime_schedules)
+    if not (status.plans or runtime_schedules):
+        print_notice("there are no schedules")
     return True
 
 
-def show_plans(plans: Sequence[PlanView]) -> None:
+def show_periodic_tasks(plans: Sequence[PlanView]) -> None:
     """Print a table of the schedules that task definitions declare."""
-    show_table(("PERIODIC", "RUNS", "ZONE", "NEXT"), [(it.name, _when(it), it.tz or None, _next(it)) for it in plans])
+    show_table(
+        ("PERIODIC", "RUNS", "ZONE", "NEXT"),
+        [
+            (schedule.name, _format_rule(schedule), schedule.tz or None, _format_next_run(schedule))
+            for schedule in plans
+        ],
+    )
 
 
-def _when(plan: PlanView) -> str:
+def _format_rule(plan: PlanView) -> str:
     if plan.cron is None:
-        return f"every {span(plan.frequency_ms)}"
+        return f"every {format_duration(plan.frequency_ms)}"
     return in_words(f"{plan.cron} {plan.tz}") if plan.cron else "by cron"
 
 
-def _next(plan: PlanView) -> str:
+def _format_next_run(plan: PlanView) -> str:
     if plan.stopped:
         return "stopped"
     if plan.due_in_ms is None:
         return "waiting: the owner's version does not support cron" if plan.cron == "" else "running"
     at = "" if plan.next_at is None else f": {plan.next_at:%a %Y-%m-%d %H:%M %Z}"
-    return f"in {span(plan.due_in_ms)}{at}"
+    return f"in {format_duration(plan.due_in_ms)}{at}"

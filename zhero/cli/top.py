@@ -18,13 +18,13 @@ from ..client import Client
 from ..errors import NotReached
 from ..views.log import printable
 from ..views.models import ClusterView, StatsView
-from .output import say, show_json, span, table
+from .output import format_duration, format_table, print_notice, show_json
 
-_FROM_THE_TOP, _REST_OF_LINE, _REST_OF_SCREEN = "\x1b[H", "\x1b[K", "\x1b[J"
+_CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J"
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Sample:
     """The status and counters of the cluster at one time. `at_s` comes from the monotonic clock."""
 
     at_s: float
@@ -34,21 +34,21 @@ class Look:
 
 async def top(client: Client, args: argparse.Namespace) -> bool:
     """Print the state of the cluster every `args.every` seconds."""
-    before: Look | None = None
+    previous: Sample | None = None
     try:
         while True:
             try:
                 status, stats = await asyncio.gather(client.status(), client.stats())
             except NotReached as error:
                 # Keep trying, so that an operator can watch a restart from beginning to end.
-                say(f"{error}; retrying")
+                print_notice(f"{error}; retrying")
             else:
-                look = Look(time.monotonic(), status, stats)
+                sample = Sample(time.monotonic(), status, stats)
                 if args.json:
                     show_json({"cluster": client.cluster, "status": status, "stats": stats}, indent=None)
                 else:
-                    _show(list(picture(client.cluster, look, before)))
-                before = look
+                    _show(list(render_screen(client.cluster, sample, previous)))
+                previous = sample
             await asyncio.sleep(args.every)
     except asyncio.CancelledError:  # Ctrl-C is the normal way to end this command.
         task = asyncio.current_task()
@@ -57,9 +57,9 @@ async def top(client: Client, args: argparse.Namespace) -> bool:
         return True
 
 
-def picture(cluster: str, look: Look, before: Look | None) -> Iterator[str]:
+def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iterator[str]:
     """Yield the lines of one screen. Rates cover the time since the previous sample."""
-    status = look.status
+    status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
     yield printable(f"cluster {cluster}, delayed queue owned by {owner}, at {time.strftime('%H:%M:%S')}")
     queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
@@ -67,7 +67,7 @@ def picture(cluster: str, look: Look, before: Look | None) -> Iterator[str]:
     if status.silent:
         yield printable(f"no reply from {', '.join(status.silent)}: their jobs are not counted")
     yield ""
-    yield from table(
+    yield from format_table(
         ("MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST SEEN"),
         (
             (
@@ -76,34 +76,36 @@ def picture(cluster: str, look: Look, before: Look | None) -> Iterator[str]:
                 "yes" if member.owner else "no",
                 f"{member.busy}/{member.slots}",
                 member.degraded,
-                f"{span(member.silent_ms)} ago",
+                f"{format_duration(member.silent_ms)} ago",
             )
             for member in status.members
         ),
     )
     yield ""
-    totals = look.stats.totals
-    rows = [(name, _per_second(name, look, before), look.stats.tasks[name]) for name in sorted(look.stats.tasks)]
+    totals = sample.stats.totals
+    rows = [
+        (name, _per_second(name, sample, previous), sample.stats.tasks[name]) for name in sorted(sample.stats.tasks)
+    ]
     rows.sort(key=lambda row: -(row[1] or 0))
-    yield from table(
+    yield from format_table(
         ("TASK", "SUCCEEDED/S", *(name.upper() for name in totals)),
-        ((name, rate, *(counts.get(it) for it in totals)) for name, rate, counts in rows),
+        ((name, rate, *(counts.get(counter) for counter in totals)) for name, rate, counts in rows),
     )
 
 
-def _per_second(task: str, look: Look, before: Look | None) -> float | None:
+def _per_second(task: str, sample: Sample, previous: Sample | None) -> float | None:
     """Return the task's successful jobs per second between two samples, or None if the rate is unknown."""
-    if before is None:
+    if previous is None:
         return None
-    more = look.stats.tasks[task].get("succeeded", 0) - before.stats.tasks.get(task, {}).get("succeeded", 0)
+    increase = sample.stats.tasks[task].get("succeeded", 0) - previous.stats.tasks.get(task, {}).get("succeeded", 0)
     # A total decreases when a member leaves, because its counters leave with it.
-    return round(more / (look.at_s - before.at_s), 1) if more >= 0 else None
+    return round(increase / (sample.at_s - previous.at_s), 1) if increase >= 0 else None
 
 
 def _show(lines: list[str]) -> None:
     if sys.stdout.isatty():
         width, height = shutil.get_terminal_size()
-        shown = [line[:width] + _REST_OF_LINE for line in lines[: height - 1]]
-        print(_FROM_THE_TOP + "\n".join(shown), _REST_OF_SCREEN, sep="\n", end="", flush=True)
+        visible = [line[:width] + _CLEAR_LINE_END for line in lines[: height - 1]]
+        print(_CURSOR_TO_TOP + "\n".join(visible), _CLEAR_SCREEN_END, sep="\n", end="", flush=True)
     else:
         print(*lines, "", sep="\n", flush=True)

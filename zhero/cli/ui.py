@@ -8,7 +8,7 @@ import logging
 import webbrowser
 
 from ..client import Client
-from .output import say
+from .output import print_notice
 
 
 async def ui(client: Client, args: argparse.Namespace) -> bool:
@@ -28,7 +28,7 @@ async def ui(client: Client, args: argparse.Namespace) -> bool:
         link = site.link(web.url)
         print(link, flush=True)
         if not args.no_browser and not webbrowser.open(link):
-            say("could not start a browser: open the URL above manually")
+            print_notice("could not start a browser: open the URL above manually")
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:  # Ctrl-C is the normal way to end this command.

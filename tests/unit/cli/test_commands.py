@@ -15,7 +15,7 @@ import pytest
 
 from zhero.cli import commands
 from zhero.cli.main import main
-from zhero.cli.parser import build
+from zhero.cli.parser import build_parser
 from zhero.client import Client
 from zhero.codec import values as codec
 from zhero.core.schema.requests import (
@@ -84,7 +84,7 @@ class FakeClient(Client):
 
 
 def parse(*argv: str) -> argparse.Namespace:
-    return build("0").parse_args(argv)
+    return build_parser("0").parse_args(argv)
 
 
 def do(node: Callable[[Any], Answer], *argv: str) -> tuple[bool, FakeClient]:

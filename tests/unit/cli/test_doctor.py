@@ -15,9 +15,21 @@ from typing import Any
 import pytest
 
 from zhero.cli import checks
-from zhero.cli.checks import Answer, Finding, Found, Journals, Place, Seed, Shown, Site, judge, left_behind, worst
+from zhero.cli.checks import (
+    Finding,
+    JournalDisk,
+    LocalEntry,
+    NodeProbe,
+    Observations,
+    RuntimeDirState,
+    SeedState,
+    SetupState,
+    evaluate,
+    stale_entries,
+    worst_level,
+)
 from zhero.cli.main import main
-from zhero.cli.probes import journals_of
+from zhero.cli.probes import inspect_journal_disk
 from zhero.cluster.directory import Directory, Entry, runtime_dir
 from zhero.core.schema.values import NodeId
 from zhero.settings.resolve import resolve
@@ -27,9 +39,9 @@ VERSIONS = {"python": "3.11.7", "zhero": "0.1.0", "pyzmq": "26.0.0", "libzmq": "
 ONE, TWO = "tcp://127.0.0.1:7040", "tcp://127.0.0.1:7050"
 FAR = "tcp://10.0.0.7:7040"
 MEMBERS = {"1": "web-1", "2": "web-2"}
-WEB_1 = Answer(node="1", name="web-1", version="0.1.0", ahead_ms=0, within_ms=2, members=MEMBERS)
+WEB_1 = NodeProbe(node="1", name="web-1", version="0.1.0", ahead_ms=0, uncertainty_ms=2, members=MEMBERS)
 WEB_2 = replace(WEB_1, node="2", name="web-2")
-REFUSED = Answer("refuses connections: nothing is listening there", refused=True)
+REFUSED = NodeProbe("refuses connections: nothing is listening there", refused=True)
 
 Capture = pytest.CaptureFixture[str]
 
@@ -41,17 +53,17 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def found(descriptors: int | None = 4096, versions: dict[str, str] | None = None, **given: Any) -> Found:
+def found(descriptors: int | None = 4096, versions: dict[str, str] | None = None, **given: Any) -> Observations:
     """Return the observations of a healthy setup, with the given changes."""
     settings = given.pop("settings", {})
     chosen = resolve(**settings)
-    site = Site(chosen, chosen.as_cluster(), (Place("/run/zhero", True),))
-    return Found(versions or VERSIONS, descriptors, replace(site, **given))
+    site = SetupState(chosen, chosen.as_cluster(), (RuntimeDirState("/run/zhero", True),))
+    return Observations(versions or VERSIONS, descriptors, replace(site, **given))
 
 
-def line(what: str, of: Found) -> Finding:
+def line(what: str, of: Observations) -> Finding:
     """Return the only finding about the given subject."""
-    (finding,) = [it for it in judge(of) if it.what == what]
+    (finding,) = [it for it in evaluate(of) if it.what == what]
     return finding
 
 
@@ -63,8 +75,8 @@ def entry(name: str, endpoint: str = ONE, *, pid: int = 42, boot: int = 1) -> En
 
 
 def test_healthy_setup_has_only_ok_findings() -> None:
-    shown = (Shown(entry("web-1"), ONE, True), Shown(entry("web-2", TWO), TWO, True))
-    findings = judge(found(shown=shown, answers={ONE: WEB_1, TWO: WEB_2}))
+    shown = (LocalEntry(entry("web-1"), ONE, True), LocalEntry(entry("web-2", TWO), TWO, True))
+    findings = evaluate(found(shown=shown, answers={ONE: WEB_1, TWO: WEB_2}))
     assert {(it.level, it.advice) for it in findings} == {("ok", "")}
     assert [it.what for it in findings] == [
         *("versions", "settings", "descriptors", "runtime directory", "bind"),
@@ -74,20 +86,20 @@ def test_healthy_setup_has_only_ok_findings() -> None:
 
 
 def test_readable_secret_file_is_a_warning() -> None:
-    it = line("secret", found(secret_wrong="secret_file s can be read by others (mode 644)"))
+    it = line("secret", found(secret_warning="secret_file s can be read by others (mode 644)"))
     assert (it.level, "chmod 600" in it.advice) == ("warning", True)
 
 
 def test_overall_level_is_the_most_severe() -> None:
     fine, odd, bad = (Finding("x", level, "") for level in ("ok", "warning", "problem"))
-    assert [worst(of) for of in ([], [fine], [fine, odd], [odd, bad, fine])] == ["ok", "ok", "warning", "problem"]
+    assert [worst_level(of) for of in ([], [fine], [fine, odd], [odd, bad, fine])] == ["ok", "ok", "warning", "problem"]
 
 
 def test_minimum_versions_match_pyproject() -> None:
     asked = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = {"python": asked["requires-python"], **dict(re.split(">=|,", it)[:2] for it in asked["dependencies"])}
     for name, text in wanted.items():
-        assert checks.NEEDED[name] == tuple(map(int, re.findall(r"\d+", text)))
+        assert checks.MIN_VERSIONS[name] == tuple(map(int, re.findall(r"\d+", text)))
 
 
 @pytest.mark.parametrize(
@@ -108,7 +120,7 @@ def test_outdated_library_is_a_problem(name: str, version: str, level: str) -> N
 
 
 def test_invalid_settings_skip_dependent_checks() -> None:
-    findings = judge(Found(VERSIONS, 4096, "workers = 'x' (ZHERO_WORKERS): must be a whole number"))
+    findings = evaluate(Observations(VERSIONS, 4096, "workers = 'x' (ZHERO_WORKERS): must be a whole number"))
     assert [(it.what, it.level) for it in findings] == [
         ("versions", "ok"),
         ("settings", "problem"),
@@ -137,43 +149,46 @@ def test_descriptor_limit_is_checked_against_cluster_size(limit: int | None, mem
 
 
 def test_unusable_runtime_directory_is_reported() -> None:
-    good, bad = Place("/run/zhero", True), Place("/tmp/zhero-7", True, "open to others: chmod 700 it")
+    good, bad = (
+        RuntimeDirState("/run/zhero", True),
+        RuntimeDirState("/tmp/zhero-7", True, "open to others: chmod 700 it"),
+    )
     for places, level in (((bad,), "problem"), ((good, bad), "warning"), ((good, good), "ok")):
         told = line("runtime directory", found(places=places))
         assert told.level == level
-        assert (told.found == bad.wrong) is (level != "ok")
-    assert line("runtime directory", found(places=(Place("/run/zhero", False),) * 2)).level == "ok"
+        assert (told.found == bad.error) is (level != "ok")
+    assert line("runtime directory", found(places=(RuntimeDirState("/run/zhero", False),) * 2)).level == "ok"
 
 
 @pytest.mark.parametrize(("free_mib", "level"), [(5, "problem"), (100, "warning"), (10_000, "ok")])
 def test_low_disk_space_is_reported(free_mib: int, level: str) -> None:
-    told = line("journals", found(journals=Journals("/srv/.zhero/garden", free_mib * 1024 * 1024)))
+    told = line("journals", found(journals=JournalDisk("/srv/.zhero/garden", free_mib * 1024 * 1024)))
     assert told.level == level
     assert f"{free_mib:,} MiB" in told.found
     assert ("free some space" in told.advice) is (level != "ok")
 
 
 def test_journal_check_uses_the_data_directory(project: Path) -> None:
-    assert journals_of(resolve()) is None
+    assert inspect_journal_disk(resolve()) is None
     (project / ".zhero" / "garden").mkdir(parents=True)
-    there = journals_of(resolve())
+    there = inspect_journal_disk(resolve())
     assert there is not None
     assert there.path == str(project / ".zhero" / "garden")
     (project / "own").mkdir()
-    own = journals_of(resolve(data_dir=project / "own"))
+    own = inspect_journal_disk(resolve(data_dir=project / "own"))
     assert own is not None
     assert own.path == str(project / "own")
 
 
 def test_stale_entry_is_reported_once_as_a_warning() -> None:
-    shown = Shown(entry("web-9"), ONE, runs=False)
+    shown = LocalEntry(entry("web-9"), ONE, is_running=False)
     gone = found(shown=(shown,), answers={ONE: REFUSED})
-    assert isinstance(gone.site, Site)
-    assert left_behind(gone.site) == [shown]
+    assert isinstance(gone.setup, SetupState)
+    assert stale_entries(gone.setup) == [shown]
     told = line("entry web-9", gone)
     assert (told.level, told.advice) == ("warning", "zhero doctor --fix removes it")
     assert "42" in told.found
-    assert [it for it in judge(gone) if it.what == "node web-9"] == []
+    assert [it for it in evaluate(gone) if it.what == "node web-9"] == []
 
 
 @pytest.mark.parametrize(
@@ -184,10 +199,10 @@ def test_stale_entry_is_reported_once_as_a_warning() -> None:
         (False, {}),  # The endpoint was not probed.
     ],
 )
-def test_entry_of_a_possibly_live_node_is_not_stale(runs: bool, answers: dict[str, Answer]) -> None:
-    of = found(shown=(Shown(entry("web-9"), ONE, runs),), answers=answers)
-    assert isinstance(of.site, Site)
-    assert left_behind(of.site) == []
+def test_entry_of_a_possibly_live_node_is_not_stale(runs: bool, answers: dict[str, NodeProbe]) -> None:
+    of = found(shown=(LocalEntry(entry("web-9"), ONE, runs),), answers=answers)
+    assert isinstance(of.setup, SetupState)
+    assert stale_entries(of.setup) == []
 
 
 def test_invalid_runtime_file_is_a_warning() -> None:
@@ -197,12 +212,12 @@ def test_invalid_runtime_file_is_a_warning() -> None:
 
 
 def test_busy_port_is_a_problem_unless_a_member_uses_it() -> None:
-    taken = found(settings={"bind": ONE}, bind_wrong=f"{ONE}: Address already in use")
+    taken = found(settings={"bind": ONE}, bind_error=f"{ONE}: Address already in use")
     assert line("bind", taken).level == "problem"
-    assert isinstance(taken.site, Site)
+    assert isinstance(taken.setup, SetupState)
     for runs, level in ((True, "ok"), (False, "problem")):
-        shown = (Shown(entry("web-1"), ONE, runs),)
-        told = line("bind", replace(taken, site=replace(taken.site, shown=shown, answers={ONE: REFUSED})))
+        shown = (LocalEntry(entry("web-1"), ONE, runs),)
+        told = line("bind", replace(taken, setup=replace(taken.setup, entries=shown, results={ONE: REFUSED})))
         assert told.level == level
         assert ("web-1" in told.found) is runs
     assert line("bind", found(settings={"bind": ONE})).found == f"{ONE} is free"
@@ -218,24 +233,24 @@ def test_busy_port_is_a_problem_unless_a_member_uses_it() -> None:
     ],
 )
 def test_loopback_bind_with_remote_seed_is_a_problem(settings: dict[str, Any], far: bool, level: str) -> None:
-    assert line("bind", found(settings=settings, seeds=(Seed(FAR, (FAR,), far),))).level == level
+    assert line("bind", found(settings=settings, seeds=(SeedState(FAR, (FAR,), far),))).level == level
 
 
 @pytest.mark.parametrize(
     ("seed", "answers", "level", "word"),
     [
-        (Seed(ONE, (ONE,)), {ONE: WEB_1}, "ok", "responds"),
-        (Seed(ONE, (ONE,)), {ONE: REFUSED}, "problem", "refuses connections"),
-        (Seed(ONE, (ONE,)), {ONE: Answer("belongs to another cluster")}, "problem", "another cluster"),
-        (Seed("tcp://web:7040", wrong="Name or service not known"), {}, "problem", "cannot be resolved"),
-        (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: WEB_2}, "ok", "all 2 addresses"),
-        (Seed("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: REFUSED}, "warning", f"{TWO} refuses"),
-        (Seed("tcp://web:7040", (ONE, TWO)), {ONE: REFUSED, TWO: REFUSED}, "problem", f"{TWO} refuses"),
-        (Seed("tcp://web:7040"), {}, "problem", "no address"),
+        (SeedState(ONE, (ONE,)), {ONE: WEB_1}, "ok", "responds"),
+        (SeedState(ONE, (ONE,)), {ONE: REFUSED}, "problem", "refuses connections"),
+        (SeedState(ONE, (ONE,)), {ONE: NodeProbe("belongs to another cluster")}, "problem", "another cluster"),
+        (SeedState("tcp://web:7040", error="Name or service not known"), {}, "problem", "cannot be resolved"),
+        (SeedState("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: WEB_2}, "ok", "all 2 addresses"),
+        (SeedState("tcp://web:7040", (ONE, TWO)), {ONE: WEB_1, TWO: REFUSED}, "warning", f"{TWO} refuses"),
+        (SeedState("tcp://web:7040", (ONE, TWO)), {ONE: REFUSED, TWO: REFUSED}, "problem", f"{TWO} refuses"),
+        (SeedState("tcp://web:7040"), {}, "problem", "no address"),
     ],
 )
 def test_seed_level_depends_on_which_addresses_respond(
-    seed: Seed, answers: dict[str, Answer], level: str, word: str
+    seed: SeedState, answers: dict[str, NodeProbe], level: str, word: str
 ) -> None:
     told = line(f"seed {seed.name}", found(seeds=(seed,), answers=answers))
     assert told.level == level
@@ -244,8 +259,8 @@ def test_seed_level_depends_on_which_addresses_respond(
 
 
 def test_seed_advice_distinguishes_refusal_from_timeout() -> None:
-    for answer, word in ((REFUSED, "start a node"), (Answer("does not answer"), "cluster garden")):
-        assert word in line(f"seed {ONE}", found(seeds=(Seed(ONE, (ONE,)),), answers={ONE: answer})).advice
+    for answer, word in ((REFUSED, "start a node"), (NodeProbe("does not answer"), "cluster garden")):
+        assert word in line(f"seed {ONE}", found(seeds=(SeedState(ONE, (ONE,)),), answers={ONE: answer})).advice
 
 
 @pytest.mark.parametrize(
@@ -275,7 +290,7 @@ def test_node_that_reports_no_time_gets_no_clock_finding() -> None:
 
 
 def test_node_with_two_endpoints_is_reported_once() -> None:
-    of = found(seeds=(Seed(TWO, (TWO,)),), answers={ONE: WEB_1, TWO: WEB_1})
+    of = found(seeds=(SeedState(TWO, (TWO,)),), answers={ONE: WEB_1, TWO: WEB_1})
     assert line("node web-1", of).level == "ok"
 
 
@@ -283,12 +298,12 @@ def test_node_with_two_endpoints_is_reported_once() -> None:
     ("answer", "late", "word"),
     [
         (REFUSED, (), "advertise"),
-        (Answer("does not answer"), (), "firewall"),
-        (Answer("does not answer"), ("web-2",), "event loop is blocked"),
+        (NodeProbe("does not answer"), (), "firewall"),
+        (NodeProbe("does not answer"), ("web-2",), "event loop is blocked"),
     ],
 )
-def test_known_member_that_does_not_respond_is_a_problem(answer: Answer, late: tuple[str, ...], word: str) -> None:
-    told = line("node web-2", found(known={TWO: "web-2"}, answers={ONE: replace(WEB_1, late=late), TWO: answer}))
+def test_known_member_that_does_not_respond_is_a_problem(answer: NodeProbe, late: tuple[str, ...], word: str) -> None:
+    told = line("node web-2", found(known={TWO: "web-2"}, answers={ONE: replace(WEB_1, lagging=late), TWO: answer}))
     assert told.level == "problem"
     assert TWO in told.found
     assert word in f"{told.found} {told.advice}"

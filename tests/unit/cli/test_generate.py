@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cli.generate import generate, snake
+from zhero.cli.generate import generate, to_snake_case
 from zhero.cli.main import main
 from zhero.errors import TaskInvalid
 
@@ -28,7 +28,7 @@ Capture = pytest.CaptureFixture[str]
     ],
 )
 def test_names_become_snake_case(name: str, expected: str) -> None:
-    assert snake(name) == expected
+    assert to_snake_case(name) == expected
 
 
 @pytest.mark.parametrize(

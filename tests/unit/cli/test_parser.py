@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 import pytest
 
 from zhero.cli.main import main
-from zhero.cli.parser import build
+from zhero.cli.parser import build_parser
 from zhero.cluster.secrets import generate as generate_key
 
 Capture = pytest.CaptureFixture[str]
 
 
 def parse(*argv: str) -> argparse.Namespace:
-    return build("0").parse_args(argv)
+    return build_parser("0").parse_args(argv)
 
 
 def test_param_values_are_parsed_as_raw_text() -> None:

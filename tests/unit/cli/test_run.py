@@ -6,16 +6,16 @@ import logging
 
 import pytest
 
-from zhero.cli.run import Lines, imported
+from zhero.cli.run import ConsoleFormatter, import_node
 from zhero.errors import ConfigError
 
 
 def test_log_line_has_a_timestamp_and_optional_colour() -> None:
     record = logging.LogRecord("zhero", logging.ERROR, "", 0, "! failed", None, None)
     record.created, record.msecs = 0.0, 7.0
-    plain = Lines(colours=False).format(record)
+    plain = ConsoleFormatter(colours=False).format(record)
     assert plain.endswith(":00.007 ! failed")
-    assert Lines(colours=True).format(record) == f"\x1b[31m{plain}\x1b[0m"
+    assert ConsoleFormatter(colours=True).format(record) == f"\x1b[31m{plain}\x1b[0m"
 
 
 @pytest.mark.parametrize(
@@ -25,8 +25,8 @@ def test_log_line_has_a_timestamp_and_optional_colour() -> None:
 def test_log_line_uses_the_requested_colour(asked: str, code: str | None) -> None:
     record = logging.LogRecord("zhero", logging.INFO, "", 0, "hi", None, None)
     record.colour = asked
-    plain = Lines(colours=False).format(record)
-    assert Lines(colours=True).format(record) == (plain if code is None else f"\x1b[{code}m{plain}\x1b[0m")
+    plain = ConsoleFormatter(colours=False).format(record)
+    assert ConsoleFormatter(colours=True).format(record) == (plain if code is None else f"\x1b[{code}m{plain}\x1b[0m")
 
 
 @pytest.mark.parametrize(
@@ -41,4 +41,4 @@ def test_log_line_uses_the_requested_colour(asked: str, code: str | None) -> Non
 )
 def test_reference_that_is_not_a_node_is_rejected(place: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
-        imported(place)
+        import_node(place)
