@@ -38,7 +38,7 @@ from pathlib import Path
 from typing import Any
 
 import zhero
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 from zhero.codec import frames as wire
 from zhero.core.limits import PROFILES, Profile
 from zhero.core.schema.gossip import Heartbeat
@@ -236,7 +236,7 @@ async def until(condition: Callable[[], Any], otherwise: str) -> None:
 
 async def refused_after_s(endpoint: str, since: float) -> float:
     """Return the seconds from `since` until `endpoint` first refuses a connection."""
-    host, port = address_of(endpoint) or ("", 0)
+    host, port = parse_endpoint(endpoint) or ("", 0)
     deadline = time.monotonic() + CHILD_MAX_S
     while time.monotonic() < deadline:
         try:

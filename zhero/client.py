@@ -30,7 +30,7 @@ import zmq
 
 from .cluster.addresses import is_refused, is_vacant, resolve
 from .cluster.cluster import Cluster
-from .cluster.directory import nearby
+from .cluster.directory import connectable_endpoint
 from .cluster.identity import new_id
 from .cluster.secrets import PLAIN, Keyring
 from .codec import frames as wire
@@ -403,8 +403,8 @@ class Client(Hub):
         raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or self._no_node_message())
 
     def _no_node_message(self) -> str:
-        meeting = self._cluster.meeting()
-        others = meeting.others()
+        meeting = self._cluster.local_discovery()
+        others = meeting.list_clusters()
         found = f"one of your other clusters ({', '.join(others)})" if others else "another cluster"
         return (
             f"no node of cluster {self.cluster} is running on this host (searched "
@@ -417,8 +417,8 @@ class Client(Hub):
         Some registered nodes may be gone. The handshake detects that.
         """
         found: list[_Candidate] = []
-        for cluster in self.settings.as_cluster().also_known_as():
-            meeting = cluster.meeting()
+        for cluster in self.settings.as_cluster().with_each_name():
+            meeting = cluster.local_discovery()
             keyring = cluster.keyring(meeting)
             for name in cluster.join:
                 found += [
@@ -427,7 +427,13 @@ class Client(Hub):
                     for key in keyring.marks
                 ]
             found += [
-                _Candidate(cluster, keyring, nearby(entry.endpoint), entry.key, partial(meeting.remove_stale, entry))
+                _Candidate(
+                    cluster,
+                    keyring,
+                    connectable_endpoint(entry.endpoint),
+                    entry.key,
+                    partial(meeting.remove_stale, entry),
+                )
                 for entry in (() if cluster.join else meeting.entries())
             ]
         return found

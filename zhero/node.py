@@ -23,7 +23,7 @@ from types import ModuleType, TracebackType
 from typing import Any, Self, TypeVar, cast
 
 from ._version import __version__
-from .cluster.secrets import who_reads
+from .cluster.secrets import permissions_warning
 from .core.limits import BOUNDS, PROFILES
 from .core.schema.facts import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
 from .core.schema.requests import Answer, Call
@@ -363,7 +363,7 @@ class Node(Hub):
         refuse_greenlets()
         watch_forks()
         self.renew_ids()
-        exposure = "" if config.secret_file is None else who_reads(config.secret_file)
+        exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
             self._log.warning("! %s: run chmod 600 on the file if this host has other users", exposure)
         cluster = config.as_cluster()

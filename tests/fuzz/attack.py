@@ -24,7 +24,7 @@ from msgpack import packb, unpackb
 
 import zhero
 from tests.fuzz.frames import HEADER, Frames, golden
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import Keyring, keys_of
 from zhero.codec import frames as wire
 from zhero.core.schema.messages import Frame
@@ -70,7 +70,7 @@ def strangers_bytes(rng: Random, frames: Frames) -> bytes:
 def be_a_stranger(count: int, seed: int) -> int:
     """Send `count` fuzzed inputs to both ports over many connections, and return the number sent."""
     rng, frames, said = Random(seed), Frames(seed), 0
-    places = [address_of(os.environ[name]) or ("", 0) for name in ("ENDPOINT", "BEATS")]
+    places = [parse_endpoint(os.environ[name]) or ("", 0) for name in ("ENDPOINT", "BEATS")]
     while said < count:
         with contextlib.suppress(OSError), socket.create_connection(rng.choice(places), timeout=10) as it:
             it.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # avoid TIME_WAIT
@@ -101,7 +101,7 @@ def connected(kind: int, place: str, context: Context) -> zmq.Socket[bytes]:
     made = context.socket(kind)
     made.setsockopt(zmq.SNDHWM, 1_000)
     keys = keys_of(os.environ["ZHERO_SECRET"], os.environ["ZHERO_CLUSTER"])
-    Keyring((keys,)).speak(made, "")
+    Keyring((keys,)).configure_client(made, "")
     made.connect(os.environ[place])
     return made
 

@@ -16,7 +16,7 @@ import pytest
 
 from zhero import client as client_module
 from zhero.client import Client
-from zhero.cluster.directory import Directory, Entry
+from zhero.cluster.directory import Directory, NodeEntry
 from zhero.codec import values as codec
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
@@ -81,7 +81,7 @@ class HandNode:
         member = MemberInfo(self._life, "hand", self.endpoint, os.getpid(), "0")
         self.engine = Engine(member, self._limits, self._now_ms, Random(1))
         self.carry_out(self.engine.define(SPECS, self._now_ms))
-        entry = Entry(self._life.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
+        entry = NodeEntry(self._life.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
         Directory(root, self._cluster).announce(entry)
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ import pytest
 
 import zhero
 from zhero.cli.main import main
-from zhero.cluster.directory import Directory, Entry, runtime_dir
+from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
 
 PATIENCE_S = 30.0
 CLUSTER = "doctor-test"
@@ -61,7 +61,7 @@ def child(name: str, *, clock_off_ms: int = 0, **given: Any) -> Iterator[subproc
         process.stdin.close()
 
 
-def entry_of(name: str, cluster: str = CLUSTER) -> Entry:
+def entry_of(name: str, cluster: str = CLUSTER) -> NodeEntry:
     """Wait for a node's entry in the runtime directory, and return it."""
     directory = Directory(runtime_dir(), cluster)
     deadline = time.monotonic() + PATIENCE_S

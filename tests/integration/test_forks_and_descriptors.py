@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 
 PATIENCE_S = 30.0
 
@@ -144,7 +144,7 @@ def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) 
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdin is not None
         assert parent.stdout is not None
-        address = address_of(parent.stdout.readline().strip())
+        address = parse_endpoint(parent.stdout.readline().strip())
         assert address is not None
         with socket.create_connection(address, PATIENCE_S) as connection:
             assert connection.recv(1)  # The connection was accepted.
@@ -260,7 +260,7 @@ def knock(place: tuple[str, int], held: list[socket.socket]) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")
 def test_listener_pauses_at_the_descriptor_limit_and_resumes(crowded: Crowded) -> None:
     """Existing members keep working while the listener is paused."""
-    place = address_of(crowded.endpoint)
+    place = parse_endpoint(crowded.endpoint)
     assert place is not None
 
     async def work() -> None:

@@ -18,8 +18,8 @@ from typing import Any, get_args
 import pytest
 
 import zhero
-from zhero.cluster.directory import Directory, Entry
-from zhero.cluster.seeds import LOOK_EVERY_S
+from zhero.cluster.directory import Directory, NodeEntry
+from zhero.cluster.seeds import REFRESH_INTERVAL_S
 from zhero.core.schema.values import NodeId
 from zhero.views.events import MemberEventKind
 
@@ -267,7 +267,7 @@ def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
         async with zhero.Node([], name="one", **QUICK):
             (file,) = own_runtime_dir.glob("*/*.json")
             file.unlink()
-            assert LOOK_EVERY_S < PATIENCE_S
+            assert REFRESH_INTERVAL_S < PATIENCE_S
             await until(file.exists)
 
     asyncio.run(main())
@@ -279,7 +279,7 @@ def test_silent_process_in_runtime_dir_does_not_block_cluster(own_runtime_dir: P
             mute.bind(("127.0.0.1", 0))
             mute.listen()
             endpoint = f"tcp://127.0.0.1:{mute.getsockname()[1]}"
-            Directory(own_runtime_dir, CLUSTER).announce(Entry(NodeId(bytes(16)), 1, "mute", endpoint, 1, "0", 1))
+            Directory(own_runtime_dir, CLUSTER).announce(NodeEntry(NodeId(bytes(16)), 1, "mute", endpoint, 1, "0", 1))
             async with zhero.Node([add], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
                 await joined(one, two)
                 assert await (await add.on(one).enqueue(1, 2)).result(PATIENCE_S) == 3

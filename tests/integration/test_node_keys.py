@@ -135,7 +135,7 @@ def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             try:
                 made = context.socket(zmq.DEALER)
-                mad.speak(made, mad.mark_of(target.incarnation.node, ""))
+                mad.configure_client(made, mad.mark_of(target.incarnation.node, ""))
                 made.connect(target.endpoint)
                 made.send(wire.encode(Frame(victim.incarnation, target.incarnation, [Hello()]), tag))
                 await counted(one, "denied: another's name")

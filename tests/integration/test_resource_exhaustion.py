@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
 from zhero.runtime.network.gate import STRANGERS_MAX_COUNT
@@ -133,7 +133,7 @@ async def places(it: zhero.Node) -> list[tuple[str, int]]:
     answer = await it.ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
     member = next(found.member for found in answer.members if found.member.name == "one")
-    return [address_of(member.endpoint) or ("", 0), address_of(member.heartbeat_endpoint) or ("", 0)]
+    return [parse_endpoint(member.endpoint) or ("", 0), parse_endpoint(member.heartbeat_endpoint) or ("", 0)]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="descriptors are counted, and listeners paused, on Linux")

@@ -19,7 +19,7 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils.monitor import recv_monitor_message
 
 import zhero
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import KEY_FILE, Keyring, generate, keys_of
 from zhero.codec import frames as wire
 from zhero.codec import values as codec
@@ -72,7 +72,7 @@ def endpoint_of(it: zhero.Node) -> str:
 
 
 def place_of(it: zhero.Node) -> tuple[str, int]:
-    return address_of(endpoint_of(it)) or ("", 0)
+    return parse_endpoint(endpoint_of(it)) or ("", 0)
 
 
 def free_pair() -> int:
@@ -96,7 +96,7 @@ def stranger() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
 
 
 def curve(ring: Keyring) -> Callable[[zmq.Socket[bytes]], None]:
-    return lambda made: ring.speak(made, "")
+    return lambda made: ring.configure_client(made, "")
 
 
 def wrong_client(right: str) -> Callable[[zmq.Socket[bytes]], None]:
@@ -176,11 +176,11 @@ def test_no_peer_is_admitted_without_a_running_gate(stranger: zmq.Context[zmq.So
     ring = Keyring((keys_of(generate(), CLUSTER),))
     context = new_context()
     with stranger.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as inbox:
-        ring.serve(inbox)
+        ring.configure_server(inbox)
         ended = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
         with inbox.get_monitor_socket(ended) as monitor:
             port = inbox.bind_to_random_port("tcp://127.0.0.1")
-            ring.speak(dealer, "")  # even with the right keys
+            ring.configure_client(dealer, "")  # even with the right keys
             dealer.connect(f"tcp://127.0.0.1:{port}")
             dealer.send(b"let me in")
             assert monitor.poll(PATIENCE_S * 1000)
@@ -250,7 +250,7 @@ def test_handshake_succeeds_while_event_loop_is_blocked() -> None:
             def shake_hands() -> None:
                 context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
                 made = context.socket(zmq.DEALER)
-                Keyring((keys_of(secret, CLUSTER),)).speak(made, "")
+                Keyring((keys_of(secret, CLUSTER),)).configure_client(made, "")
                 made.monitor("inproc://here", zmq.EVENT_HANDSHAKE_SUCCEEDED)
                 monitor = context.socket(zmq.PAIR)
                 monitor.connect("inproc://here")
@@ -351,7 +351,7 @@ def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) ->
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             mad = context.socket(zmq.DEALER)
             mad.setsockopt(zmq.SNDHWM, 100)
-            Keyring((keys_of(right, CLUSTER),)).speak(mad, "")
+            Keyring((keys_of(right, CLUSTER),)).configure_client(mad, "")
             mad.connect(endpoint_of(one))
             whole = wire.encode(Frame(Incarnation(NodeId(bytes(16)), 1, 0), None, [Hello()]), wire.cluster_tag(CLUSTER))
 

@@ -10,8 +10,8 @@ import pytest
 
 import zhero
 from zhero.cluster import seeds
-from zhero.cluster.directory import Entry
-from zhero.cluster.meeting import Meeting
+from zhero.cluster.directory import NodeEntry
+from zhero.cluster.meeting import LocalDiscovery
 from zhero.core.schema.values import NodeId
 
 PATIENCE_S = 30.0
@@ -22,7 +22,7 @@ LONG_S = 10 * PATIENCE_S
 def test_worker_starts_jobs_while_a_known_peer_is_unresponsive(
     has_journal: bool, own_runtime_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(seeds, "NEARBY_S", LONG_S)
+    monkeypatch.setattr(seeds, "LOCAL_PROBE_TIMEOUT_S", LONG_S)
 
     @zhero.task
     async def hello() -> str:
@@ -31,7 +31,9 @@ def test_worker_starts_jobs_while_a_known_peer_is_unresponsive(
     async def main(silent: str) -> None:
         async with asyncio.timeout(PATIENCE_S), zhero.Node([hello], cluster="shop", workers=0):
             job = await hello.enqueue()
-            Meeting("shop", own_runtime_dir).announce(Entry(NodeId(bytes(16)), 1, "stopped", silent, 1, "0", 1))
+            LocalDiscovery("shop", own_runtime_dir).announce(
+                NodeEntry(NodeId(bytes(16)), 1, "stopped", silent, 1, "0", 1)
+            )
             await asyncio.sleep(0.005)  # Start times, which decide the older node, are in milliseconds.
             data_dir = tmp_path if has_journal else "none"
             async with zhero.Node([hello], cluster="shop", solo_after=LONG_S, data_dir=data_dir):

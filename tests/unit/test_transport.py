@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import zmq
 
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import PLAIN, Keyring, generate, keys_of
 from zhero.codec import frames as wire
 from zhero.core.limits import FRAME_MAX_BYTES, LINK_FRAME_BYTES
@@ -349,7 +349,7 @@ def test_rejection_is_reported_only_after_second_failed_handshake() -> None:
 def test_transport_survives_random_bytes_and_oversized_frames() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one, raw = keep(Place(1)), keep(Raw(zmq.DEALER))
-        with socket.create_connection(address_of(one.inbox), PATIENCE_S) as stranger:
+        with socket.create_connection(parse_endpoint(one.inbox), PATIENCE_S) as stranger:
             stranger.sendall(os.urandom(100_000))
         raw.socket.connect(one.inbox)
         raw.socket.send(bytes(MESSAGE_MAX_BYTES + 1))  # libzmq drops the connection, and makes it again
@@ -561,7 +561,7 @@ def test_last_of_repeated_connection_losses_is_always_reported() -> None:
             try:
                 raw.socket.bind(f"tcp://127.0.0.1:{port}")
                 beats = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
-                _, port = address_of(beats) or ("", 0)
+                _, port = parse_endpoint(beats) or ("", 0)
                 one.transport.connect(MemberInfo(life(2), "flaps", inbox, 1, "0", beats))
                 heard = len(one.heard)
 

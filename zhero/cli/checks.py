@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from ..cluster.addresses import is_loopback
-from ..cluster.cluster import NAME_IT, Cluster
-from ..cluster.directory import Entry, address_of
+from ..cluster.cluster import SET_CLUSTER_HINT, Cluster
+from ..cluster.directory import NodeEntry, parse_endpoint
 from ..settings.resolve import Settings
 
 Level = Literal["ok", "warning", "problem"]
@@ -47,7 +47,7 @@ class RuntimeDirState:
 class LocalEntry:
     """A node's entry in the runtime directory. `is_running` is whether a process with the entry's pid exists."""
 
-    entry: Entry
+    entry: NodeEntry
     endpoint: str
     is_running: bool
 
@@ -244,10 +244,10 @@ def _check_versions(versions: Mapping[str, str]) -> Finding:
 def _check_settings(setup: SetupState) -> Finding:
     cluster = setup.cluster
     overrides = [f"{name} ({origin})" for name, _, origin in setup.settings.explain() if origin != "default"]
-    origin_note = f" ({cluster.why})" if cluster.why else ""
+    origin_note = f" ({cluster.name_origin})" if cluster.name_origin else ""
     summary = f"cluster {cluster.name}{origin_note}; non-default settings: {', '.join(overrides) or 'none'}"
-    if cluster.doubt:
-        return Finding("settings", "warning", f"{summary}; {cluster.doubt}", NAME_IT)
+    if cluster.name_warning:
+        return Finding("settings", "warning", f"{summary}; {cluster.name_warning}", SET_CLUSTER_HINT)
     return Finding("settings", "ok", summary)
 
 
@@ -295,7 +295,7 @@ def _check_journal_disk(journals: JournalDisk) -> Finding:
 
 def _check_bind(setup: SetupState) -> Finding:
     bind = setup.settings.bind
-    host, port = address_of(bind) or ("", 0)
+    host, port = parse_endpoint(bind) or ("", 0)
     if is_loopback(host) and setup.settings.advertise is None:
         remote_seeds = [seed.name for seed in setup.seeds if seed.is_remote]
         if remote_seeds:
@@ -310,7 +310,7 @@ def _check_bind(setup: SetupState) -> Finding:
     names = [
         local.entry.name
         for local in setup.entries
-        if local.is_running and address_of(local.entry.endpoint) == (host, port)
+        if local.is_running and parse_endpoint(local.entry.endpoint) == (host, port)
     ]
     if names and port:
         return Finding("bind", "ok", f"{bind} is in use by node {names[0]} of this cluster")

@@ -59,7 +59,7 @@ def _remove_stale_entries(observations: Observations) -> list[str]:
     """Remove the runtime directory entries of dead nodes, and return the names of those nodes."""
     if not isinstance(observations.setup, SetupState):
         return []
-    stale, meeting = stale_entries(observations.setup), observations.setup.cluster.meeting()
+    stale, meeting = stale_entries(observations.setup), observations.setup.cluster.local_discovery()
     for local in stale:
         meeting.remove_stale(local.entry)
     return [local.entry.name for local in stale]

@@ -25,8 +25,8 @@ import zmq
 from .._version import __version__
 from ..client import Client
 from ..cluster.addresses import is_loopback, is_refused, resolve
-from ..cluster.directory import ANY_HOST, PORT_MAX, address_of, nearby, refuse_shared
-from ..cluster.secrets import who_reads
+from ..cluster.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
+from ..cluster.secrets import permissions_warning
 from ..errors import RuntimeDirInvalid, ZheroError
 from ..settings.fields import AUTO
 from ..settings.resolve import Settings
@@ -79,10 +79,11 @@ def _descriptor_limit() -> int | None:
 
 
 async def _observe_setup(settings: Settings) -> SetupState:
-    cluster = await settings.as_cluster().at_present()
-    meeting = cluster.meeting()
+    cluster = await settings.as_cluster().with_active_name()
+    meeting = cluster.local_discovery()
     entries = tuple(
-        LocalEntry(entry, nearby(entry.endpoint), _process_exists(entry.pid)) for entry in meeting.entries()
+        LocalEntry(entry, connectable_endpoint(entry.endpoint), _process_exists(entry.pid))
+        for entry in meeting.entries()
     )
     seeds = tuple(await asyncio.gather(*map(_resolve_seed, settings.join)))
     setup = SetupState(
@@ -94,7 +95,7 @@ async def _observe_setup(settings: Settings) -> SetupState:
         _bind_error(settings.bind),
         seeds,
         journals=inspect_journal_disk(settings),
-        secret_warning="" if settings.secret_file is None else who_reads(settings.secret_file),
+        secret_warning="" if settings.secret_file is None else permissions_warning(settings.secret_file),
     )
     setup = await _probe_cluster(setup)
     if member_lists_differ(setup.results.values()):
@@ -149,7 +150,7 @@ def _process_exists(pid: int) -> bool:
 
 def _bind_error(endpoint: str) -> str:
     """Return the reason why a node could not bind the endpoint and its heartbeat port, or "" if it could."""
-    host, port = address_of(endpoint) or ("", 0)
+    host, port = parse_endpoint(endpoint) or ("", 0)
     if port == PORT_MAX:
         return f"{endpoint}: heartbeats need the next port, which does not exist"
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -182,7 +183,7 @@ async def _resolve_seed(name: str) -> SeedState:
 
 def _is_local(endpoint: str) -> bool:
     """Return whether the endpoint is an address of this host. Only such an address can be bound."""
-    host, _ = address_of(endpoint) or ("", 0)
+    host, _ = parse_endpoint(endpoint) or ("", 0)
     if is_loopback(host) or host in ANY_HOST:
         return True
     try:

@@ -20,33 +20,35 @@ from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.values import ProbeResult
-from .directory import ANY_HOST, address_of, endpoint_of, nearby
+from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_endpoint
 
-PROBE_S = 1.0
-NEARBY_S = 0.25
+PROBE_TIMEOUT_S = 1.0
+LOCAL_PROBE_TIMEOUT_S = 0.25
 """Timeout of a probe of a node on this host."""
-REFUSED_AGAIN_S = 1.0
+REFUSED_RETRY_S = 1.0
 """Delay before a second probe, when the refusal may have come from a firewall."""
-AGAIN_S = 0.01
+RESET_RETRY_S = 0.01
 """Delay before a new connection attempt, when the previous one was accepted and then reset."""
-STRAGGLERS_S = 2 * AGAIN_S
+STRAGGLERS_S = 2 * RESET_RETRY_S
 """Extra time for the remaining probes. It is enough for a local port to refuse even a second attempt."""
-FAR_AWAY = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
+ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Addresses reserved for documentation. The route to them is the host's default route."""
-NAMED_MAX_COUNT = 100
+RESOLVED_MAX_COUNT = 100
 """Limit on the addresses that are used for one host name."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class PublicEndpoints:
     """The endpoints at which peers reach a node. See `MemberInfo`."""
 
     endpoint: str
-    beats: str
+    heartbeat_endpoint: str
     advertised: bool
 
 
-def place_of(inbox: str, beats: str, advertise: str | None, seeds: Iterable[str]) -> Place:
+def public_endpoints(
+    inbox: str, heartbeat_endpoint: str, advertise: str | None, seeds: Iterable[str]
+) -> PublicEndpoints:
     """Return the endpoints at which peers reach this node's bound sockets.
 
     A node that is bound to all interfaces uses the first of these addresses that exists: that of the route to the first
@@ -58,37 +60,41 @@ def place_of(inbox: str, beats: str, advertise: str | None, seeds: Iterable[str]
         advertise: The `advertise` setting. Heartbeats use the next higher port. Port 0 keeps the bound ports.
         seeds: The seed endpoints, with host names already resolved.
     """
-    host, port = address_of(inbox) or ("", 0)
-    _, beats_port = address_of(beats) or ("", 0)
+    host, port = parse_endpoint(inbox) or ("", 0)
+    _, heartbeat_port = parse_endpoint(heartbeat_endpoint) or ("", 0)
     if advertise is not None:
-        said, said_port = address_of(advertise) or ("", 0)
-        if said_port:
-            port, beats_port = said_port, said_port + 1
-        return Place(endpoint_of(said, port), endpoint_of(said, beats_port), True)
+        advertised_host, advertised_port = parse_endpoint(advertise) or ("", 0)
+        if advertised_port:
+            port, heartbeat_port = advertised_port, advertised_port + 1
+        return PublicEndpoints(
+            format_endpoint(advertised_host, port), format_endpoint(advertised_host, heartbeat_port), True
+        )
     if host in ANY_HOST:
         host = _own_address(host, seeds)
-    return Place(endpoint_of(host, port), endpoint_of(host, beats_port), False)
+    return PublicEndpoints(format_endpoint(host, port), format_endpoint(host, heartbeat_port), False)
 
 
 def _own_address(bound: str, seeds: Iterable[str]) -> str:
     """Return the address at which other hosts reach this one. `bound` is the wildcard address that was bound."""
-    far = [address[0] for address in map(address_of, seeds) if address is not None and not is_loopback(address[0])]
+    remote_hosts = [
+        address[0] for address in map(parse_endpoint, seeds) if address is not None and not is_loopback(address[0])
+    ]
     families = (socket.AF_INET6, socket.AF_INET) if bound == "::" else (socket.AF_INET,)
-    for target in (*far[:1], *(FAR_AWAY[family] for family in families)):
+    for target in (*remote_hosts[:1], *(ROUTE_PROBE_ADDRESSES[family] for family in families)):
         family = socket.AF_INET6 if ":" in target else socket.AF_INET
         if family in families:
-            found = _address_towards(target, family)
-            if found is not None:
-                return found
+            local_address = _address_towards(target, family)
+            if local_address is not None:
+                return local_address
     return next((address for family in families for address in _addresses(family)), ANY_HOST[bound])
 
 
 def _addresses(family: socket.AddressFamily) -> Iterator[str]:
     """Yield the addresses of this host's interfaces that other hosts can reach."""
     for _, name in socket.if_nameindex():
-        found = _address_of_interface(name) if family is socket.AF_INET else _ipv6_address_of_interface(name)
-        if found is not None and _is_for_others(found):
-            yield found
+        address = _address_of_interface(name) if family is socket.AF_INET else _ipv6_address_of_interface(name)
+        if address is not None and _is_routable(address):
+            yield address
 
 
 def _address_of_interface(name: str) -> str | None:
@@ -98,9 +104,9 @@ def _address_of_interface(name: str) -> str | None:
     import fcntl
 
     request = 0x8915 if sys.platform == "linux" else 0xC0206921  # SIOCGIFADDR
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
-            answer = fcntl.ioctl(asking, request, name.encode()[:15].ljust(40, b"\0"))
+            answer = fcntl.ioctl(sock, request, name.encode()[:15].ljust(40, b"\0"))
         except OSError:  # the interface has no IPv4 address
             return None
     return socket.inet_ntoa(answer[20:24])
@@ -111,25 +117,25 @@ def _ipv6_address_of_interface(name: str) -> str | None:
         rows = [line.split() for line in Path("/proc/net/if_inet6").read_text(encoding="ascii").splitlines()]
     except OSError:
         return None
-    found = (str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows if row[-1] == name)
-    return next(filter(_is_for_others, found), None)
+    addresses = (str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows if row[-1] == name)
+    return next(filter(_is_routable, addresses), None)
 
 
-def _is_for_others(address: str) -> bool:
+def _is_routable(address: str) -> bool:
     """Return whether other hosts can use the address. A link-local address is ambiguous, so they cannot."""
-    found = ipaddress.ip_address(address.partition("%")[0])
-    return not (found.is_loopback or found.is_link_local or found.is_unspecified)
+    parsed = ipaddress.ip_address(address.partition("%")[0])
+    return not (parsed.is_loopback or parsed.is_link_local or parsed.is_unspecified)
 
 
 def _address_towards(host: str, family: socket.AddressFamily) -> str | None:
     """Return the local address of the route to `host`, if it is routable. Connecting a UDP socket sends nothing."""
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as asking:
-            asking.connect((host, 9))
-            address: str = asking.getsockname()[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect((host, 9))
+            address: str = sock.getsockname()[0]
     except OSError:
         return None
-    return address if _is_for_others(address) else None
+    return address if _is_routable(address) else None
 
 
 def is_ip(host: str) -> bool:
@@ -152,58 +158,58 @@ async def resolve(endpoint: str) -> list[str]:
     Raises:
         OSError: The name does not resolve at present.
     """
-    host, port = address_of(endpoint) or ("", 0)
+    host, port = parse_endpoint(endpoint) or ("", 0)
     if is_ip(host) or host in ANY_HOST:
-        return [nearby(endpoint)]
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    hosts = [str(address[0]) for _, _, _, _, address in found]
-    return [endpoint_of(host, port) for host in list(dict.fromkeys(hosts))[:NAMED_MAX_COUNT] if is_ip(host)]
+        return [connectable_endpoint(endpoint)]
+    address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    hosts = [str(address[0]) for _, _, _, _, address in address_infos]
+    return [format_endpoint(host, port) for host in list(dict.fromkeys(hosts))[:RESOLVED_MAX_COUNT] if is_ip(host)]
 
 
-async def is_refused(endpoint: str, within_s: float = PROBE_S) -> bool:
+async def is_refused(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
     """Return whether every address of the endpoint refuses a TCP connection within the timeout."""
     try:
-        async with asyncio.timeout(within_s):
-            near = await resolve(endpoint)
-            answers = [await _refuses(one) for one in near]
+        async with asyncio.timeout(timeout_s):
+            resolved = await resolve(endpoint)
+            answers = [await _refuses(address) for address in resolved]
     except (OSError, TimeoutError):
         return False
     return bool(answers) and all(answers)
 
 
-async def look_for_listener(endpoint: str, within_s: float = PROBE_S) -> ProbeResult:
+async def probe_listener(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> ProbeResult:
     """Probe an endpoint. Return GONE if it is certainly unused, REFUSED if it only refuses, and otherwise UNKNOWN."""
-    if not await is_refused(endpoint, within_s):
+    if not await is_refused(endpoint, timeout_s):
         return ProbeResult.UNKNOWN
-    return ProbeResult.GONE if is_free_here(endpoint) else ProbeResult.REFUSED
+    return ProbeResult.GONE if can_bind_locally(endpoint) else ProbeResult.REFUSED
 
 
-async def is_vacant(endpoint: str, within_s: float = PROBE_S) -> bool:
+async def is_vacant(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
     """Return whether nothing listens at the endpoint any more.
 
     A remote endpoint must refuse twice, `REFUSED_RETRY_S` apart, so that a firewall's brief refusal does not count.
     """
-    found = await look_for_listener(endpoint, within_s)
-    if found is ProbeResult.REFUSED:
-        await asyncio.sleep(REFUSED_AGAIN_S)
-        return await look_for_listener(endpoint, within_s) is not ProbeResult.UNKNOWN
-    return found is ProbeResult.GONE
+    listener = await probe_listener(endpoint, timeout_s)
+    if listener is ProbeResult.REFUSED:
+        await asyncio.sleep(REFUSED_RETRY_S)
+        return await probe_listener(endpoint, timeout_s) is not ProbeResult.UNKNOWN
+    return listener is ProbeResult.GONE
 
 
-def is_free_here(endpoint: str) -> bool:
+def can_bind_locally(endpoint: str) -> bool:
     """Return whether the endpoint is an address of this host and can be bound, which proves that it has no listener.
 
     The test does not obstruct a process that starts listening there at the same time.
     """
-    host, port = address_of(nearby(endpoint)) or ("", 0)
+    host, port = parse_endpoint(connectable_endpoint(endpoint)) or ("", 0)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     if not is_ip(host) or not (is_loopback(host) or _address_towards(host, family) == host):
         return False
     try:
-        with socket.socket(family, socket.SOCK_STREAM) as trying:
+        with socket.socket(family, socket.SOCK_STREAM) as sock:
             if sys.platform != "win32":  # on Windows this option would take the address from its listener
-                trying.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            trying.bind((host, port))
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((host, port))
     except OSError:
         return False
     return True
@@ -215,39 +221,41 @@ async def _refuses(endpoint: str) -> bool:
     A killed process loses its connections just before its listening socket, so the system may briefly still accept
     connections for it. A connection therefore counts only when data arrives; libzmq sends its greeting unprompted.
     """
-    host, port = address_of(endpoint) or ("", 0)
+    host, port = parse_endpoint(endpoint) or ("", 0)
     loop = asyncio.get_running_loop()
     while True:
-        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as trying:
-            trying.setblocking(False)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as sock:
+            sock.setblocking(False)
             try:
-                await loop.sock_connect(trying, (host, port))
-                if await loop.sock_recv(trying, 1):
+                await loop.sock_connect(sock, (host, port))
+                if await loop.sock_recv(sock, 1):
                     return False
             except ConnectionRefusedError:
                 return True
             except ConnectionError:  # accepted by a listener that has closed since
                 pass
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RESET_RETRY_S)
 
 
-async def all_vacant(endpoints: Sequence[str], within_s: float, enough: Collection[str] = ()) -> list[bool | None]:
+async def check_vacant(
+    endpoints: Sequence[str], timeout_s: float, sufficient: Collection[str] = ()
+) -> list[bool | None]:
     """Run `is_vacant` on all endpoints concurrently. The result is None for a probe that was cut short.
 
     Args:
         sufficient: Once one of these endpoints turns out not to be vacant, the other probes get only `STRAGGLERS_S`
             more.
     """
-    found: list[bool | None] = [None] * len(endpoints)
+    results: list[bool | None] = [None] * len(endpoints)
     limit = asyncio.timeout(None)
 
-    async def look(index: int, endpoint: str) -> None:
-        found[index] = await is_vacant(endpoint, within_s)
-        if not found[index] and endpoint in enough and limit.when() is None:
+    async def check(index: int, endpoint: str) -> None:
+        results[index] = await is_vacant(endpoint, timeout_s)
+        if not results[index] and endpoint in sufficient and limit.when() is None:
             limit.reschedule(asyncio.get_running_loop().time() + STRAGGLERS_S)
 
     with contextlib.suppress(TimeoutError):
         async with limit, asyncio.TaskGroup() as group:
             for index, endpoint in enumerate(endpoints):
-                group.create_task(look(index, endpoint))
-    return found
+                group.create_task(check(index, endpoint))
+    return results

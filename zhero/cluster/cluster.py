@@ -17,17 +17,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
-from .addresses import NEARBY_S, is_vacant
-from .directory import Entry
+from .addresses import LOCAL_PROBE_TIMEOUT_S, is_vacant
+from .directory import NodeEntry
 from .identity import Identity
-from .meeting import Meeting
+from .meeting import LocalDiscovery
 from .private_files import try_lock
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
-TURN_S = 2.0
+START_LOCK_TIMEOUT_S = 2.0
 """Longest time that a starting node waits for other starting nodes."""
-LOOK_S = 0.01
-NAME_IT = "set cluster (ZHERO_CLUSTER) to the same name on all nodes and clients"
+START_LOCK_POLL_S = 0.01
+SET_CLUSTER_HINT = "set cluster (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +50,9 @@ class Cluster:
     secret: Secret | None = None
     insecure: bool = False
     identity: Identity | None = None
-    former: tuple[str, ...] = ()
-    why: str = ""
-    doubt: str = ""
+    former_names: tuple[str, ...] = ()
+    name_origin: str = ""
+    name_warning: str = ""
 
     @property
     def shares_user_key(self) -> bool:
@@ -64,11 +64,11 @@ class Cluster:
         """The prefix of the node ids that belong to the configured key file, or b"" without one."""
         return b"" if self.identity is None else self.identity.prefix
 
-    def meeting(self) -> Meeting:
+    def local_discovery(self) -> LocalDiscovery:
         """Return the object through which this cluster's processes find each other on this host."""
-        return Meeting(self.name, self.runtime_dir)
+        return LocalDiscovery(self.name, self.runtime_dir)
 
-    def keyring(self, meeting: Meeting) -> Keyring:
+    def keyring(self, discovery: LocalDiscovery) -> Keyring:
         """Return the keys for listening and connecting.
 
         Raises:
@@ -79,56 +79,59 @@ class Cluster:
             return self.identity.keyring()
         if self.insecure:
             return PLAIN
-        return keyring_of(self.secret or meeting.own_secret(), self.name)
+        return keyring_of(self.secret or discovery.own_secret(), self.name)
 
     def was_named(self, name: str) -> bool:
         """Return whether `name` is a former name of this cluster.
 
         For a default name, any name that differs only in the path hash counts, as it may be that of a deleted release.
         """
-        title, _, place = self.name.rpartition("-")
-        is_default = bool(self.why) and re.fullmatch(rf"{re.escape(title)}-[0-9a-f]{{{len(place)}}}", name) is not None
-        return is_default or name in self.former
+        title, _, path_hash = self.name.rpartition("-")
+        is_default = (
+            bool(self.name_origin)
+            and re.fullmatch(rf"{re.escape(title)}-[0-9a-f]{{{len(path_hash)}}}", name) is not None
+        )
+        return is_default or name in self.former_names
 
-    def also_known_as(self) -> list[Cluster]:
+    def with_each_name(self) -> list[Cluster]:
         """Return this cluster, followed by a copy for each former name."""
-        return [self, *(replace(self, name=name, former=()) for name in self.former)]
+        return [self, *(replace(self, name=name, former_names=()) for name in self.former_names)]
 
     @asynccontextmanager
-    async def living(self) -> AsyncGenerator[Cluster]:
+    async def lock_active_name(self) -> AsyncGenerator[Cluster]:
         """Yield the result of `with_active_name` while holding a lock that other starting nodes wait for.
 
         Announce the node inside the `with` block, so that nodes that start together choose the same name. Without
         former names, nothing is locked or probed.
         """
-        if not self.former or self.join:
+        if not self.former_names or self.join:
             yield self
             return
-        async with _one_at_a_time(self.meeting().lock()):
-            yield await self.at_present()
+        async with _hold_lock(self.local_discovery().open_lock_file()):
+            yield await self.with_active_name()
 
-    async def at_present(self) -> Cluster:
+    async def with_active_name(self) -> Cluster:
         """Return this cluster under the name that its running local nodes use, or unchanged if there are none."""
-        if self.former and not self.join:
-            for one in self.also_known_as():
-                if any([not await is_gone(entry) for entry in one.meeting().entries()]):
-                    return one
+        if self.former_names and not self.join:
+            for candidate in self.with_each_name():
+                if any([not await is_gone(entry) for entry in candidate.local_discovery().entries()]):
+                    return candidate
         return self
 
 
 @asynccontextmanager
-async def _one_at_a_time(descriptor: int) -> AsyncGenerator[None]:
+async def _hold_lock(descriptor: int) -> AsyncGenerator[None]:
     """Lock the open file for the `with` block, then close it. Proceed without the lock if it stays busy too long."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + TURN_S
+    deadline = loop.time() + START_LOCK_TIMEOUT_S
     try:
-        while not try_lock(descriptor) and loop.time() < until:
-            await asyncio.sleep(LOOK_S)
+        while not try_lock(descriptor) and loop.time() < deadline:
+            await asyncio.sleep(START_LOCK_POLL_S)
         yield
     finally:
         os.close(descriptor)
 
 
-async def is_gone(entry: Entry) -> bool:
+async def is_gone(entry: NodeEntry) -> bool:
     """Return whether it is certain that nothing listens at the entry's endpoint."""
-    return await is_vacant(entry.endpoint, NEARBY_S)
+    return await is_vacant(entry.endpoint, LOCAL_PROBE_TIMEOUT_S)

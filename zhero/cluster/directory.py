@@ -26,19 +26,19 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from ..core.schema.values import NodeId
 from ..errors import RuntimeDirInvalid
-from .private_files import replace
+from .private_files import write_atomically
 
 PORT_MAX = 65_535
 SUFFIX = ".json"
 ANY_HOST = {"0.0.0.0": "127.0.0.1", "*": "127.0.0.1", "::": "::1"}
 """The loopback address through which to reach each wildcard address."""
-FIXED = () if sys.platform == "win32" else ("/run/user/{}", "/tmp")
+STANDARD_DIRS = () if sys.platform == "win32" else ("/run/user/{}", "/tmp")
 """The usual values of `XDG_RUNTIME_DIR` and `TMPDIR`, which also serve processes that lack these variables."""
-ELSEWHERE = "set ZHERO_RUNTIME_DIR to a directory that only you can access"
+RUNTIME_DIR_HINT = "set ZHERO_RUNTIME_DIR to a directory that only you can access"
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class NodeEntry:
     """A node's announcement in the runtime directory. The field names are the keys of the JSON file.
 
     Attributes:
@@ -61,7 +61,7 @@ class Entry:
     door: str = ""
 
 
-def meeting_places(override: str | Path | None = None) -> tuple[Path, ...]:
+def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
     """Return the runtime directories of this user on this host, without creating them.
 
     By default there are several, because a user's processes can have different environments, and `$XDG_RUNTIME_DIR` is
@@ -79,9 +79,9 @@ def meeting_places(override: str | Path | None = None) -> tuple[Path, ...]:
         user = getpass.getuser()
     else:
         user = str(os.geteuid())
-    sessions = os.environ.get("XDG_RUNTIME_DIR"), *(it.format(user) for it in FIXED[:1])
-    own = [Path(it) / "zhero" for it in sessions if it and _is_own(it)]
-    return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user}" for folder in _temporary())]))
+    sessions = os.environ.get("XDG_RUNTIME_DIR"), *(directory.format(user) for directory in STANDARD_DIRS[:1])
+    own = [Path(directory) / "zhero" for directory in sessions if directory and _is_own(directory)]
+    return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user}" for folder in _temp_dirs())]))
 
 
 def runtime_dir(override: str | Path | None = None) -> Path:
@@ -90,10 +90,10 @@ def runtime_dir(override: str | Path | None = None) -> Path:
     Raises:
         RuntimeDirInvalid: The directory cannot be created or written, or is not private.
     """
-    return make_place(meeting_places(override)[0])
+    return ensure_runtime_dir(runtime_dirs(override)[0])
 
 
-def make_place(path: Path) -> Path:
+def ensure_runtime_dir(path: Path) -> Path:
     """Create a runtime directory if needed, check that it is private to this user, and return it.
 
     Raises:
@@ -103,30 +103,32 @@ def make_place(path: Path) -> Path:
         path.parent.mkdir(parents=True, exist_ok=True)
         _make_private(path)
     except OSError as error:
-        raise RuntimeDirInvalid(f"can't create the runtime directory {path}: {error.strerror}; {ELSEWHERE}") from error
+        raise RuntimeDirInvalid(
+            f"can't create the runtime directory {path}: {error.strerror}; {RUNTIME_DIR_HINT}"
+        ) from error
     return path
 
 
-def address_of(endpoint: str) -> tuple[str, int] | None:
+def parse_endpoint(endpoint: str) -> tuple[str, int] | None:
     """Split "tcp://host:port" into host (without IPv6 brackets) and port. Return None if it is invalid."""
-    found = re.fullmatch(r"tcp://(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+|\*)):([0-9]{1,5})", endpoint)
-    if found is None or int(found[3]) > PORT_MAX:
+    match = re.fullmatch(r"tcp://(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+|\*)):([0-9]{1,5})", endpoint)
+    if match is None or int(match[3]) > PORT_MAX:
         return None
-    return found[1] or found[2], int(found[3])
+    return match[1] or match[2], int(match[3])
 
 
-def endpoint_of(host: str, port: int) -> str:
+def format_endpoint(host: str, port: int) -> str:
     """Return "tcp://host:port", with brackets around an IPv6 host."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
 
 
-def nearby(endpoint: str) -> str:
+def connectable_endpoint(endpoint: str) -> str:
     """Return the endpoint with a wildcard host replaced by the loopback address."""
-    host, port = address_of(endpoint) or ("", 0)
-    return endpoint_of(ANY_HOST.get(host, host), port)
+    host, port = parse_endpoint(endpoint) or ("", 0)
+    return format_endpoint(ANY_HOST.get(host, host), port)
 
 
-def clusters(root: Path) -> list[str]:
+def list_clusters(root: Path) -> list[str]:
     """Return the sorted names of the clusters that have entries under a runtime directory."""
     try:
         names = sorted(os.listdir(root))
@@ -147,9 +149,11 @@ class Directory:
         if not re.fullmatch(CLUSTER_PATTERN, cluster):
             raise ValueError(f"invalid cluster name: {cluster!r}")
         self.path = root / cluster
-        self._read: dict[Path, tuple[tuple[int, ...], Entry | None]] = {}  # file -> version and entry at the last read
+        self._cache: dict[
+            Path, tuple[tuple[int, ...], NodeEntry | None]
+        ] = {}  # file -> version and entry at the last read
 
-    def announce(self, entry: Entry) -> None:
+    def announce(self, entry: NodeEntry) -> None:
         """Write or update a node's entry.
 
         Raises:
@@ -158,37 +162,39 @@ class Directory:
         file = self._file(entry.node)
         try:
             _make_private(self.path)
-            replace(file, json.dumps({**asdict(entry), "node": entry.node.hex()}))
+            write_atomically(file, json.dumps({**asdict(entry), "node": entry.node.hex()}))
         except OSError as error:
-            raise RuntimeDirInvalid(f"can't write {file}: {error.strerror}; {ELSEWHERE}") from error
+            raise RuntimeDirInvalid(f"can't write {file}: {error.strerror}; {RUNTIME_DIR_HINT}") from error
 
-    def has(self, entry: Entry) -> bool:
+    def has(self, entry: NodeEntry) -> bool:
         """Return whether the node's entry file exists. The system cleans temporary directories from time to time."""
         return os.path.lexists(self._file(entry.node))
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[NodeEntry]:
         """Return all entries, including those of dead nodes, oldest first.
 
         Only changed files are read again, since even an idle node calls this every few seconds.
         """
-        before, self._read = self._read, {}
+        previous, self._cache = self._cache, {}
         for file in _entry_files(self.path):
-            stamp = _stamp(file)
-            if stamp is not None:
-                known = before.get(file)
-                self._read[file] = known if known is not None and known[0] == stamp else (stamp, _read(file))
-        found = (entry for _, entry in self._read.values())
-        return sorted((entry for entry in found if entry is not None), key=lambda it: (it.started_at_ms, it.node))
+            version = _file_version(file)
+            if version is not None:
+                cached = previous.get(file)
+                self._cache[file] = cached if cached is not None and cached[0] == version else (version, _read(file))
+        entries = (entry for _, entry in self._cache.values())
+        return sorted(
+            (entry for entry in entries if entry is not None), key=lambda entry: (entry.started_at_ms, entry.node)
+        )
 
     def unreadable(self) -> list[Path]:
         """Return the entry files that cannot be read or parsed."""
         return [file for file in _entry_files(self.path) if _read(file) is None and file.exists()]
 
-    def remove_stale(self, entry: Entry) -> None:
+    def remove_stale(self, entry: NodeEntry) -> None:
         """Remove the entry of a node that is gone, unless a later start of that node has replaced it."""
         file = self._file(entry.node)
-        found = _read(file)
-        if found is not None and found.boot == entry.boot:
+        current = _read(file)
+        if current is not None and current.boot == entry.boot:
             try:
                 file.unlink()
             except OSError:
@@ -203,17 +209,17 @@ def _is_own(folder: str) -> bool:
     return os.path.isdir(folder) and (sys.platform == "win32" or os.stat(folder).st_uid == os.geteuid())
 
 
-def _temporary() -> list[Path]:
+def _temp_dirs() -> list[Path]:
     """Return the temporary directory of this process, and that of processes without `TMPDIR`."""
     import tempfile  # imported late: not needed if the runtime directory is configured
 
     try:
-        found = [tempfile.gettempdir()]
+        default = [tempfile.gettempdir()]
     except FileNotFoundError as error:
         raise RuntimeDirInvalid(
-            f"found no usable location for the runtime directory ({error.strerror}); {ELSEWHERE}"
+            f"found no usable location for the runtime directory ({error.strerror}); {RUNTIME_DIR_HINT}"
         ) from None
-    return [Path(it) for it in (*found, *FIXED[1:]) if os.path.isdir(it)]
+    return [Path(directory) for directory in (*default, *STANDARD_DIRS[1:]) if os.path.isdir(directory)]
 
 
 def _make_private(path: Path) -> None:
@@ -232,18 +238,20 @@ def refuse_shared(path: Path) -> None:
         RuntimeDirInvalid: The check failed.
         OSError: The path does not exist or cannot be examined.
     """
-    found = path.lstat()
-    if not stat.S_ISDIR(found.st_mode):
-        what = "a link" if stat.S_ISLNK(found.st_mode) else "a file"
-        raise RuntimeDirInvalid(f"the runtime directory {path} is {what}, not a directory; {ELSEWHERE}")
+    path_stat = path.lstat()
+    if not stat.S_ISDIR(path_stat.st_mode):
+        kind = "a link" if stat.S_ISLNK(path_stat.st_mode) else "a file"
+        raise RuntimeDirInvalid(f"the runtime directory {path} is {kind}, not a directory; {RUNTIME_DIR_HINT}")
     if sys.platform != "win32":
-        if found.st_uid != os.geteuid():
-            raise RuntimeDirInvalid(f"the runtime directory {path} belongs to user id {found.st_uid}; {ELSEWHERE}")
-        if found.st_mode & 0o077:
-            mode = stat.S_IMODE(found.st_mode)
+        if path_stat.st_uid != os.geteuid():
+            raise RuntimeDirInvalid(
+                f"the runtime directory {path} belongs to user id {path_stat.st_uid}; {RUNTIME_DIR_HINT}"
+            )
+        if path_stat.st_mode & 0o077:
+            mode = stat.S_IMODE(path_stat.st_mode)
             raise RuntimeDirInvalid(f"the runtime directory {path} is open to others (mode {mode:o}): chmod 700 {path}")
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        raise RuntimeDirInvalid(f"the runtime directory {path} can't be written; {ELSEWHERE}")
+        raise RuntimeDirInvalid(f"the runtime directory {path} can't be written; {RUNTIME_DIR_HINT}")
 
 
 def _entry_files(folder: Path) -> list[Path]:
@@ -254,27 +262,27 @@ def _entry_files(folder: Path) -> list[Path]:
     return [folder / name for name in names[:ENTRIES_MAX_COUNT]]
 
 
-def _stamp(file: Path) -> tuple[int, ...] | None:
+def _file_version(file: Path) -> tuple[int, ...] | None:
     """Return a value that changes whenever the file is rewritten, or None if the file is gone."""
     try:
-        found = os.lstat(file)
+        file_stat = os.lstat(file)
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ctime_ns
 
 
-def _read(file: Path) -> Entry | None:
+def _read(file: Path) -> NodeEntry | None:
     """Return the entry in a file, or None if the file is missing, too large or invalid."""
     try:
         if not file.is_file():
             return None
         with open(file, "rb") as stream:
             data = stream.read(ENTRY_MAX_BYTES + 1)
-        told: object = json.loads(data) if len(data) <= ENTRY_MAX_BYTES else None
+        parsed: object = json.loads(data) if len(data) <= ENTRY_MAX_BYTES else None
         node = NodeId(bytes.fromhex(file.stem))
     except (OSError, ValueError, RecursionError):
         return None
-    match told:
+    match parsed:
         case {
             "node": str(text),
             "boot": int(boot),
@@ -284,9 +292,9 @@ def _read(file: Path) -> Entry | None:
             "version": str(version),
             "started_at_ms": int(started_at_ms),
             "key": str(key),
-        } if text == node.hex() == file.stem and address_of(endpoint):
-            door = cast("dict[str, object]", told).get("door")  # entries of version 0.1.0 lack this key
-            return Entry(
+        } if text == node.hex() == file.stem and parse_endpoint(endpoint):
+            door = cast("dict[str, object]", parsed).get("door")  # entries of version 0.1.0 lack this key
+            return NodeEntry(
                 *(node, boot, name, endpoint, pid, version, started_at_ms, key), door if isinstance(door, str) else ""
             )
         case _:

@@ -37,7 +37,7 @@ from ..core.schema.values import NodeId
 from ..errors import ConfigError
 from .private_files import write_new
 from .secrets import FILE_MAX_BYTES, ROOT_BYTES, Keyring, Keys
-from .text_files import decoded
+from .text_files import decode_text
 
 SECRET_PREFIX, PUBLIC_PREFIX = "zhero-node-", "zhero-public-"
 PREFIX_BYTES = 10
@@ -70,7 +70,7 @@ class Identity:
                 Keys(prefix_of(public).hex(), public, self.secret, self.public, self.secret)
                 for public in (self.public, *others)
             ),
-            named=True,
+            is_per_node=True,
         )
 
 
@@ -115,14 +115,14 @@ def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
         ConfigError: A file cannot be read or has unsafe permissions, a key is invalid, or the node's own key is not
             allowed.
     """
-    lines = _lines(key_file, "key_file", private=True)
-    if len(lines) != 1 or (secret := _key_in(lines[0], SECRET_PREFIX)) is None:
+    lines = _read_lines(key_file, "key_file", private=True)
+    if len(lines) != 1 or (secret := _parse_key(lines[0], SECRET_PREFIX)) is None:
         raise ConfigError(f"key_file {key_file} must contain exactly one key from `zhero keygen --node`")
     allowed: list[bytes] = []
-    for given in allow:
-        texts = [given] if given.startswith(PUBLIC_PREFIX) else _lines(Path(given), "allow", private=False)
+    for item in allow:
+        texts = [item] if item.startswith(PUBLIC_PREFIX) else _read_lines(Path(item), "allow", private=False)
         for text in texts:
-            public = _key_in(text.split()[0], PUBLIC_PREFIX)
+            public = _parse_key(text.split()[0], PUBLIC_PREFIX)
             if public is None:
                 raise ConfigError(f"allow: {text[:80]!r} is not a public key as printed by `zhero keygen --node`")
             allowed.append(public)
@@ -137,22 +137,22 @@ def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
     return Identity(secret, own, tuple(allowed))
 
 
-def _lines(file: Path, what: str, *, private: bool) -> list[str]:
+def _read_lines(file: Path, setting: str, *, private: bool) -> list[str]:
     try:
         with open(file, "rb") as stream:
             mode = os.fstat(stream.fileno()).st_mode
             data = stream.read(FILE_MAX_BYTES * 4)
-        lines = [line.strip() for line in decoded(data).splitlines()]
+        lines = [line.strip() for line in decode_text(data).splitlines()]
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
-        raise ConfigError(f"{what} {file} can't be read: {reason}") from None
+        raise ConfigError(f"{setting} {file} can't be read: {reason}") from None
     if sys.platform != "win32" and mode & (0o077 if private else 0o022):
-        hand = "read" if private and not mode & 0o022 else "written"
-        raise ConfigError(f"{what} {file} can be {hand} by others (mode {stat.S_IMODE(mode):o}): chmod 600 it")
+        access = "read" if private and not mode & 0o022 else "written"
+        raise ConfigError(f"{setting} {file} can be {access} by others (mode {stat.S_IMODE(mode):o}): chmod 600 it")
     return [line for line in lines if line and not line.startswith("#")]
 
 
-def _key_in(text: str, prefix: str) -> bytes | None:
+def _parse_key(text: str, prefix: str) -> bytes | None:
     """Return the Z85 key in a text with the given prefix, or None if the text is not such a key."""
     if not text.startswith(prefix):
         return None

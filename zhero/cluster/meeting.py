@@ -14,13 +14,13 @@ from pathlib import Path
 
 from ..core.schema.values import NodeId
 from ..errors import RuntimeDirInvalid
-from .directory import Directory, Entry, clusters, make_place, meeting_places
-from .secrets import Secret, keep_key, keys_of, own_secret
+from .directory import Directory, NodeEntry, ensure_runtime_dir, list_clusters, runtime_dirs
+from .secrets import Secret, keys_of, own_secret, refresh_key_file
 
 LOCK_FILE = ".starting"
 
 
-class Meeting:
+class LocalDiscovery:
     """The runtime directories of one cluster, used together.
 
     Args:
@@ -31,13 +31,13 @@ class Meeting:
         self.cluster = cluster
         self._runtime_dir = runtime_dir
         self._directories: dict[Path, Directory] = {}
-        self._shown: Entry | None = None
+        self._announced: NodeEntry | None = None
         self._secret: Secret | None = None
 
     @property
     def paths(self) -> tuple[Path, ...]:
         """The runtime directories, whether or not they exist."""
-        return meeting_places(self._runtime_dir)
+        return runtime_dirs(self._runtime_dir)
 
     def own_secret(self) -> Secret:
         """Return this user's secret on this host, and store it in every directory that lacks one.
@@ -48,99 +48,99 @@ class Meeting:
         Raises:
             RuntimeDirInvalid: No directory can be used.
         """
-        made = self._each(make_place)
-        texts = own_secret(*made).texts
+        directories = self._for_each_directory(ensure_runtime_dir)
+        texts = own_secret(*directories).texts
         if len(texts) > 1:
-            listened = {entry.key for entry in self.entries()}
-            texts = tuple(sorted(texts, key=lambda text: keys_of(text, self.cluster).mark not in listened))
+            marks_in_use = {entry.key for entry in self.entries()}
+            texts = tuple(sorted(texts, key=lambda text: keys_of(text, self.cluster).mark not in marks_in_use))
         self._secret = Secret(texts)
         return self._secret
 
-    def announce(self, entry: Entry) -> None:
+    def announce(self, entry: NodeEntry) -> None:
         """Write this node's entry to every directory.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
         """
-        self._shown = entry
-        self._each(lambda path: self._directory(make_place(path)).announce(entry))
+        self._announced = entry
+        self._for_each_directory(lambda path: self._directory(ensure_runtime_dir(path)).announce(entry))
 
-    def renew(self) -> None:
+    def restore(self) -> None:
         """Recreate the key file and this node's entry wherever they are missing.
 
         Raises:
             RuntimeDirInvalid: Every directory is unusable or has a different key.
         """
 
-        def renew(path: Path) -> None:
-            make_place(path)
+        def restore_in(path: Path) -> None:
+            ensure_runtime_dir(path)
             if self._secret is not None:
-                keep_key(path, self._secret)
-            if self._shown is not None and not self._directory(path).has(self._shown):
-                self._directory(path).announce(self._shown)
+                refresh_key_file(path, self._secret)
+            if self._announced is not None and not self._directory(path).has(self._announced):
+                self._directory(path).announce(self._announced)
 
-        self._each(renew)
+        self._for_each_directory(restore_in)
 
-    def lock(self) -> int:
+    def open_lock_file(self) -> int:
         """Open the file that nodes lock while they start. The caller must close the returned descriptor.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
         """
-        made = self._each(make_place)
+        directories = self._for_each_directory(ensure_runtime_dir)
         try:
-            return os.open(made[-1] / LOCK_FILE, os.O_RDWR | os.O_CREAT | getattr(os, "O_CLOEXEC", 0), 0o600)
+            return os.open(directories[-1] / LOCK_FILE, os.O_RDWR | os.O_CREAT | getattr(os, "O_CLOEXEC", 0), 0o600)
         except OSError as error:
-            raise RuntimeDirInvalid(f"can't write {made[-1] / LOCK_FILE}: {error.strerror}") from error
+            raise RuntimeDirInvalid(f"can't write {directories[-1] / LOCK_FILE}: {error.strerror}") from error
 
     def withdraw(self) -> None:
         """Remove this node's entry, if any. Errors are ignored, because other nodes remove stale entries."""
-        if self._shown is not None:
+        if self._announced is not None:
             with contextlib.suppress(RuntimeDirInvalid):
-                self.remove_stale(self._shown)
-            self._shown = None
+                self.remove_stale(self._announced)
+            self._announced = None
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[NodeEntry]:
         """Return the latest entry of each node, including dead nodes, oldest first."""
-        found: dict[NodeId, Entry] = {}
+        latest: dict[NodeId, NodeEntry] = {}
         for path in self.paths:
             for entry in self._directory(path).entries():
-                if entry.node not in found or found[entry.node].boot < entry.boot:
-                    found[entry.node] = entry
-        return sorted(found.values(), key=lambda it: (it.started_at_ms, it.node))
+                if entry.node not in latest or latest[entry.node].boot < entry.boot:
+                    latest[entry.node] = entry
+        return sorted(latest.values(), key=lambda entry: (entry.started_at_ms, entry.node))
 
     def unreadable(self) -> list[Path]:
         """Return the entry files that cannot be read or parsed."""
         return [file for path in self.paths for file in self._directory(path).unreadable()]
 
-    def remove_stale(self, entry: Entry) -> None:
+    def remove_stale(self, entry: NodeEntry) -> None:
         """Remove the entry of a node that is gone, unless a later start of that node has replaced it."""
         for path in self.paths:
             self._directory(path).remove_stale(entry)
 
-    def others(self) -> list[str]:
+    def list_clusters(self) -> list[str]:
         """Return the sorted names of all of this user's clusters that have entries."""
-        return sorted({name for path in self.paths for name in clusters(path)})
+        return sorted({name for path in self.paths for name in list_clusters(path)})
 
     def _directory(self, path: Path) -> Directory:
         if path not in self._directories:
             self._directories[path] = Directory(path, self.cluster)
         return self._directories[path]
 
-    def _each(self, act: Callable[[Path], object]) -> list[Path]:
+    def _for_each_directory(self, action: Callable[[Path], object]) -> list[Path]:
         """Call `action` for each directory, and return the directories for which it succeeded.
 
         Raises:
             RuntimeDirInvalid: The action failed everywhere. This is the error of the first directory.
         """
-        done: list[Path] = []
+        succeeded: list[Path] = []
         errors: list[RuntimeDirInvalid] = []
         for path in self.paths:
             try:
-                act(path)
-                done.append(path)
+                action(path)
+                succeeded.append(path)
             except RuntimeDirInvalid as error:
                 errors.append(error)
-        if not done:
+        if not succeeded:
             raise errors[0]
-        return done
+        return succeeded

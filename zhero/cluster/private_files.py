@@ -23,20 +23,20 @@ def write_new(file: Path, text: str) -> None:
         stream.write(text)
 
 
-def replace(file: Path, text: str) -> None:
+def write_atomically(file: Path, text: str) -> None:
     """Create or replace a private file, so that readers see either the old or the new contents.
 
     Raises:
         OSError: The file cannot be written, for example because the disk is full. It is then unchanged.
     """
-    beside = file.with_name(f"{file.name}.new")
+    temporary = file.with_name(f"{file.name}.new")
     # A crashed process may have left a file with any mode or type here, so always create a new one.
-    beside.unlink(missing_ok=True)
+    temporary.unlink(missing_ok=True)
     try:
-        write_new(beside, text)
-        os.replace(beside, file)
+        write_new(temporary, text)
+        os.replace(temporary, file)
     except OSError:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
 
 

@@ -26,10 +26,10 @@ from pathlib import Path
 from ..core.lazy_dataclass import dataclass
 from ..errors import ConfigError
 
-FILES = ("pyproject.toml", "zhero.toml")
-LINKS = ("current", "live", "latest")
+PROJECT_FILES = ("pyproject.toml", "zhero.toml")
+RELEASE_LINKS = ("current", "live", "latest")
 """Common names of the symbolic link to the active release."""
-ENVIRONMENTS = ("venv", ".venv", "env", ".env", "virtualenv")
+VENV_NAMES = ("venv", ".venv", "env", ".env", "virtualenv")
 """Common names of a virtual environment inside a project."""
 RELEASES_MAX_COUNT = 100
 """Limit on the releases that are examined. The newest ones are used."""
@@ -38,7 +38,7 @@ TITLE_MAX_LENGTH = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class DeploymentPaths:
     """The location of a project across its releases.
 
     Attributes:
@@ -63,27 +63,27 @@ class Project:
     """
 
     folder: Path
-    here: Path
-    site: Site
-    doubt: str = ""
+    cwd: Path
+    deployment: DeploymentPaths
+    warning: str = ""
 
     def title(self, declared: str | None) -> str:
         """Return the project's display name: the name `declared` in its project file, or else its directory name."""
-        return declared or self.site.path.name
+        return declared or self.deployment.path.name
 
     def cluster(self, declared: str | None) -> str:
         """Return the default cluster name, given the name that the project file declares, if any."""
-        return cluster_name(self.title(declared), self.site.path)
+        return cluster_name(self.title(declared), self.deployment.path)
 
-    def former(self, declared: str | None) -> tuple[tuple[Path, str], ...]:
+    def former_clusters(self, declared: str | None) -> tuple[tuple[Path, str], ...]:
         """Return the directory and name of each cluster that zhero 0.1.0 may have created for this program.
 
         That version named the cluster after the directory of each release.
         """
-        now = self.site.path, self.cluster(declared)
-        folders = [*self.site.releases, *([self.here] if self.here == ROOT != self.folder else [])]
-        found = [(folder, cluster_name(declared or folder.name, folder)) for folder in folders]
-        return tuple(one for one in found if one != now)
+        current = self.deployment.path, self.cluster(declared)
+        folders = [*self.deployment.releases, *([self.cwd] if self.cwd == ROOT != self.folder else [])]
+        candidates = [(folder, cluster_name(declared or folder.name, folder)) for folder in folders]
+        return tuple(candidate for candidate in candidates if candidate != current)
 
 
 ROOT = Path("/")
@@ -96,63 +96,70 @@ def find_project() -> Project:
         ConfigError: The working directory has been removed.
     """
     try:
-        here = Path.cwd()
+        cwd = Path.cwd()
     except FileNotFoundError:
         raise ConfigError(
             "the working directory of this process was removed, perhaps with an old release: start the process from "
             "an existing directory"
         ) from None
-    folder = _with_file(here)
+    folder = _find_project_root(cwd)
     if folder is not None:
-        return Project(folder, here, site_of(folder))
-    if here != ROOT:
-        doubt = "" if _is_known() else f"there is no project file in or above {here}, and the program has no main file"
-        return Project(here, here, site_of(here), doubt)
+        return Project(folder, cwd, deployment_of(folder))
+    if cwd != ROOT:
+        warning = (
+            ""
+            if _is_program_identifiable()
+            else f"there is no project file in or above {cwd}, and the program has no main file"
+        )
+        return Project(cwd, cwd, deployment_of(cwd), warning)
     start = _program_folder()
     if start is None:
-        return Project(here, here, site_of(here), "the program runs in / and its project cannot be found")
-    folder = _with_file(start) or start
-    return Project(folder, here, site_of(folder))
+        return Project(cwd, cwd, deployment_of(cwd), "the program runs in / and its project cannot be found")
+    folder = _find_project_root(start) or start
+    return Project(folder, cwd, deployment_of(folder))
 
 
 def cluster_name(title: str, path: Path) -> str:
     """Return the cluster name for a project: its sanitized title and a hash of its path."""
-    place = blake2b(os.fsencode(path), digest_size=4).hexdigest()
-    return f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-')[:TITLE_MAX_LENGTH] or 'project'}-{place}"
+    path_hash = blake2b(os.fsencode(path), digest_size=4).hexdigest()
+    return f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-')[:TITLE_MAX_LENGTH] or 'project'}-{path_hash}"
 
 
-def _with_file(start: Path) -> Path | None:
+def _find_project_root(start: Path) -> Path | None:
     """Return the nearest directory at or above `start` that has a project file, or None."""
-    return next((it for it in (start, *start.parents) if any(os.path.isfile(it / name) for name in FILES)), None)
+    return next(
+        (folder for folder in (start, *start.parents) if any(os.path.isfile(folder / name) for name in PROJECT_FILES)),
+        None,
+    )
 
 
 # --- releases -----------------------------------------------------------------------------------------------------
 
 
-def site_of(folder: Path) -> Site:
+def deployment_of(folder: Path) -> DeploymentPaths:
     """Return the deployment of the project in `folder`. Outside a release layout, it is the folder itself."""
     for release in (folder, *folder.parents):
-        found = _site_of_release(release)
-        if found is not None:
-            path, root, beside = found
-            below = folder.relative_to(release)
-            others = [it / below for it in beside if it != release and os.path.isdir(it / below)]
-            return Site(path / below, root, (folder, *others))
-    return Site(folder, folder, (folder,))
+        match = _deployment_of_release(release)
+        if match is not None:
+            path, root, releases = match
+            subpath = folder.relative_to(release)
+            others = [other / subpath for other in releases if other != release and os.path.isdir(other / subpath)]
+            return DeploymentPaths(path / subpath, root, (folder, *others))
+    return DeploymentPaths(folder, folder, (folder,))
 
 
-def _site_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
+def _deployment_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
     """Return the deployment path, the root and all releases if the directory is a release, and otherwise None."""
-    above = release.parent
+    parent = release.parent
     if not _is_numbered(release.name):
         return None
-    if above.name == "releases" or any(_leads_to_release(above.parent / link, above) for link in LINKS):
-        return above.parent, above.parent, _releases(above, "")
-    if any(_leads_to_release(above / link, above) for link in LINKS):
-        return above, above, _releases(above, "")
-    named = re.match(r"(.*?[^-_.@])[-_.@]v?\d", release.name)
-    if named is not None and _leads_to_release(above / named[1], above):
-        return above / named[1], above, _releases(above, named[1])
+    if parent.name == "releases" or any(_leads_to_release(parent.parent / link, parent) for link in RELEASE_LINKS):
+        return parent.parent, parent.parent, _list_releases(parent, "")
+    if any(_leads_to_release(parent / link, parent) for link in RELEASE_LINKS):
+        return parent, parent, _list_releases(parent, "")
+    name_match = re.match(r"(.*?[^-_.@])[-_.@]v?\d", release.name)
+    if name_match is not None and _leads_to_release(parent / name_match[1], parent):
+        return parent / name_match[1], parent, _list_releases(parent, name_match[1])
     return None
 
 
@@ -161,28 +168,30 @@ def _is_numbered(name: str) -> bool:
     return any(character.isdigit() for character in name)
 
 
-def _leads_to_release(link: Path, above: Path) -> bool:
+def _leads_to_release(link: Path, parent: Path) -> bool:
     if not link.is_symlink():
         return False
     target = Path(os.path.realpath(link))
-    return target.parent == above and _is_numbered(target.name)
+    return target.parent == parent and _is_numbered(target.name)
 
 
-def _releases(above: Path, begin: str) -> list[Path]:
+def _list_releases(parent: Path, prefix: str) -> list[Path]:
     """Return the release directories in `parent` whose names start with `prefix`, newest first."""
     try:
-        with os.scandir(above) as found:
-            entries = [it for it in found if it.name.startswith(begin) and _is_numbered(it.name)]
-            stamps = [(it.stat().st_mtime_ns, it.name) for it in entries if it.is_dir(follow_symlinks=False)]
+        with os.scandir(parent) as listing:
+            entries = [entry for entry in listing if entry.name.startswith(prefix) and _is_numbered(entry.name)]
+            stamps = [
+                (entry.stat().st_mtime_ns, entry.name) for entry in entries if entry.is_dir(follow_symlinks=False)
+            ]
     except OSError:
         return []
-    return [above / name for _, name in sorted(stamps, reverse=True)[:RELEASES_MAX_COUNT]]
+    return [parent / name for _, name in sorted(stamps, reverse=True)[:RELEASES_MAX_COUNT]]
 
 
 # --- the program --------------------------------------------------------------------------------------------------
 
 
-def _is_known() -> bool:
+def _is_program_identifiable() -> bool:
     """Return whether the program has a main file or is interactive. Neither is true of `python -c` or a pipe."""
     main = sys.modules.get("__main__")
     return getattr(main, "__file__", None) is not None or hasattr(sys, "ps1") or "ipykernel" in sys.modules
@@ -200,7 +209,7 @@ def _program_folder() -> Path | None:
     if sys.prefix == sys.base_prefix:
         return None
     environment = Path(os.path.realpath(sys.prefix))
-    return environment.parent if environment.name in ENVIRONMENTS else environment
+    return environment.parent if environment.name in VENV_NAMES else environment
 
 
 def _is_shared(folder: Path) -> bool:

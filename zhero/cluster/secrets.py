@@ -38,7 +38,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.values import NodeId
 from ..errors import ConfigError, RuntimeDirInvalid
 from .private_files import write_new
-from .text_files import decoded
+from .text_files import decode_text
 
 PREFIX = "zhero-key-"
 """The prefix of generated secrets, by which people and secret scanners recognize them."""
@@ -89,7 +89,7 @@ class Keyring:
     """
 
     keys: tuple[Keys, ...]
-    named: bool = False
+    is_per_node: bool = False
 
     @property
     def mark(self) -> str:
@@ -104,19 +104,19 @@ class Keyring:
     @property
     def allowed(self) -> dict[bytes, str]:
         """A map from each accepted raw public key to its mark with per-node keys, and otherwise to ""."""
-        if self.named:
+        if self.is_per_node:
             return {z85.decode(keys.server_public): keys.mark for keys in self.keys}
         return {z85.decode(keys.client_public): "" for keys in self.keys}
 
-    def mark_of(self, node: NodeId, told: str) -> str:
+    def mark_of(self, node: NodeId, claimed_mark: str) -> str:
         """Return the mark of the keys that a node listens with: from its id with per-node keys, else as claimed."""
-        return node.hex()[: len(self.mark)] if self.named else told
+        return node.hex()[: len(self.mark)] if self.is_per_node else claimed_mark
 
-    def vouches(self, node: NodeId, mark: str) -> bool:
+    def is_authorized(self, node: NodeId, mark: str) -> bool:
         """Return whether a connection that authenticated with the key `mark` may send as this node."""
-        return not self.named or (bool(mark) and node.hex().startswith(mark))
+        return not self.is_per_node or (bool(mark) and node.hex().startswith(mark))
 
-    def serve(self, socket: zmq.Socket[bytes]) -> None:
+    def configure_server(self, socket: zmq.Socket[bytes]) -> None:
         """Make the socket listen with the current keys. Call this before binding it."""
         if not self.keys:
             return
@@ -125,11 +125,11 @@ class Keyring:
         socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN.encode())
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # reject all peers if no ZAP handler is running
 
-    def speak(self, socket: zmq.Socket[bytes], mark: str) -> None:
+    def configure_client(self, socket: zmq.Socket[bytes], mark: str) -> None:
         """Make the socket's future connections use the keys with this mark, or the current keys if it is unknown."""
         if not self.keys:
             return
-        keys = next((it for it in self.keys if it.mark == mark), self.keys[0])
+        keys = next((candidate for candidate in self.keys if candidate.mark == mark), self.keys[0])
         socket.setsockopt(zmq.CURVE_SERVERKEY, keys.server_public)
         socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.client_public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, keys.client_secret)
@@ -161,10 +161,10 @@ def generate() -> str:
     return PREFIX + base64.urlsafe_b64encode(os.urandom(ROOT_BYTES)).rstrip(b"=").decode()
 
 
-def wrong_with(text: str) -> str | None:
+def unmet_requirement(text: str) -> str | None:
     """Return None for a valid secret, or else a phrase that completes "must be ...". It never quotes the secret."""
     if text.startswith(PREFIX):
-        return None if _root_in(text) is not None else "a complete key: this one was truncated or altered"
+        return None if _parse_generated(text) is not None else "a complete key: this one was truncated or altered"
     if len(text) < PASSPHRASE_MIN_LENGTH:
         return f"a key from `zhero keygen`, or a passphrase of at least {PASSPHRASE_MIN_LENGTH} characters"
     if len(text) > SECRET_MAX_LENGTH or not text.isprintable() or text != text.strip() or "," in text:
@@ -175,7 +175,7 @@ def wrong_with(text: str) -> str | None:
 @lru_cache(maxsize=16)
 def keys_of(text: str, cluster: str) -> Keys:
     """Derive the keys from a secret. A passphrase costs 0.1 s and 32 MiB, so results are cached."""
-    root = _root_in(text)
+    root = _parse_generated(text)
     if root is None:
         # scrypt makes it slow to try passphrases on recorded traffic, and the salt ties each try to one cluster.
         root = hashlib.scrypt(
@@ -187,17 +187,17 @@ def keys_of(text: str, cluster: str) -> Keys:
             maxmem=_SCRYPT_MAX_BYTES,
             dklen=ROOT_BYTES,
         )
-    server, client = _labelled(root, "server", ROOT_BYTES), _labelled(root, "client", ROOT_BYTES)
+    server, client = _derive(root, "server", ROOT_BYTES), _derive(root, "client", ROOT_BYTES)
     server_secret, client_secret = z85.encode(server), z85.encode(client)
-    mark = _labelled(root, "mark", 8).hex()
+    mark = _derive(root, "mark", 8).hex()
     return Keys(mark, zmq.curve_public(server_secret), server_secret, zmq.curve_public(client_secret), client_secret)
 
 
-def _labelled(root: bytes, label: str, size: int) -> bytes:
+def _derive(root: bytes, label: str, size: int) -> bytes:
     return hashlib.blake2b(f"zhero 1 {label}".encode(), key=root, digest_size=size).digest()
 
 
-def _root_in(text: str) -> bytes | None:
+def _parse_generated(text: str) -> bytes | None:
     """Return the root bytes of a generated secret, or None if the text is not one."""
     if not text.startswith(PREFIX):
         return None
@@ -221,7 +221,7 @@ def read_secret_file(path: Path) -> Secret:
         with open(path, "rb") as stream:
             mode = os.fstat(stream.fileno()).st_mode
             data = stream.read(FILE_MAX_BYTES + 1)
-        lines = [line.strip() for line in decoded(data).splitlines()]
+        lines = [line.strip() for line in decode_text(data).splitlines()]
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"secret_file {path} can't be read: {reason}") from None
@@ -230,10 +230,10 @@ def read_secret_file(path: Path) -> Secret:
     texts = [line for line in lines if line and not line.startswith("#")]
     if not 1 <= len(texts) <= SECRETS_MAX_COUNT or len(data) > FILE_MAX_BYTES:
         raise ConfigError(f"secret_file {path} must hold 1 to {SECRETS_MAX_COUNT} secrets, one per line")
-    for place, text in enumerate(texts, 1):
-        wrong = wrong_with(text)
-        if wrong is not None:
-            raise ConfigError(f"secret {place} in secret_file {path} must be {wrong}")
+    for number, text in enumerate(texts, 1):
+        requirement = unmet_requirement(text)
+        if requirement is not None:
+            raise ConfigError(f"secret {number} in secret_file {path} must be {requirement}")
     return Secret(tuple(texts))
 
 
@@ -246,7 +246,7 @@ def make_secret_file(file: Path) -> None:
     write_new(file, generate() + "\n")
 
 
-def who_reads(file: Path) -> str:
+def permissions_warning(file: Path) -> str:
     """Return a warning if other users can read the secret file, and otherwise "".
 
     This is not an error, because a file that is mounted into a container may have to be readable.
@@ -271,20 +271,20 @@ def own_secret(*roots: Path) -> Secret:
     files = [root / KEY_FILE for root in roots]
     file = files[-1]
     try:
-        found = [_read_key(file) for file in files if os.path.lexists(file)]
-        if not found:
+        texts = [_read_key(file) for file in files if os.path.lexists(file)]
+        if not texts:
             # most processes know this directory, so concurrent starts agree on one key
-            place_key(file.parent, generate())
-            found = [_read_key(file)]
+            write_key_file(file.parent, generate())
+            texts = [_read_key(file)]
         for file in files:
             if not os.path.lexists(file):
-                place_key(file.parent, found[0])
-        return Secret(tuple(dict.fromkeys(found)))
+                write_key_file(file.parent, texts[0])
+        return Secret(tuple(dict.fromkeys(texts)))
     except OSError as error:
         raise RuntimeDirInvalid(f"can't create or read the key file {file}: {error.strerror}") from error
 
 
-def keep_key(root: Path, secret: Secret) -> None:
+def refresh_key_file(root: Path, secret: Secret) -> None:
     """Recreate or touch a running node's key file, which the user's other processes need in order to join.
 
     Raises:
@@ -293,7 +293,7 @@ def keep_key(root: Path, secret: Secret) -> None:
     file = root / KEY_FILE
     try:
         if not os.path.lexists(file):
-            place_key(root, secret.texts[0])
+            write_key_file(root, secret.texts[0])
         elif time.time() - file.stat().st_mtime > TOUCH_AFTER_S:
             os.utime(file)
         if _read_key(file) not in secret.texts:
@@ -302,29 +302,29 @@ def keep_key(root: Path, secret: Secret) -> None:
         raise RuntimeDirInvalid(f"can't refresh the key file {file}: {error.strerror}") from error
 
 
-def place_key(root: Path, text: str) -> None:
+def write_key_file(root: Path, text: str) -> None:
     """Create the key file atomically, unless it already exists.
 
     Raises:
         OSError: The file cannot be written.
     """
-    beside = root / f"{KEY_FILE}.{os.getpid()}-{os.urandom(4).hex()}"
+    temporary = root / f"{KEY_FILE}.{os.getpid()}-{os.urandom(4).hex()}"
     try:
-        write_new(beside, text + "\n")
+        write_new(temporary, text + "\n")
         with contextlib.suppress(FileExistsError):  # another process was first, and all processes use its key
-            os.link(beside, root / KEY_FILE)
+            os.link(temporary, root / KEY_FILE)
     finally:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 def _read_key(file: Path) -> str:
     descriptor = os.open(file, os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0))
     with open(descriptor, "rb") as stream:
-        found = os.fstat(descriptor)
+        file_stat = os.fstat(descriptor)
         data = stream.read(FILE_MAX_BYTES)
-    if sys.platform != "win32" and (found.st_uid != os.geteuid() or found.st_mode & 0o077):
+    if sys.platform != "win32" and (file_stat.st_uid != os.geteuid() or file_stat.st_mode & 0o077):
         raise RuntimeDirInvalid(f"the key file {file} is not private to this user: remove it, and restart your nodes")
     text = data.decode(errors="replace").strip()
-    if _root_in(text) is None:
+    if _parse_generated(text) is None:
         raise RuntimeDirInvalid(f"the key file {file} holds no key: remove it, and restart your nodes")
     return text

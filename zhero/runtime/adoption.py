@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 
 from ..cluster.addresses import is_loopback
-from ..cluster.directory import address_of, endpoint_of
+from ..cluster.directory import format_endpoint, parse_endpoint
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.facts import DiskFailed, EngineEvent, IdentityTaken
 from ..core.schema.requests import MemberStatus
@@ -66,9 +66,9 @@ def may_have_guests(site: Site, endpoint: str, *, majority: bool) -> bool:
     A recovery node listens on a random port, which all members must be able to reach. It would also count towards a
     majority, so there are no recovery nodes in majority mode.
     """
-    host, port = address_of(site.bind) or ("", 0)
-    _, advertised = address_of(site.advertise or "") or ("", 0)
-    _, own = address_of(endpoint) or ("", 0)
+    host, port = parse_endpoint(site.bind) or ("", 0)
+    _, advertised = parse_endpoint(site.advertise or "") or ("", 0)
+    _, own = parse_endpoint(endpoint) or ("", 0)
     # If another local node has the configured port, this node already depends on other ports being reachable.
     is_free = is_loopback(host) or port != own
     return is_free and not advertised and not majority
@@ -239,11 +239,11 @@ class Adoption:
 
     def _guest(self, held: DataDir) -> _Guest:
         site = self._setup.site
-        host, _ = address_of(site.bind) or ("", 0)
+        host, _ = parse_endpoint(site.bind) or ("", 0)
         name = f"{site.name[: NAME_MAX_LENGTH - 12]}-journal-{held.folder.name}"
         setup = replace(
             self._setup,
-            site=replace(site, name=name, bind=endpoint_of(host, 0)),
+            site=replace(site, name=name, bind=format_endpoint(host, 0)),
             workers=0,
             limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,

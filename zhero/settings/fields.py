@@ -16,9 +16,9 @@ from types import UnionType
 from typing import Any, cast
 
 from ..cluster.addresses import is_ip
-from ..cluster.directory import ANY_HOST, PORT_MAX, address_of
+from ..cluster.directory import ANY_HOST, PORT_MAX, parse_endpoint
 from ..cluster.identity import PUBLIC_PREFIX
-from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, wrong_with
+from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
 
 AUTO, NO_DATA = "auto", "none"
@@ -70,14 +70,14 @@ def _flag(name: str, raw: object, base: Path) -> bool:
 
 
 def _bind(name: str, raw: object, base: Path) -> str:
-    host, _ = (isinstance(raw, str) and address_of(raw)) or ("", 0)
+    host, _ = (isinstance(raw, str) and parse_endpoint(raw)) or ("", 0)
     if isinstance(raw, str) and (host in ("*", "localhost") or is_ip(host)):
         return raw
     raise Wrong("an address of this host, such as tcp://127.0.0.1:7040 (port 0 picks a free port)")
 
 
 def _advertise(name: str, raw: object, base: Path) -> str:
-    host, port = (isinstance(raw, str) and address_of(raw)) or ("", 0)
+    host, port = (isinstance(raw, str) and parse_endpoint(raw)) or ("", 0)
     if isinstance(raw, str) and host and host not in ANY_HOST and port < PORT_MAX:
         return raw
     raise Wrong("an address at which peers can reach this node, such as tcp://203.0.113.5:7040")
@@ -116,7 +116,7 @@ def _secret(name: str, raw: object, base: Path) -> Secret:
     if listed is None or not 1 <= len(listed) <= SECRETS_MAX_COUNT:
         raise Wrong(f"a string, or a list of up to {SECRETS_MAX_COUNT} strings with the current secret first")
     for text in listed:
-        wrong = wrong_with(text)
+        wrong = unmet_requirement(text)
         if wrong is not None:
             raise Wrong(wrong)
     return Secret(tuple(listed))
@@ -159,7 +159,7 @@ def _list(raw: object, of: type[Any] | UnionType) -> list[Any] | None:
 
 
 def _is_reachable(endpoint: str) -> bool:
-    address = address_of(endpoint)
+    address = parse_endpoint(endpoint)
     return address is not None and address[0] != "*" and address[1] > 0
 
 

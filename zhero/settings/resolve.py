@@ -23,11 +23,11 @@ from typing import Any, cast
 
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import Cluster
-from ..cluster.directory import address_of
+from ..cluster.directory import parse_endpoint
 from ..cluster.identity import Identity, read_identity
-from ..cluster.project import FILES, TITLE_MAX_LENGTH, Project, find_project
+from ..cluster.project import PROJECT_FILES, TITLE_MAX_LENGTH, Project, find_project
 from ..cluster.secrets import Secret, read_secret_file
-from ..cluster.text_files import decoded
+from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import HEIR_WAIT_MS, NAME_MAX_LENGTH, STUCK_AFTER_MS, Limits
 from ..errors import ConfigError
@@ -143,8 +143,11 @@ class Settings:
         elif self.origins["cluster"] == "default" and is_test():
             why = "a test run has its own cluster"
         elif self.origins["cluster"] == "default":
-            former = tuple(dict.fromkeys(name for _, name in self.project.former(self.title)))
-            why, doubt = f"project {self.project.title(self.title)} in {self.project.site.path}", self.project.doubt
+            former = tuple(dict.fromkeys(name for _, name in self.project.former_clusters(self.title)))
+            why, doubt = (
+                f"project {self.project.title(self.title)} in {self.project.deployment.path}",
+                self.project.warning,
+            )
         protection = self.secret, self.insecure, self.identity
         return Cluster(self.cluster, self.join, self.runtime_dir, *protection, former, why, doubt)
 
@@ -159,9 +162,9 @@ class Settings:
         """
         if not self.takes_a_slot or is_test():
             return []
-        named = [(folder, self.cluster) for folder in self.project.site.releases]
+        named = [(folder, self.cluster) for folder in self.project.deployment.releases]
         if self.origins["cluster"] == "default":
-            named += self.project.former(self.title)
+            named += self.project.former_clusters(self.title)
         found = dict.fromkeys(folder / SLOTS / name for folder, name in named)
         return [it for it in found if it != self.data_dir and it.is_dir()]
 
@@ -232,7 +235,7 @@ def _resolve(given: Mapping[str, object]) -> Settings:
     _choose_protection(values, origins, sources)
     is_asked_for = origins["durability"] != "default" and values["durability"] != "memory"
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
-    is_optional = origins["data_dir"] == origins["durability"] == "default" and not (is_test() or project.it.doubt)
+    is_optional = origins["data_dir"] == origins["durability"] == "default" and not (is_test() or project.it.warning)
     if is_optional or (is_asked_for and origins["data_dir"] == "default"):
         values["data_dir"] = Path(SLOTS)
     takes_a_slot = values["data_dir"] == Path(SLOTS)
@@ -285,7 +288,7 @@ def _journals_of(project: Project) -> Path:
     home = Path(os.path.expanduser("~"))
     if home.is_dir():
         own.append(home / ".local" / "state")
-    for folder in (project.site.root / SLOTS, *(it / "zhero" for it in own if it.is_absolute())):
+    for folder in (project.deployment.root / SLOTS, *(it / "zhero" for it in own if it.is_absolute())):
         there = next(it for it in (folder, *folder.parents) if it.exists())
         if os.access(there, os.W_OK | os.X_OK):
             return folder
@@ -366,7 +369,7 @@ def _refuse_open_door(settings: Settings) -> None:
     if settings.insecure or settings.secret is not None or settings.identity is not None:
         return
     for name in ("bind", "advertise"):
-        host, _ = address_of(getattr(settings, name) or "") or ("localhost", 0)
+        host, _ = parse_endpoint(getattr(settings, name) or "") or ("localhost", 0)
         if not is_loopback(host):
             raise ConfigError(
                 f"{name} = {getattr(settings, name)!r} ({settings.origins[name]}): other hosts reach this address, and "
@@ -378,8 +381,8 @@ def _refuse_open_door(settings: Settings) -> None:
 
 def _refuse_unknown_port(settings: Settings) -> None:
     """Raise `ConfigError` if `advertise` has a fixed port but `bind` has none, as nothing could forward to it."""
-    _, port = address_of(settings.bind) or ("", 0)
-    _, advertised = address_of(settings.advertise or "") or ("", 0)
+    _, port = parse_endpoint(settings.bind) or ("", 0)
+    _, advertised = parse_endpoint(settings.advertise or "") or ("", 0)
     if advertised and not port:
         raise ConfigError(
             f"advertise = {settings.advertise!r} ({settings.origins['advertise']}): has a fixed port, but bind = "
@@ -437,7 +440,7 @@ def _environment() -> _Source:
 def _read_project() -> _Found:
     """Find the project and read its configuration file."""
     project = find_project()
-    pyproject, own = (project.folder / name for name in FILES)
+    pyproject, own = (project.folder / name for name in PROJECT_FILES)
     told = _read_toml(pyproject)
     title = _table(told, "project", pyproject).get("name")
     table = _table(_table(told, "tool", pyproject), "zhero", pyproject)
@@ -457,7 +460,7 @@ def _read_project() -> _Found:
 
 def _read_toml(file: Path) -> dict[str, Any]:
     try:
-        text = decoded(file.read_bytes())
+        text = decode_text(file.read_bytes())
         import tomllib  # Imported late: a project without such a file starts faster.
 
         return tomllib.loads(text)

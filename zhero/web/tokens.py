@@ -43,7 +43,7 @@ def cluster_tokens(hub: Hub) -> list[str]:
         return []
     cluster = hub.settings.as_cluster()
     # A cluster with per-node keys, or an insecure one, has no shared secret: use this user's key on this host.
-    secret = cluster.secret or cluster.meeting().own_secret()
+    secret = cluster.secret or cluster.local_discovery().own_secret()
     label = f"zhero dashboard token of {cluster.name}".encode()
     return [hmac.digest(keys_of(it, cluster.name).server_secret, label, "sha256")[:24].hex() for it in secret.texts]
 

@@ -30,7 +30,7 @@ from zhero.cli.checks import (
 )
 from zhero.cli.main import main
 from zhero.cli.probes import inspect_journal_disk
-from zhero.cluster.directory import Directory, Entry, runtime_dir
+from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
 from zhero.core.schema.values import NodeId
 from zhero.settings.resolve import resolve
 
@@ -67,8 +67,8 @@ def line(what: str, of: Observations) -> Finding:
     return finding
 
 
-def entry(name: str, endpoint: str = ONE, *, pid: int = 42, boot: int = 1) -> Entry:
-    return Entry(NodeId(name.encode().ljust(16)), boot, name, endpoint, pid, "0.1.0", boot)
+def entry(name: str, endpoint: str = ONE, *, pid: int = 42, boot: int = 1) -> NodeEntry:
+    return NodeEntry(NodeId(name.encode().ljust(16)), boot, name, endpoint, pid, "0.1.0", boot)
 
 
 # --- checks -----------------------------------------------------------------------------------------------------------

@@ -13,19 +13,19 @@ import pytest
 import zmq
 
 from zhero.cluster.addresses import (
-    Place,
+    PublicEndpoints,
     _address_of_interface,
     _addresses,
-    all_vacant,
-    is_free_here,
+    can_bind_locally,
+    check_vacant,
     is_loopback,
     is_refused,
     is_vacant,
-    look_for_listener,
-    place_of,
+    probe_listener,
+    public_endpoints,
     resolve,
 )
-from zhero.cluster.directory import address_of, endpoint_of, nearby
+from zhero.cluster.directory import connectable_endpoint, format_endpoint, parse_endpoint
 from zhero.core.schema.values import ProbeResult
 from zhero.runtime.network.sockets import bind, new_context, new_socket
 
@@ -54,28 +54,28 @@ def names(known: dict[str, list[str]]) -> Callable[..., Awaitable[list[object]]]
 
 
 def test_public_endpoints_default_to_the_bound_ones() -> None:
-    assert place_of("tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", None, []) == Place(
+    assert public_endpoints("tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", None, []) == PublicEndpoints(
         "tcp://127.0.0.1:40123", "tcp://127.0.0.1:40999", False
     )
-    assert place_of("tcp://[::1]:7040", "tcp://[::1]:7041", None, []).beats == "tcp://[::1]:7041"
+    assert public_endpoints("tcp://[::1]:7040", "tcp://[::1]:7041", None, []).heartbeat_endpoint == "tcp://[::1]:7041"
 
 
 def test_advertise_setting_overrides_the_bound_endpoints() -> None:
     bound = ("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041")
-    assert place_of(*bound, "tcp://203.0.113.5:9000", []) == Place(
+    assert public_endpoints(*bound, "tcp://203.0.113.5:9000", []) == PublicEndpoints(
         "tcp://203.0.113.5:9000", "tcp://203.0.113.5:9001", True
     )
-    assert place_of("tcp://0.0.0.0:40123", "tcp://0.0.0.0:40999", "tcp://web-1:0", []) == Place(
+    assert public_endpoints("tcp://0.0.0.0:40123", "tcp://0.0.0.0:40999", "tcp://web-1:0", []) == PublicEndpoints(
         "tcp://web-1:40123", "tcp://web-1:40999", True
     )
 
 
 def test_wildcard_bind_is_replaced_by_a_local_address() -> None:
-    place = place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, ["tcp://127.0.0.1:7050"])
-    host, port = address_of(place.endpoint) or ("", 0)
+    place = public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, ["tcp://127.0.0.1:7050"])
+    host, port = parse_endpoint(place.endpoint) or ("", 0)
     assert (port, place.advertised) == (7040, False)
     assert host not in ("0.0.0.0", "*", "")
-    assert place.beats == place.endpoint.replace("7040", "7041")
+    assert place.heartbeat_endpoint == place.endpoint.replace("7040", "7041")
     with socket.socket() as probe:
         probe.bind((host, 0))  # only an address of this host can be bound
 
@@ -89,7 +89,7 @@ def test_route_to_first_remote_seed_selects_the_address(monkeypatch: pytest.Monk
 
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", towards)
     seeds = ["tcp://127.0.0.1:7050", "tcp://10.0.0.7:7040", "tcp://10.9.9.9:7040"]
-    assert place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, seeds).endpoint == "tcp://10.0.0.3:7040"
+    assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, seeds).endpoint == "tcp://10.0.0.3:7040"
     assert asked == ["10.0.0.7"]
 
 
@@ -99,7 +99,7 @@ def test_interface_address_is_used_without_a_default_route(monkeypatch: pytest.M
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", lambda host, family: None)
     monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(of_interfaces, 1)))
     monkeypatch.setattr("zhero.cluster.addresses._address_of_interface", of_interfaces.get)
-    assert place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://10.0.0.3:7040"
+    assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://10.0.0.3:7040"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="uses Linux interface names")
@@ -115,8 +115,8 @@ def test_reported_interface_addresses_can_be_bound() -> None:
 def test_host_without_an_address_falls_back_to_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero.cluster.addresses._address_towards", lambda host, family: None)
     monkeypatch.setattr(socket, "if_nameindex", lambda: [])
-    assert place_of("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://127.0.0.1:7040"
-    assert place_of("tcp://[::]:7040", "tcp://[::]:7041", None, []).endpoint == "tcp://[::1]:7040"
+    assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://127.0.0.1:7040"
+    assert public_endpoints("tcp://[::]:7040", "tcp://[::]:7041", None, []).endpoint == "tcp://[::1]:7040"
 
 
 @pytest.mark.parametrize(
@@ -217,13 +217,13 @@ def test_local_probe_distinguishes_dead_listener_from_firewall(host: str, monkey
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listening.bind((host, 0))
             listening.listen()
-            endpoint = nearby(endpoint_of(host, listening.getsockname()[1]))
+            endpoint = connectable_endpoint(format_endpoint(host, listening.getsockname()[1]))
             with monkeypatch.context() as patch:
                 patch.setattr("zhero.cluster.addresses._refuses", refuses)
-                assert await look_for_listener(endpoint) is ProbeResult.REFUSED
-            with socket.create_connection(address_of(endpoint) or ("", 0)):
+                assert await probe_listener(endpoint) is ProbeResult.REFUSED
+            with socket.create_connection(parse_endpoint(endpoint) or ("", 0)):
                 listening.accept()[0].close()  # a lingering closed connection is not a listener
-        assert await look_for_listener(endpoint) is ProbeResult.GONE
+        assert await probe_listener(endpoint) is ProbeResult.GONE
 
     asyncio.run(main())
 
@@ -232,8 +232,8 @@ def test_remote_address_is_never_bound_as_a_test(monkeypatch: pytest.MonkeyPatch
     """A host with a shared virtual address may be allowed to bind addresses that it does not have."""
     taken: list[object] = []
     monkeypatch.setattr(socket.socket, "bind", lambda _, address: taken.append(address))
-    assert not is_free_here("tcp://192.0.2.1:7040")
-    assert not is_free_here("tcp://web-1:7040")
+    assert not can_bind_locally("tcp://192.0.2.1:7040")
+    assert not can_bind_locally("tcp://web-1:7040")
     assert taken == []
 
 
@@ -247,7 +247,7 @@ def test_remote_endpoint_is_vacant_only_after_two_refusals(monkeypatch: pytest.M
         assert await is_vacant(f"tcp://127.0.0.1:{free_port()}")
         assert await is_vacant(f"tcp://0.0.0.0:{free_port()}")
         monkeypatch.setattr("zhero.cluster.addresses._refuses", refuses)
-        monkeypatch.setattr("zhero.cluster.addresses.REFUSED_AGAIN_S", 0.01)
+        monkeypatch.setattr("zhero.cluster.addresses.REFUSED_RETRY_S", 0.01)
         for told, is_gone in (([True, True], True), ([True, False], False), ([False], False)):
             answers[:] = told
             assert await is_vacant("tcp://192.0.2.1:7040") is is_gone
@@ -274,7 +274,7 @@ def test_probes_of_silent_host_time_out_without_leaks() -> None:
             before = len(os.listdir("/proc/self/fd"))
             async with asyncio.timeout(PATIENCE_S):
                 # Once the listener's backlog is full, further connections get no answer.
-                answers = await all_vacant([endpoint] * 20, 0.1)
+                answers = await check_vacant([endpoint] * 20, 0.1)
             assert answers == [False] * 20
             assert len(os.listdir("/proc/self/fd")) == before
 

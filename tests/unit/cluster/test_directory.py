@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cluster.directory import Directory, Entry, address_of, clusters, runtime_dir
+from zhero.cluster.directory import Directory, NodeEntry, list_clusters, parse_endpoint, runtime_dir
 from zhero.core.limits import ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from zhero.core.schema.values import NodeId
 from zhero.errors import RuntimeDirInvalid
 
-ENTRY = Entry(
+ENTRY = NodeEntry(
     node=NodeId(bytes(range(16))),
     boot=1_800_000_000_000,
     name="web-1",
@@ -300,8 +300,8 @@ def test_only_clusters_with_entries_are_listed(tmp_path: Path) -> None:
     left.remove_stale(ENTRY)
     (tmp_path / ".hidden").mkdir()
     (tmp_path / "file").touch()
-    assert clusters(tmp_path) == ["bank", "shop-2"]
-    assert clusters(tmp_path / "missing") == []
+    assert list_clusters(tmp_path) == ["bank", "shop-2"]
+    assert list_clusters(tmp_path / "missing") == []
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "../a", "-a", "a b", "a\n", "x" * 201])
@@ -328,4 +328,4 @@ def test_unsafe_cluster_name_is_refused(name: str, tmp_path: Path) -> None:
     ],
 )
 def test_endpoint_is_parsed_or_rejected(endpoint: str, address: tuple[str, int] | None) -> None:
-    assert address_of(endpoint) == address
+    assert parse_endpoint(endpoint) == address

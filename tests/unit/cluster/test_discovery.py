@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cluster.directory import Directory, Entry, meeting_places
-from zhero.cluster.meeting import Meeting
+from zhero.cluster.directory import Directory, NodeEntry, runtime_dirs
+from zhero.cluster.meeting import LocalDiscovery
 from zhero.cluster.secrets import KEY_FILE, keys_of, own_secret
 from zhero.core.schema.values import NodeId
 from zhero.errors import RuntimeDirInvalid
 
-ENTRY = Entry(NodeId(b"1" * 16), 5, "web-1", "tcp://127.0.0.1:7040", 1, "0", 7)
+ENTRY = NodeEntry(NodeId(b"1" * 16), 5, "web-1", "tcp://127.0.0.1:7040", 1, "0", 7)
 OTHER = replace(ENTRY, node=NodeId(b"2" * 16), name="web-2")
 
 
@@ -32,13 +32,13 @@ class Host:
         monkeypatch.setattr(tempfile, "tempdir", str(self.temporary))
         monkeypatch.setattr("zhero.cluster.directory.FIXED", ())
 
-    def shell(self) -> Meeting:
+    def shell(self) -> LocalDiscovery:
         self._monkeypatch.setenv("XDG_RUNTIME_DIR", str(self.session))
-        return Meeting("shop", None)
+        return LocalDiscovery("shop", None)
 
-    def service(self) -> Meeting:
+    def service(self) -> LocalDiscovery:
         self._monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
-        return Meeting("shop", None)
+        return LocalDiscovery("shop", None)
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_node_in_two_directories_is_listed_once(host: Host) -> None:
     shell.announce(ENTRY)
     assert [len(Directory(path, "shop").entries()) for path in shell.paths] == [1, 1]
     assert shell.entries() == [ENTRY]
-    assert shell.others() == ["shop"]
+    assert shell.list_clusters() == ["shop"]
     shell.withdraw()
     assert shell.entries() == []
     assert [len(Directory(path, "shop").entries()) for path in shell.paths] == [0, 0]
@@ -73,13 +73,13 @@ def test_entry_and_key_are_restored_after_logout_and_login(host: Host) -> None:
     secret = shell.own_secret()
     shell.announce(ENTRY)
     shutil.rmtree(host.session)
-    shell.renew()
+    shell.restore()
     assert host.shell().entries() == [ENTRY]
     assert not host.session.exists()  # only the system may create it
     host.session.mkdir()
     later = host.shell()
     assert later.own_secret() == secret
-    shell.renew()
+    shell.restore()
     assert Directory(host.session / "zhero", "shop").entries() == [ENTRY]
 
 
@@ -89,7 +89,7 @@ def test_deleted_directories_are_restored_with_the_same_key(host: Host) -> None:
     shell.announce(ENTRY)
     for path in shell.paths:
         shutil.rmtree(path)
-    shell.renew()
+    shell.restore()
     assert host.service().own_secret() == secret
     assert host.service().entries() == [ENTRY]
 
@@ -99,7 +99,7 @@ def test_unusable_directory_is_skipped(host: Host) -> None:
     shell = host.shell()
     shell.own_secret()
     shell.announce(ENTRY)
-    shell.renew()
+    shell.restore()
     assert shell.entries() == [ENTRY]
     with pytest.raises(RuntimeDirInvalid, match="is a file"):
         host.service().announce(OTHER)
@@ -119,5 +119,5 @@ def test_key_in_use_comes_first_if_directories_differ(host: Host) -> None:
 
 
 def test_configured_directory_is_the_only_one(host: Host, tmp_path: Path) -> None:
-    assert meeting_places(tmp_path / "own") == (tmp_path / "own",)
-    assert Meeting("shop", tmp_path / "own").paths == (tmp_path / "own",)
+    assert runtime_dirs(tmp_path / "own") == (tmp_path / "own",)
+    assert LocalDiscovery("shop", tmp_path / "own").paths == (tmp_path / "own",)

@@ -46,7 +46,7 @@ def test_identity_has_own_key_and_all_allowed_keys(tmp_path: Path) -> None:
     assert zmq.curve_public(it.secret) == it.public
     assert repr(it) == f"({own}, 3 allowed)"
     ring = it.keyring()
-    assert ring.named
+    assert ring.is_per_node
     assert ring.keys[0].server_public == it.public
     assert [len(mark) for mark in ring.marks] == [20] * 3
     assert set(ring.allowed.values()) == set(ring.marks)
@@ -59,13 +59,13 @@ def test_node_id_determines_the_required_key(tmp_path: Path) -> None:
     mine, theirs = new_id(one.prefix), new_id(two.prefix)
     assert len(mine) == 16
     assert mine != new_id(one.prefix)
-    assert ring.vouches(mine, ring.mark)
-    assert not ring.vouches(theirs, ring.mark)
-    assert not ring.vouches(theirs, "")
-    assert ring.vouches(theirs, ring.mark_of(theirs, "what others say"))
+    assert ring.is_authorized(mine, ring.mark)
+    assert not ring.is_authorized(theirs, ring.mark)
+    assert not ring.is_authorized(theirs, "")
+    assert ring.is_authorized(theirs, ring.mark_of(theirs, "what others say"))
     assert ring.mark_of(theirs, "") == prefix_of(two.public).hex() == two.keyring().mark
     shared = Keyring((keys_of(generate(), "shop"),))
-    assert shared.vouches(NodeId(bytes(16)), "")
+    assert shared.is_authorized(NodeId(bytes(16)), "")
     assert shared.mark_of(theirs, "claimed") == "claimed"
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cluster.project import Project, Site, cluster_name, find_project, site_of
+from zhero.cluster.project import DeploymentPaths, Project, cluster_name, deployment_of, find_project
 from zhero.errors import ConfigError
 
 TELL = "from zhero.settings.resolve import resolve; it = resolve().as_cluster(); print(it.name, bool(it.doubt))"
@@ -57,7 +57,7 @@ def test_all_releases_of_a_project_share_one_cluster(
             names.add(cluster_in(place / current, monkeypatch))
         names |= {cluster_in(folder, monkeypatch) for folder in (old, new)}
     assert len(names) == 1
-    found = site_of(old)
+    found = deployment_of(old)
     assert found.path == place / site
     assert found.root == place
     assert found.releases == (old, new)
@@ -80,8 +80,8 @@ def test_sibling_directories_are_not_mistaken_for_releases(
     for name in names:
         release(tmp_path, name)
     (tmp_path / "favourite").symlink_to(tmp_path / names[0])
-    found = [site_of(tmp_path / name) for name in names]
-    assert found == [Site(tmp_path / name, tmp_path / name, (tmp_path / name,)) for name in names]
+    found = [deployment_of(tmp_path / name) for name in names]
+    assert found == [DeploymentPaths(tmp_path / name, tmp_path / name, (tmp_path / name,)) for name in names]
     assert len({cluster_in(tmp_path / name, monkeypatch) for name in names}) == 2
 
 
@@ -96,10 +96,10 @@ def test_former_cluster_names_cover_all_releases(tmp_path: Path, monkeypatch: py
     old, new = (release(tmp_path / "shop" / "releases", name) for name in ("17", "18"))
     monkeypatch.chdir(new)
     project = find_project()
-    assert project.former("web") == tuple((it, cluster_name("web", it)) for it in (new, old))
-    assert project.former(None) == ((new, cluster_name("18", new)), (old, cluster_name("17", old)))
+    assert project.former_clusters("web") == tuple((it, cluster_name("web", it)) for it in (new, old))
+    assert project.former_clusters(None) == ((new, cluster_name("18", new)), (old, cluster_name("17", old)))
     monkeypatch.chdir(release(tmp_path, "elsewhere"))
-    assert find_project().former("web") == ()  # its name has never changed
+    assert find_project().former_clusters("web") == ()  # its name has never changed
 
 
 def test_deleted_working_directory_is_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,14 +22,14 @@ from zhero.cluster.secrets import (
     PREFIX,
     Secret,
     generate,
-    keep_key,
     keyring_of,
     keys_of,
     make_secret_file,
     own_secret,
+    permissions_warning,
     read_secret_file,
-    who_reads,
-    wrong_with,
+    refresh_key_file,
+    unmet_requirement,
 )
 from zhero.errors import ConfigError, RuntimeDirInvalid
 
@@ -67,7 +67,7 @@ def test_passphrase_gives_different_keys_per_cluster() -> None:
     ],
 )
 def test_invalid_secrets_are_rejected_with_a_reason(text: str, wrong: str | None) -> None:
-    told = wrong_with(text)
+    told = unmet_requirement(text)
     assert (told is None) if wrong is None else (told is not None and wrong in told)
 
 
@@ -93,7 +93,7 @@ def test_libzmq_without_curve_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) 
     with pytest.raises(ConfigError, match="without CURVE"):
         keyring_of(Secret((generate(),)), "shop")
     insecure = Cluster("shop", insecure=True)
-    assert insecure.keyring(insecure.meeting()) is PLAIN
+    assert insecure.keyring(insecure.local_discovery()) is PLAIN
 
 
 # --- the key file -------------------------------------------------------------------------------------------------
@@ -157,11 +157,11 @@ def test_keygen_writes_a_private_secret_file(tmp_path: Path, capsys: pytest.Capt
         os.umask(umask)
     assert capsys.readouterr().out == f"{file}\n"
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    assert wrong_with(*read_secret_file(file).texts) is None
-    assert who_reads(file) == ""
+    assert unmet_requirement(*read_secret_file(file).texts) is None
+    assert permissions_warning(file) == ""
     assert main(["keygen", str(file)]) == 1  # an existing file is not overwritten
     assert main(["keygen"]) == 0
-    assert wrong_with(capsys.readouterr().out.strip()) is None
+    assert unmet_requirement(capsys.readouterr().out.strip()) is None
 
 
 def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -178,12 +178,12 @@ def test_readable_secret_file_is_accepted_with_a_warning(tmp_path: Path, caplog:
 def test_running_node_restores_and_refreshes_the_key_file(tmp_path: Path) -> None:
     mine, file = own_secret(tmp_path), tmp_path / KEY_FILE
     file.unlink()
-    keep_key(tmp_path, mine)
+    refresh_key_file(tmp_path, mine)
     assert own_secret(tmp_path) == mine
     os.utime(file, (0, 0))
-    keep_key(tmp_path, mine)
+    refresh_key_file(tmp_path, mine)
     assert time.time() - file.stat().st_mtime < 60
     file.unlink()
     own_secret(tmp_path)
     with pytest.raises(RuntimeDirInvalid, match="differs from"):
-        keep_key(tmp_path, mine)
+        refresh_key_file(tmp_path, mine)

@@ -13,8 +13,8 @@ import pytest
 
 from zhero.cluster import addresses
 from zhero.cluster import seeds as module
-from zhero.cluster.directory import Entry
-from zhero.cluster.meeting import Meeting
+from zhero.cluster.directory import NodeEntry
+from zhero.cluster.meeting import LocalDiscovery
 from zhero.cluster.seeds import Seeds
 from zhero.core.schema.values import NodeId
 
@@ -22,8 +22,8 @@ LOGGER = logging.getLogger("zhero.test")
 ME = NodeId(bytes(16))
 
 
-def entry(number: int, endpoint: str) -> Entry:
-    return Entry(NodeId(number.to_bytes(16)), 5, f"node-{number}", endpoint, 1, "0", number)
+def entry(number: int, endpoint: str) -> NodeEntry:
+    return NodeEntry(NodeId(number.to_bytes(16)), 5, f"node-{number}", endpoint, 1, "0", number)
 
 
 def listener(host: str = "127.0.0.1") -> tuple[socket.socket, str]:
@@ -33,13 +33,13 @@ def listener(host: str = "127.0.0.1") -> tuple[socket.socket, str]:
     return made, f"tcp://{host}:{made.getsockname()[1]}"
 
 
-def write(root: Path, *entries: Entry) -> Meeting:
+def write(root: Path, *entries: NodeEntry) -> LocalDiscovery:
     for one in entries:
-        Meeting("shop", root).announce(one)
-    return Meeting("shop", root)
+        LocalDiscovery("shop", root).announce(one)
+    return LocalDiscovery("shop", root)
 
 
-def seeds(directory: Meeting, join: Sequence[str] = (), boot: int = 5) -> Seeds:
+def seeds(directory: LocalDiscovery, join: Sequence[str] = (), boot: int = 5) -> Seeds:
     return Seeds(join, directory, ME, boot, LOGGER, Random(1))
 
 
@@ -47,7 +47,7 @@ def test_other_local_nodes_are_seeds(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
         directory = write(own_runtime_dir, entry(0, "tcp://127.0.0.1:1"), entry(1, endpoint))
-        assert asyncio.run(seeds(directory).look(())) == [endpoint]
+        assert asyncio.run(seeds(directory).refresh(())) == [endpoint]
         assert len(directory.entries()) == 2
 
 
@@ -57,7 +57,7 @@ def test_entries_of_dead_nodes_are_removed(own_runtime_dir: Path) -> None:
     alive, endpoint = listener("127.0.0.2")
     with alive:
         directory = write(own_runtime_dir, entry(1, gone), entry(2, endpoint))
-        assert asyncio.run(seeds(directory).look(())) == [endpoint]
+        assert asyncio.run(seeds(directory).refresh(())) == [endpoint]
         assert [it.name for it in directory.entries()] == ["node-2"]
 
 
@@ -65,7 +65,7 @@ def test_known_members_are_not_probed(own_runtime_dir: Path) -> None:
     dead, gone = listener()
     dead.close()
     directory = write(own_runtime_dir, entry(1, gone))
-    look = seeds(directory).look
+    look = seeds(directory).refresh
     assert asyncio.run(look({(NodeId((1).to_bytes(16)), 5)})) == []
     assert len(directory.entries()) == 1
     assert asyncio.run(look({(NodeId((1).to_bytes(16)), 4)})) == []  # only an earlier start of this node is known
@@ -80,14 +80,14 @@ def test_probing_stops_at_first_batch_with_a_live_node(own_runtime_dir: Path, mo
         tried.extend(endpoints)
         return [endpoint != alive for endpoint in endpoints]
 
-    monkeypatch.setattr(module, "all_vacant", all_vacant)
+    monkeypatch.setattr(module, "check_vacant", all_vacant)
     endpoints = [f"tcp://127.0.0.1:{port}" for port in range(1, 31)]
     directory = write(own_runtime_dir, *(entry(port, f"tcp://127.0.0.1:{port}") for port in range(1, 31)))
-    look = seeds(directory).look
+    look = seeds(directory).refresh
     found = asyncio.run(look(()))
-    assert found[: module.OLDEST_COUNT] == [alive, *endpoints[module.TRIED_AT_ONCE :]][: module.OLDEST_COUNT]
-    assert len(set(found)) == module.OLDEST_COUNT + module.CHANCE_COUNT
-    assert tried == endpoints[: module.TRIED_AT_ONCE]
+    assert found[: module.OLDEST_COUNT] == [alive, *endpoints[module.PROBE_BATCH_COUNT :]][: module.OLDEST_COUNT]
+    assert len(set(found)) == module.OLDEST_COUNT + module.RANDOM_COUNT
+    assert tried == endpoints[: module.PROBE_BATCH_COUNT]
     assert asyncio.run(look(())) == [alive]  # the others are all dead, so all are probed and removed
     assert sorted(tried) == sorted(endpoints)
     assert [it.endpoint for it in directory.entries()] == [alive]
@@ -99,11 +99,11 @@ def test_older_local_node_is_detected(own_runtime_dir: Path) -> None:
         directory = write(own_runtime_dir, entry(1, endpoint))  # its boot is 5
         for boot, has_elder in ((4, False), (6, True)):
             mine = seeds(directory, boot=boot)
-            asyncio.run(mine.look(()))
-            assert mine.has_elder is has_elder
+            asyncio.run(mine.refresh(()))
+            assert mine.has_older_local_node is has_elder
     mine = seeds(directory, boot=6)
-    asyncio.run(mine.look(()))
-    assert not mine.has_elder, "the older node has exited"
+    asyncio.run(mine.refresh(()))
+    assert not mine.has_older_local_node, "the older node has exited"
 
 
 @pytest.mark.parametrize("is_elder", [True, False])
@@ -120,9 +120,9 @@ def test_first_refresh_ends_when_an_older_node_answers(
     monkeypatch.setattr(addresses, "is_vacant", is_vacant)
     monkeypatch.setattr(addresses, "STRAGGLERS_S", 0)
     mine = seeds(write(own_runtime_dir, entry(1, slow), entry(2, alive)), boot=6 if is_elder else 4)
-    assert asyncio.run(mine.look(())) == ([slow, alive] if is_elder else [alive])
-    assert mine.has_elder is is_elder
-    assert asyncio.run(mine.look(())) == [alive]
+    assert asyncio.run(mine.refresh(())) == ([slow, alive] if is_elder else [alive])
+    assert mine.has_older_local_node is is_elder
+    assert asyncio.run(mine.refresh(())) == [alive]
 
 
 def test_local_node_with_wildcard_bind_is_reached_on_loopback(own_runtime_dir: Path) -> None:
@@ -131,7 +131,7 @@ def test_local_node_with_wildcard_bind_is_reached_on_loopback(own_runtime_dir: P
         everywhere.listen()
         port = everywhere.getsockname()[1]
         directory = write(own_runtime_dir, entry(1, f"tcp://0.0.0.0:{port}"))
-        assert asyncio.run(seeds(directory).look(())) == [f"tcp://127.0.0.1:{port}"]
+        assert asyncio.run(seeds(directory).refresh(())) == [f"tcp://127.0.0.1:{port}"]
 
 
 def test_join_setting_replaces_local_discovery(own_runtime_dir: Path) -> None:
@@ -139,7 +139,7 @@ def test_join_setting_replaces_local_discovery(own_runtime_dir: Path) -> None:
     with alive:
         directory = write(own_runtime_dir, entry(1, endpoint))
         named = seeds(directory, ["tcp://10.0.0.7:7040", "tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"])
-        assert asyncio.run(named.look(())) == ["tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"]
+        assert asyncio.run(named.refresh(())) == ["tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"]
 
 
 def test_seed_name_keeps_last_addresses_while_lookup_fails(
@@ -154,15 +154,15 @@ def test_seed_name_keeps_last_addresses_while_lookup_fails(
             return [(0, 0, 0, "", (address, port)) for address in known]
 
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
-        named = seeds(Meeting("shop", own_runtime_dir), ["tcp://jobs:7040"])
-        assert await named.look(()) == []
-        assert await named.look(()) == []
+        named = seeds(LocalDiscovery("shop", own_runtime_dir), ["tcp://jobs:7040"])
+        assert await named.refresh(()) == []
+        assert await named.refresh(()) == []
         known[:] = ["10.0.0.1"]
-        assert await named.look(()) == ["tcp://10.0.0.1:7040"]
+        assert await named.refresh(()) == ["tcp://10.0.0.1:7040"]
         known[:] = ["10.0.0.1", "10.0.0.2"]
-        assert await named.look(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
+        assert await named.refresh(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
         known.clear()
-        assert await named.look(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
+        assert await named.refresh(()) == ["tcp://10.0.0.1:7040", "tcp://10.0.0.2:7040"]
 
     asyncio.run(main())
     assert [it.levelname for it in caplog.records].count("WARNING") == 1  # when it stopped resolving, not at the start
@@ -174,7 +174,7 @@ def test_name_that_never_resolves_is_logged_once(monkeypatch, caplog) -> None:
 
     async def look_twice() -> None:
         seeds = Seeds(["tcp://typo.invalid:7040"], None, NodeId(bytes(16)), 1, logging.getLogger("zhero"), Random(1))
-        assert await seeds.look(()) == await seeds.look(()) == []
+        assert await seeds.refresh(()) == await seeds.refresh(()) == []
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     monkeypatch.setattr("zhero.cluster.seeds.UNRESOLVED_WARN_S", 0.0)

@@ -21,7 +21,7 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from ...cluster.private_files import replace, try_lock
+from ...cluster.private_files import try_lock, write_atomically
 from ...errors import DataDirInvalid, DataDirLocked
 from ...logger import LOG
 
@@ -79,7 +79,7 @@ class DataDir:
         if there == here:
             return
         if not there:  # a power failure can leave a newly created file empty
-            replace(file, " ".join(here))
+            write_atomically(file, " ".join(here))
             return
         if there[1:2] != [inode] or (there[0] != host and there[2:] != [device]):
             raise DataDirInvalid(
@@ -96,7 +96,7 @@ class DataDir:
                 host,
             )
         with contextlib.suppress(OSError):  # the disk may be full
-            replace(file, " ".join(here))
+            write_atomically(file, " ".join(here))
 
     def close(self) -> None:
         """Release the lock."""

@@ -74,7 +74,7 @@ class Connection:
             (zmq.IPV6, 1 if "[" in endpoint else 0),
         ):
             socket.setsockopt(option, value)
-        keyring.speak(socket, key)
+        keyring.configure_client(socket, key)
         self._socket = WatchedSocket(socket, self._read)
         self._complaints = Complaints(context, self._socket, lambda why: self._refuse(why), self._on_lost)
         try:
@@ -147,6 +147,6 @@ class Connection:
         except wire.WireError as error:
             self._refuse(str(error))
             return
-        vouched = self._keyring.vouches(frame.sender.node, self._key)
+        vouched = self._keyring.is_authorized(frame.sender.node, self._key)
         if vouched and frame.to in (None, self._me) and self.peer in (None, frame.sender):
             self._hear(frame)

@@ -66,7 +66,7 @@ class Publisher:
     ) -> None:
         self._tag = tag
         self._socket = new_socket(context, zmq.PUB, send_max=_BEHIND_MAX, receive_max=_BEHIND_MAX, linger_ms=0)
-        keyring.serve(self._socket)
+        keyring.configure_server(self._socket)
         what = "can't publish heartbeats (they need a second port: if the node's port is set, the next one) at"
         try:
             with nullcontext() if gate is None else gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
@@ -137,7 +137,7 @@ class Listener:
             if endpoint in self._lives_at:
                 # A new process may listen there, and the next automatic reconnect may be seconds away.
                 socket.disconnect(endpoint)
-            self._keyring.speak(socket, key)
+            self._keyring.configure_client(socket, key)
             if not connect(socket, endpoint, self._rng):
                 self._drop("bad endpoint")
                 return
@@ -200,7 +200,7 @@ class Listener:
         except wire.WireError as error:
             self._drop(type(error).__name__)
             return
-        if not self._keyring.vouches(frame.sender.node, self._mark):
+        if not self._keyring.is_authorized(frame.sender.node, self._mark):
             self._drop(ANOTHERS_NAME)
         elif frame.to is None and not frame.reliable and all(isinstance(it, Heartbeat) for it in frame.messages):
             self._receive(frame, more)

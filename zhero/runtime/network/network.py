@@ -19,10 +19,10 @@ from dataclasses import replace
 from random import Random
 from typing import Protocol
 
-from ...cluster.addresses import is_ip, is_loopback, look_for_listener, place_of, resolve
-from ...cluster.cluster import NAME_IT, Cluster
-from ...cluster.directory import ANY_HOST, PORT_MAX, Entry, address_of, endpoint_of
-from ...cluster.seeds import LOOK_AFTER_S, LOOK_EVERY_S, Seeds
+from ...cluster.addresses import is_ip, is_loopback, probe_listener, public_endpoints, resolve
+from ...cluster.cluster import SET_CLUSTER_HINT, Cluster
+from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint
+from ...cluster.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S, Seeds
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from ...core.schema.messages import Frame
@@ -112,27 +112,29 @@ class Network:
         """
         self._loop = asyncio.get_running_loop()
         ensure_descriptors()
-        async with self._site.cluster.living() as self.cluster:
+        async with self._site.cluster.lock_active_name() as self.cluster:
             self._say_why()
             return await self._show_itself(stack)
 
     def _say_why(self) -> None:
         """Log how the cluster name was chosen, if the user did not set it."""
         chosen = self.cluster
-        if chosen.doubt:
-            self._log.warning("! cluster name was guessed cluster=%s: %s; %s", chosen.name, chosen.doubt, NAME_IT)
+        if chosen.name_warning:
+            self._log.warning(
+                "! cluster name was guessed cluster=%s: %s; %s", chosen.name, chosen.name_warning, SET_CLUSTER_HINT
+            )
         elif chosen.name != self._site.cluster.name:
             self._log.info(
                 "· using the cluster name of the running local nodes cluster=%s instead_of=%s",
                 chosen.name,
                 self._site.cluster.name,
             )
-        elif chosen.why:
-            self._log.info("· cluster name chosen cluster=%s: %s", chosen.name, chosen.why)
+        elif chosen.name_origin:
+            self._log.info("· cluster name chosen cluster=%s: %s", chosen.name, chosen.name_origin)
 
     async def _show_itself(self, stack: AsyncExitStack) -> tuple[MemberInfo, list[str]]:
         site, life = self._site, self._life
-        self._meeting = self.cluster.meeting()
+        self._meeting = self.cluster.local_discovery()
         keyring = self.cluster.keyring(self._meeting)
         self._transport = Transport(
             self.cluster.name,
@@ -150,20 +152,22 @@ class Network:
         self.publisher = self._transport.publisher(_beats_bind(bound, inbox))
         stack.callback(self.publisher.close)
         pid = os.getpid()
-        self._shown = shown = Entry(life.node, life.boot, site.name, inbox, pid, site.version, life.boot, keyring.mark)
+        self._shown = shown = NodeEntry(
+            life.node, life.boot, site.name, inbox, pid, site.version, life.boot, keyring.mark
+        )
         stack.callback(self.leave)
         self._announce(shown)
         self._seeds = Seeds(self.cluster.join, self._meeting, life.node, life.boot, self._log, self._rng)
         # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
-        seeds = await self._seeds.look(())
-        place = place_of(inbox, self.publisher.endpoint, site.advertise, seeds)
-        host, _ = address_of(inbox) or ("", 0)
-        if host in ANY_HOST and is_loopback((address_of(place.endpoint) or ("", 0))[0]):
+        seeds = await self._seeds.refresh(())
+        place = public_endpoints(inbox, self.publisher.endpoint, site.advertise, seeds)
+        host, _ = parse_endpoint(inbox) or ("", 0)
+        if host in ANY_HOST and is_loopback((parse_endpoint(place.endpoint) or ("", 0))[0]):
             self._log.warning(
                 "! no other host can reach this node: no network interface has an address yet. Start the node after "
                 "the network is up, or set advertise"
             )
-        where = place.endpoint, pid, site.version, place.beats, place.advertised, keyring.mark
+        where = place.endpoint, pid, site.version, place.heartbeat_endpoint, place.advertised, keyring.mark
         member = MemberInfo(life, site.name, *where)
         return member, seeds
 
@@ -180,12 +184,12 @@ class Network:
         try:
             return asked, self._transport.open(asked, self._life)
         except BindFailed:
-            _, led_here = address_of(self._site.advertise or "") or ("", 0)
+            _, led_here = parse_endpoint(self._site.advertise or "") or ("", 0)
             if led_here or not await is_neighbours(asked, self._meeting.entries):
                 raise
-        host, port = address_of(asked) or ("", 0)
+        host, port = parse_endpoint(asked) or ("", 0)
         self._door = asked
-        free = endpoint_of(host, 0)
+        free = format_endpoint(host, 0)
         inbox = self._transport.open(free, self._life)
         self._log.info("· port is held by another local node, using a free one port=%d endpoint=%s", port, inbox)
         return free, inbox
@@ -196,7 +200,7 @@ class Network:
             self._shown, self._door = replace(self._shown, door=self._door), ""
             self._announce(self._shown)
 
-    def _announce(self, shown: Entry) -> None:
+    def _announce(self, shown: NodeEntry) -> None:
         """Register this node in the runtime directory, so that other nodes on this host find it."""
         try:
             self._meeting.announce(shown)
@@ -209,7 +213,7 @@ class Network:
     @property
     def has_elder(self) -> bool:
         """Whether one of the seeds is a local node that started before this one. Valid after `open`."""
-        return self._seeds.has_elder
+        return self._seeds.has_older_local_node
 
     def listen(self) -> None:
         """Start reading the sockets, and keep looking for seeds in the background."""
@@ -296,23 +300,23 @@ class Network:
             self._transport.knock(endpoint, knock.frame)
 
     async def _probe(self, member: MemberInfo) -> None:
-        self._hears.probed(member.incarnation, await look_for_listener(member.endpoint))
+        self._hears.probed(member.incarnation, await probe_listener(member.endpoint))
 
     # --- seeds ----------------------------------------------------------------------------------------------------
 
     async def _look(self) -> None:
-        waits, told = iter(LOOK_AFTER_S), ""
+        waits, told = iter(INITIAL_REFRESH_DELAYS_S), ""
         while True:
-            await asyncio.sleep(next(waits, LOOK_EVERY_S) * self._rng.uniform(0.8, 1.2))
+            await asyncio.sleep(next(waits, REFRESH_INTERVAL_S) * self._rng.uniform(0.8, 1.2))
             try:
                 self._take_door()
-                self._meeting.renew()
+                self._meeting.restore()
                 told = ""
             except (RuntimeDirInvalid, OSError) as error:
                 if str(error) != told:
                     self._log.warning("! new local nodes cannot discover this node error=%s", error)
                 told = str(error)
-            self._hears.seeds(await self._seeds.look(self._hears.known()))
+            self._hears.seeds(await self._seeds.refresh(self._hears.known()))
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(coroutine, name="zhero-network")
@@ -328,7 +332,7 @@ class Network:
 
 def _is_named(endpoint: str) -> bool:
     """Return whether the endpoint has a host name instead of an IP address."""
-    address = address_of(endpoint)
+    address = parse_endpoint(endpoint)
     return address is not None and not is_ip(address[0])
 
 
@@ -338,8 +342,8 @@ def _beats_bind(asked: str, inbox: str) -> str:
     Raises:
         BindFailed: The configured port is the highest possible one.
     """
-    host, port = address_of(inbox) or ("", 0)
-    _, asked_port = address_of(asked) or ("", 0)
+    host, port = parse_endpoint(inbox) or ("", 0)
+    _, asked_port = parse_endpoint(asked) or ("", 0)
     if asked_port == PORT_MAX:
         raise BindFailed(f"can't listen at {asked}: heartbeats need the next port too; choose a lower port")
-    return endpoint_of(host, port + 1 if asked_port else 0)
+    return format_endpoint(host, port + 1 if asked_port else 0)

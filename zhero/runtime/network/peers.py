@@ -205,7 +205,7 @@ class Peers:
                 socket.close(0)
                 raise
         with socket.access() as raw:
-            self._keyring.speak(raw, key)
+            self._keyring.configure_client(raw, key)
             is_connecting = connect(raw, endpoint, self._rng)
         if is_connecting:
             return _Dealer(socket, endpoint, complaints)

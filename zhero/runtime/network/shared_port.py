@@ -15,14 +15,14 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 
-from ...cluster.directory import Entry, address_of
+from ...cluster.directory import NodeEntry, parse_endpoint
 
 PATIENCE_S = 1.0
 """Time to wait for the holder of a port to register. A node binds first and registers shortly afterwards."""
 LOOK_S = 0.02
 
 
-async def is_neighbours(endpoint: str, entries: Callable[[], Iterable[Entry]]) -> bool:
+async def is_neighbours(endpoint: str, entries: Callable[[], Iterable[NodeEntry]]) -> bool:
     """Return whether a node of this cluster on this host holds the endpoint's port."""
     until_s = time.monotonic() + PATIENCE_S
     while not any(_port(endpoint) in (_port(entry.endpoint), _port(entry.door)) for entry in entries()):
@@ -33,5 +33,5 @@ async def is_neighbours(endpoint: str, entries: Callable[[], Iterable[Entry]]) -
 
 
 def _port(endpoint: str) -> int | None:
-    address = address_of(endpoint)
+    address = parse_endpoint(endpoint)
     return None if address is None else address[1]

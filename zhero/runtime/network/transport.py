@@ -103,7 +103,7 @@ class Transport:
         self._context = new_context()
         self.gate = Gate(self._context, self._keyring, self._log)
         inflow = Inflow()
-        self._messages = Messages(2, inflow, named=self._keyring.named)
+        self._messages = Messages(2, inflow, named=self._keyring.is_per_node)
         self._inbox = WatchedSocket(
             new_socket(self._context, zmq.ROUTER, send_max=_QUEUED_FRAMES_MAX, receive_max=_QUEUED_FRAMES_MAX),
             self._read,
@@ -112,7 +112,7 @@ class Transport:
         try:
             with self._inbox.access() as socket:
                 socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-                self._keyring.serve(socket)
+                self._keyring.configure_server(socket)
                 with self.gate.watching(socket, inflow):
                     return bind(socket, endpoint, "can't listen at")
         except BaseException:
@@ -143,7 +143,7 @@ class Transport:
         common = self._context, self._tag, self._keyring, self._rng, self._drop
         self._peers = Peers(*common, self._rejected)
         self._listeners: dict[str, Listener] = {}  # at most one per allowed key
-        if not self._keyring.named:
+        if not self._keyring.is_per_node:
             self._listener("")
         self._inbox.start()
         self._open = True
@@ -165,7 +165,7 @@ class Transport:
 
     def _listener(self, key: str) -> Listener:
         """Return the heartbeat subscriber for a key. All members share one, unless each node has its own key."""
-        key = key if self._keyring.named else ""
+        key = key if self._keyring.is_per_node else ""
         if key not in self._listeners:
             common = self._context, self._tag, self._keyring, self._rng, self._drop
             self._listeners[key] = Listener(*common, self._receive, self._lost, key)
@@ -178,7 +178,7 @@ class Transport:
         if self._open:
             self._connections.pop(member.incarnation, None)
             key = self._keyring.mark_of(member.incarnation.node, member.secret_id)
-            if key not in self._keyring.marks and self._keyring.named:
+            if key not in self._keyring.marks and self._keyring.is_per_node:
                 self._drop("not allowed")
                 return
             self._peers.connect(member.incarnation, member.endpoint, key)
@@ -235,7 +235,7 @@ class Transport:
             if not isinstance(error, wire.WireInvalid):
                 self._reject(connection, str(error))
             return
-        if not self._keyring.vouches(frame.sender.node, mark):
+        if not self._keyring.is_authorized(frame.sender.node, mark):
             self._drop(ANOTHERS_NAME)
             return
         if frame.sender not in self._peers:

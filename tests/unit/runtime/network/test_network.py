@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from zhero.cluster.cluster import Cluster
-from zhero.cluster.directory import address_of
+from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import Secret
 from zhero.core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from zhero.core.schema.gossip import Heartbeat, Ping
@@ -176,8 +176,8 @@ def name_server(known: dict[str, str], asked: list[str]) -> Any:
 
 def named(member: MemberInfo, name: str) -> MemberInfo:
     """Return the member with a host name in its advertised endpoints."""
-    _, port = address_of(member.endpoint) or ("", 0)
-    _, beats_port = address_of(member.heartbeat_endpoint) or ("", 0)
+    _, port = parse_endpoint(member.endpoint) or ("", 0)
+    _, beats_port = parse_endpoint(member.heartbeat_endpoint) or ("", 0)
     return replace(
         member, endpoint=f"tcp://{name}:{port}", heartbeat_endpoint=f"tcp://{name}:{beats_port}", is_advertised=True
     )
@@ -188,7 +188,7 @@ def test_node_is_discoverable_on_its_host_until_it_leaves(own_runtime_dir: Path)
         async with side(1) as one:
             assert one.seeds == []
             assert (one.me.name, one.me.pid, one.me.is_advertised) == ("side-1", os.getpid(), False)
-            assert address_of(one.me.endpoint) != address_of(one.me.heartbeat_endpoint)
+            assert parse_endpoint(one.me.endpoint) != parse_endpoint(one.me.heartbeat_endpoint)
             async with side(2) as two:
                 assert two.seeds == [one.me.endpoint]
                 await until(lambda: [two.me.endpoint] in one.heard.looks)
