@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgpack import packb, unpackb
 
 from zhero.codec import frames as wire
-from zhero.codec.type_ids import KINDS
+from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.messages import AppendEntries, Frame
 from zhero.core.schema.requests import Answer, Call, ClientRequest, ClientResponse
@@ -71,7 +71,7 @@ JUNK = st.recursive(
 # --- properties ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", TYPE_IDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
 @searched(20)
 def test_each_message_type_round_trips(kind: type, data: st.DataObject) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from ..errors import ParamsInvalid
 
 
-class Misfit(ValueError):
+class AnnotationMismatch(ValueError):
     """An error for a value that does not match its annotation.
 
     Attributes:
@@ -19,14 +19,14 @@ class Misfit(ValueError):
         path: The keys and indexes that lead to the value, innermost first.
     """
 
-    def __init__(self, why: str) -> None:
-        super().__init__(why)
-        self.why = why
-        self.steps: list[str] = []
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.path: list[str] = []
 
-    def told(self, name: str) -> str:
+    def describe(self, name: str) -> str:
         """Return the error message, with the path to the value starting at `name`."""
-        return f"{name}{''.join(reversed(self.steps))}: {self.why}"
+        return f"{name}{''.join(reversed(self.path))}: {self.reason}"
 
 
 class ParamsUnfit(ParamsInvalid):
@@ -36,7 +36,7 @@ class ParamsUnfit(ParamsInvalid):
 class Adapter(Protocol):
     """A converter between the values of one annotation and plain data."""
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         """Return whether the value already has the annotated type, as opposed to being plain data."""
         ...
 
@@ -57,24 +57,24 @@ class Adapter(Protocol):
         ...
 
 
-def dumped(adapter: Adapter | None, value: Any, step: str) -> Any:
+def dump_part(adapter: Adapter | None, value: Any, step: str) -> Any:
     """Convert one part of a value to plain data. If that fails, add `step` to the path in the error."""
-    return value if adapter is None else _at(step, adapter.dump, value)
+    return value if adapter is None else _with_path(step, adapter.dump, value)
 
 
-def loaded(adapter: Adapter | None, value: Any, step: str) -> Any:
+def load_part(adapter: Adapter | None, value: Any, step: str) -> Any:
     """Convert one part of a value from plain data. If that fails, add `step` to the path in the error."""
-    return value if adapter is None else _at(step, adapter.load, value)
+    return value if adapter is None else _with_path(step, adapter.load, value)
 
 
-def _at(step: str, work: Callable[[Any], Any], value: Any) -> Any:
+def _with_path(step: str, convert: Callable[[Any], Any], value: Any) -> Any:
     try:
-        return work(value)
-    except Misfit as misfit:
-        misfit.steps.append(step)
+        return convert(value)
+    except AnnotationMismatch as mismatch:
+        mismatch.path.append(step)
         raise
 
 
-def named(value: object) -> str:
+def type_name(value: object) -> str:
     """Return the name of a value's type. Errors show the type because the value may be sensitive."""
     return type(value).__name__

@@ -31,17 +31,17 @@ from inspect import Parameter
 from pathlib import PurePath
 from typing import Any, ForwardRef, TypeVar, cast
 
-from .adapter import Adapter, Misfit, dumped, loaded, named
-from .models import RecordAdapter, arrives_as, has_pydantic, is_record, pydantic_adapter
-from .values import as_derived, supported_type
+from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
+from .models import RecordAdapter, ambiguous_type_message, has_pydantic, is_record, pydantic_adapter
+from .values import supported_type, to_subclass
 
-_CHOICES_SHOWN = 10
+_SHOWN_CHOICES_MAX_COUNT = 10
 """The maximum number of enum values that an error lists."""
 
-_derives: Callable[[Any, Any], bool] = issubclass  # The alias stops type checkers from narrowing the class.
+_is_subclass: Callable[[Any, Any], bool] = issubclass  # The alias stops type checkers from narrowing the class.
 _type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 
-_MISSING_NAMES = (NameError, AttributeError, TypeError, SyntaxError)
+_RESOLUTION_ERRORS = (NameError, AttributeError, TypeError, SyntaxError)
 """The exceptions that evaluating an annotation raises if one of its names is undefined at runtime."""
 _WRAPPERS = tuple(
     getattr(typing, name)
@@ -51,14 +51,14 @@ _WRAPPERS = tuple(
 _SEQUENCES = (list, tuple, set, frozenset)
 
 
-class Scope:
+class AnnotationScope:
     """The module in which annotations are evaluated, and a cache of adapters that lets types be recursive."""
 
     def __init__(self, module: str | None) -> None:
         self.module = module
-        self.known: dict[Any, Adapter] = {}
+        self.adapters: dict[Any, Adapter] = {}
 
-    def evaluated(self, hint: object) -> Any:
+    def evaluate(self, hint: object) -> Any:
         """Evaluate an annotation if it is a string or a forward reference.
 
         Raises:
@@ -70,119 +70,125 @@ class Scope:
             return hint
         return eval(hint, dict(vars(sys.modules[self.module])) if self.module in sys.modules else {})
 
-    def within(self, module: str) -> Scope:
+    def for_module(self, module: str) -> AnnotationScope:
         """Return a scope for another module that shares this scope's adapter cache."""
-        scope = Scope(module)
-        scope.known = self.known
+        scope = AnnotationScope(module)
+        scope.adapters = self.adapters
         return scope
 
 
-def adapter_of(hint: Any, scope: Scope) -> Adapter | None:
+def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
     """Return the adapter for an annotation, or None if its values are sent unchanged."""
     try:
-        hint = scope.evaluated(hint)
-    except _MISSING_NAMES as error:
-        return _Unknown(hint, str(error))
+        hint = scope.evaluate(hint)
+    except _RESOLUTION_ERRORS as error:
+        return _UnresolvedAdapter(hint, str(error))
     if has_pydantic(hint):
         return pydantic_adapter(hint)
-    kind, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
-    if kind in _WRAPPERS:
-        return adapter_of(parts[0], scope)
-    if kind is typing.Union or kind is types.UnionType:
+    origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if origin in _WRAPPERS:
+        return adapter_for(parts[0], scope)
+    if origin is typing.Union or origin is types.UnionType:
         return _union(parts, scope)
     for inner in ("__supertype__", "__value__"):  # Unwrap a `NewType` or a `type` alias.
-        if not isinstance(kind, type) and hasattr(kind, inner):
-            return adapter_of(getattr(kind, inner), scope)
-    return _adapter_of_class(kind, parts, scope) if isinstance(kind, type) else None
+        if not isinstance(origin, type) and hasattr(origin, inner):
+            return adapter_for(getattr(origin, inner), scope)
+    return _adapter_for_class(origin, parts, scope) if isinstance(origin, type) else None
 
 
-def is_data(hint: Any, scope: Scope) -> bool:
+def is_serializable(hint: Any, scope: AnnotationScope) -> bool:
     """Return whether an annotation names at least one class, other than None, whose values can be sent."""
-    kinds = kinds_of(hint, scope)
-    return any(_adapter_of_class(kind, (), scope) or supported_type(kind) for kind in kinds if kind is not type(None))
+    classes = classes_of(hint, scope)
+    return any(
+        _adapter_for_class(origin, (), scope) or supported_type(origin)
+        for origin in classes
+        if origin is not type(None)
+    )
 
 
-def never_data(hint: Any, scope: Scope) -> str | None:
+def unserializable_type_name(hint: Any, scope: AnnotationScope) -> str | None:
     """Return the name of the annotated type if none of its values can ever be sent, and otherwise None."""
-    kinds = [kind for kind in kinds_of(hint, scope) if kind is not type(None)]
-    for kind in kinds:
-        if kind is Any or getattr(kind, "_is_protocol", False):  # `Any` is a class too.
+    classes = [origin for origin in classes_of(hint, scope) if origin is not type(None)]
+    for origin in classes:
+        if origin is Any or getattr(origin, "_is_protocol", False):  # `Any` is a class too.
             return None
-        if _derives(kind, collections.abc.Awaitable) or is_data(kind, scope):
+        if _is_subclass(origin, collections.abc.Awaitable) or is_serializable(origin, scope):
             return None
-        if any(_derives(it, kind) for it in (dict, list, str, int, float, bytes, set, tuple)):
+        if any(_is_subclass(builtin, origin) for builtin in (dict, list, str, int, float, bytes, set, tuple)):
             return None
-    return " | ".join(kind.__qualname__ for kind in kinds) or None
+    return " | ".join(origin.__qualname__ for origin in classes) or None
 
 
-def takes_dict(hint: Any, scope: Scope) -> bool:
+def accepts_dict(hint: Any, scope: AnnotationScope) -> bool:
     """Return whether an annotation allows a dict, or names no class at all."""
-    kinds = kinds_of(hint, scope)
-    return not kinds or any(_derives(kind, collections.abc.Mapping) for kind in kinds)
+    classes = classes_of(hint, scope)
+    return not classes or any(_is_subclass(origin, collections.abc.Mapping) for origin in classes)
 
 
-def kinds_of(hint: Any, scope: Scope) -> list[type[Any]]:
+def classes_of(hint: Any, scope: AnnotationScope) -> list[type[Any]]:
     """Return the classes that an annotation names."""
-    return [kind for kind in alternatives_of(hint, scope) if kind is not None]
+    return [origin for origin in alternatives_of(hint, scope) if origin is not None]
 
 
-def alternatives_of(hint: Any, scope: Scope) -> list[type[Any] | None]:
+def alternatives_of(hint: Any, scope: AnnotationScope) -> list[type[Any] | None]:
     """Return the class of each alternative of an annotation, or None for one that names no class, such as `Any`."""
     try:
-        hint = scope.evaluated(hint)
-    except _MISSING_NAMES:
+        hint = scope.evaluate(hint)
+    except _RESOLUTION_ERRORS:
         return [None]
-    kind, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
-    if kind in _WRAPPERS:
+    origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if origin in _WRAPPERS:
         return alternatives_of(parts[0], scope)
-    if kind is typing.Union or kind is types.UnionType:
-        return [kind for part in parts for kind in alternatives_of(part, scope)]
-    return [kind] if isinstance(kind, type) and kind not in (Any, object, Parameter.empty) else [None]
+    if origin is typing.Union or origin is types.UnionType:
+        return [origin for part in parts for origin in alternatives_of(part, scope)]
+    return [origin] if isinstance(origin, type) and origin not in (Any, object, Parameter.empty) else [None]
 
 
-def _adapter_of_class(kind: Any, parts: tuple[Any, ...], scope: Scope) -> Adapter | None:
-    if kind in scope.known:
-        return scope.known[kind]
-    if _derives(kind, Enum):
-        return _EnumAdapter(kind)
-    if _derives(kind, PurePath):
-        return _PathAdapter(kind)
-    if is_record(kind):
-        adapter = scope.known[kind] = RecordAdapter(kind, partial(_parts_of, kind, scope.within(kind.__module__)))
+def _adapter_for_class(origin: Any, parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
+    if origin in scope.adapters:
+        return scope.adapters[origin]
+    if _is_subclass(origin, Enum):
+        return _EnumAdapter(origin)
+    if _is_subclass(origin, PurePath):
+        return _PathAdapter(origin)
+    if is_record(origin):
+        adapter = scope.adapters[origin] = RecordAdapter(
+            origin, partial(_field_adapters, origin, scope.for_module(origin.__module__))
+        )
         return adapter
-    if typing.is_typeddict(kind):
-        return _typed_dict(kind, scope)
-    if _derives(kind, tuple) and hasattr(kind, "_fields"):
-        return _NamedTupleAdapter(kind, scope)
-    if _derives(kind, tuple) and parts and parts[-1] is not ...:
-        each = [adapter_of(part, scope) for part in parts]
-        return _TupleAdapter(each) if any(each) else None
-    if _derives(kind, collections.abc.Mapping) and len(parts) == 2:
-        of_key, of_value = (adapter_of(part, scope) for part in parts)
-        if of_key or of_value:
-            return _DictAdapter(kind, of_key, of_value)
-    if _derives(kind, collections.abc.Iterable) and parts:
-        element = adapter_of(parts[0], scope)
+    if typing.is_typeddict(origin):
+        return _typed_dict(origin, scope)
+    if _is_subclass(origin, tuple) and hasattr(origin, "_fields"):
+        return _NamedTupleAdapter(origin, scope)
+    if _is_subclass(origin, tuple) and parts and parts[-1] is not ...:
+        part_adapters = [adapter_for(part, scope) for part in parts]
+        return _TupleAdapter(part_adapters) if any(part_adapters) else None
+    if _is_subclass(origin, collections.abc.Mapping) and len(parts) == 2:
+        key_adapter, value_adapter = (adapter_for(part, scope) for part in parts)
+        if key_adapter or value_adapter:
+            return _DictAdapter(origin, key_adapter, value_adapter)
+    if _is_subclass(origin, collections.abc.Iterable) and parts:
+        element = adapter_for(parts[0], scope)
         if element:
-            return _ElementsAdapter(kind, element)
-    base = supported_type(kind)
-    return None if base is None or base is kind else _DerivedAdapter(kind)
+            return _ElementsAdapter(origin, element)
+    base = supported_type(origin)
+    return None if base is None or base is origin else _SubclassAdapter(origin)
 
 
-def _parts_of(kind: type[Any], scope: Scope) -> dict[str, Adapter]:
+def _field_adapters(origin: type[Any], scope: AnnotationScope) -> dict[str, Adapter]:
     """Return the adapter of each field of a class that needs one, by attribute name."""
-    found = {name: adapter_of(hint, scope) for name, hint in _hints_of(kind).items()}
-    return {name: adapter for name, adapter in found.items() if adapter is not None}
+    candidates = {name: adapter_for(hint, scope) for name, hint in _hints_of(origin).items()}
+    return {name: adapter for name, adapter in candidates.items() if adapter is not None}
 
 
-def _hints_of(kind: type[Any]) -> dict[str, Any]:
+def _hints_of(origin: type[Any]) -> dict[str, Any]:
     """Return the annotations of a class and its bases. They stay unevaluated if any of them cannot be resolved."""
     try:
-        return typing.get_type_hints(kind, include_extras=True)
-    except _MISSING_NAMES:
+        return typing.get_type_hints(origin, include_extras=True)
+    except _RESOLUTION_ERRORS:
         return {
             name: hint
-            for base in reversed(kind.__mro__)
+            for base in reversed(origin.__mro__)
             for name, hint in vars(base).get("__annotations__", {}).items()
         }
 
@@ -190,20 +196,18 @@ def _hints_of(kind: type[Any]) -> dict[str, Any]:
 # --- single values ------------------------------------------------------------------------------------------------
 
 
-class _Unknown:
+class _UnresolvedAdapter:
     """The adapter for an annotation that cannot be evaluated at runtime. Plain data still passes through."""
 
-    def __init__(self, hint: object, why: str) -> None:
-        self._why = (
-            f"its annotation {hint!r} cannot be resolved ({why}): define and import it at the top level of the module"
-        )
+    def __init__(self, hint: object, reason: str) -> None:
+        self._reason = f"its annotation {hint!r} cannot be resolved ({reason}): define and import it at the top level of the module"
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return False
 
     def dump(self, value: Any) -> Any:
         if supported_type(_type_of(value)) is None:
-            raise Misfit(f"this {named(value)} cannot be sent, because {self._why}")
+            raise AnnotationMismatch(f"this {type_name(value)} cannot be sent, because {self._reason}")
         return value
 
     def load(self, value: Any) -> Any:
@@ -211,56 +215,60 @@ class _Unknown:
 
 
 class _EnumAdapter:
-    def __init__(self, kind: type[Enum]) -> None:
-        self._kind = kind
+    def __init__(self, origin: type[Enum]) -> None:
+        self._type = origin
 
-    def owns(self, value: object) -> bool:
-        return isinstance(value, self._kind)
+    def is_instance(self, value: object) -> bool:
+        return isinstance(value, self._type)
 
     def dump(self, value: Any) -> Any:
         return self.load(value).value
 
     def load(self, value: Any) -> Enum:
         try:
-            return self._kind(value)
+            return self._type(value)
         except ValueError:
-            choices = [repr(member.value) for member in self._kind]
-            shown = ", ".join(choices[:_CHOICES_SHOWN]) + (", ..." if len(choices) > _CHOICES_SHOWN else "")
-            raise Misfit(f"no member of {self._kind.__name__} has this value; valid values are {shown}") from None
+            choices = [repr(member.value) for member in self._type]
+            choices_text = ", ".join(choices[:_SHOWN_CHOICES_MAX_COUNT]) + (
+                ", ..." if len(choices) > _SHOWN_CHOICES_MAX_COUNT else ""
+            )
+            raise AnnotationMismatch(
+                f"no member of {self._type.__name__} has this value; valid values are {choices_text}"
+            ) from None
 
 
 class _PathAdapter:
-    def __init__(self, kind: type[PurePath]) -> None:
-        self._kind = kind
+    def __init__(self, origin: type[PurePath]) -> None:
+        self._type = origin
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return isinstance(value, PurePath)
 
     def dump(self, value: Any) -> str:
         return str(self.load(value))
 
     def load(self, value: Any) -> PurePath:
-        if isinstance(value, self._kind):
+        if isinstance(value, self._type):
             return value
         if not isinstance(value, str | PurePath):
-            raise Misfit(f"expected a path or a string, got {named(value)}")
-        return self._kind(value)
+            raise AnnotationMismatch(f"expected a path or a string, got {type_name(value)}")
+        return self._type(value)
 
 
-class _DerivedAdapter:
+class _SubclassAdapter:
     """The adapter for a subclass of a supported type, such as an application's own `str` subclass."""
 
-    def __init__(self, kind: type[Any]) -> None:
-        self._kind = kind
+    def __init__(self, origin: type[Any]) -> None:
+        self._type = origin
 
-    def owns(self, value: object) -> bool:
-        return isinstance(value, self._kind)
+    def is_instance(self, value: object) -> bool:
+        return isinstance(value, self._type)
 
     def dump(self, value: Any) -> Any:
         return value
 
     def load(self, value: Any) -> Any:
-        return as_derived(self._kind, value)
+        return to_subclass(self._type, value)
 
 
 # --- containers -------------------------------------------------------------------------------------------------------
@@ -269,26 +277,28 @@ class _DerivedAdapter:
 class _ElementsAdapter:
     """The adapter for a list, a set, or a tuple of variable length."""
 
-    def __init__(self, kind: type[Any], element: Adapter | None) -> None:
-        self._kind = kind
+    def __init__(self, origin: type[Any], element: Adapter | None) -> None:
+        self._type = origin
         self._element = element
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return isinstance(value, _SEQUENCES)
 
     def dump(self, value: Any) -> Any:
-        return self._made(value, dumped, next((kind for kind in _SEQUENCES if isinstance(value, kind)), list))
+        return self._convert(
+            value, dump_part, next((origin for origin in _SEQUENCES if isinstance(value, origin)), list)
+        )
 
     def load(self, value: Any) -> Any:
-        same = next((kind for kind in _SEQUENCES if isinstance(value, kind)), list)
-        return self._made(value, loaded, self._kind if self._kind in _SEQUENCES else same)
+        received_type = next((origin for origin in _SEQUENCES if isinstance(value, origin)), list)
+        return self._convert(value, load_part, self._type if self._type in _SEQUENCES else received_type)
 
-    def _made(self, value: Any, work: Callable[[Adapter | None, Any, str], Any], kind: type[Any]) -> Any:
+    def _convert(self, value: Any, convert: Callable[[Adapter | None, Any, str], Any], origin: type[Any]) -> Any:
         if not isinstance(value, _SEQUENCES):
-            raise Misfit(f"expected a list, got {named(value)}")
-        parts = [work(self._element, part, f"[{index}]") for index, part in enumerate(cast("Iterable[Any]", value))]
+            raise AnnotationMismatch(f"expected a list, got {type_name(value)}")
+        parts = [convert(self._element, part, f"[{index}]") for index, part in enumerate(cast("Iterable[Any]", value))]
         try:
-            return kind(parts)
+            return origin(parts)
         except TypeError:  # The set's elements have become dicts, which are unhashable.
             return parts
 
@@ -299,103 +309,108 @@ class _TupleAdapter:
     def __init__(self, parts: list[Adapter | None]) -> None:
         self._parts = parts
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return isinstance(value, tuple)
 
     def dump(self, value: Any) -> tuple[Any, ...]:
-        return tuple(dumped(part, one, f"[{index}]") for index, (part, one) in enumerate(self._pairs(value)))
+        return tuple(dump_part(part, item, f"[{index}]") for index, (part, item) in enumerate(self._pairs(value)))
 
     def load(self, value: Any) -> tuple[Any, ...]:
-        return tuple(loaded(part, one, f"[{index}]") for index, (part, one) in enumerate(self._pairs(value)))
+        return tuple(load_part(part, item, f"[{index}]") for index, (part, item) in enumerate(self._pairs(value)))
 
     def _pairs(self, value: Any) -> Iterator[tuple[Adapter | None, Any]]:
         if not isinstance(value, tuple | list) or len(cast("list[Any]", value)) != len(self._parts):
-            raise Misfit(f"expected a tuple of length {len(self._parts)}")
+            raise AnnotationMismatch(f"expected a tuple of length {len(self._parts)}")
         return zip(self._parts, cast("list[Any]", value), strict=True)
 
 
 class _NamedTupleAdapter:
-    def __init__(self, kind: type[Any], scope: Scope) -> None:
-        scope.known[kind] = self
-        parts = _parts_of(kind, scope.within(kind.__module__))
-        self._kind = kind
-        self._parts = {name: parts.get(name) for name in kind._fields}
+    def __init__(self, origin: type[Any], scope: AnnotationScope) -> None:
+        scope.adapters[origin] = self
+        parts = _field_adapters(origin, scope.for_module(origin.__module__))
+        self._type = origin
+        self._parts = {name: parts.get(name) for name in origin._fields}
 
-    def owns(self, value: object) -> bool:
-        return isinstance(value, self._kind)
+    def is_instance(self, value: object) -> bool:
+        return isinstance(value, self._type)
 
     def dump(self, value: Any) -> tuple[Any, ...]:
         return tuple(
-            dumped(part, one, f".{name}")
-            for (name, part), one in zip(self._parts.items(), self.load(value), strict=True)
+            dump_part(part, item, f".{name}")
+            for (name, part), item in zip(self._parts.items(), self.load(value), strict=True)
         )
 
     def load(self, value: Any) -> Any:
-        if isinstance(value, self._kind):
+        if isinstance(value, self._type):
             return value
         if isinstance(value, Mapping):
-            given = dict(cast("Mapping[str, Any]", value))
+            values = dict(cast("Mapping[str, Any]", value))
         elif isinstance(value, tuple | list) and len(cast("list[Any]", value)) <= len(self._parts):
-            given = dict(zip(self._parts, cast("list[Any]", value), strict=False))
+            values = dict(zip(self._parts, cast("list[Any]", value), strict=False))
         else:
-            raise Misfit(f"expected a {self._kind.__name__}, or its {len(self._parts)} values")
-        parts = {name: loaded(self._parts.get(name), one, f".{name}") for name, one in given.items()}
+            raise AnnotationMismatch(f"expected a {self._type.__name__}, or its {len(self._parts)} values")
+        parts = {name: load_part(self._parts.get(name), item, f".{name}") for name, item in values.items()}
         try:
-            return self._kind(**parts)
+            return self._type(**parts)
         except TypeError as error:
-            raise Misfit(str(error)) from None
+            raise AnnotationMismatch(str(error)) from None
 
 
 class _DictAdapter:
-    def __init__(self, kind: type[Any], of_key: Adapter | None, of_value: Adapter | None) -> None:
-        self._kind = kind
-        self._of_key = of_key
-        self._of_value = of_value
+    def __init__(self, origin: type[Any], key_adapter: Adapter | None, value_adapter: Adapter | None) -> None:
+        self._type = origin
+        self._key_adapter = key_adapter
+        self._value_adapter = value_adapter
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return isinstance(value, Mapping)
 
     def dump(self, value: Any) -> dict[Any, Any]:
-        return self._made(value, dumped)
+        return self._convert(value, dump_part)
 
     def load(self, value: Any) -> Any:
-        return as_derived(self._kind, self._made(value, loaded))
+        return to_subclass(self._type, self._convert(value, load_part))
 
-    def _made(self, value: Any, work: Callable[[Adapter | None, Any, str], Any]) -> dict[Any, Any]:
+    def _convert(self, value: Any, convert: Callable[[Adapter | None, Any, str], Any]) -> dict[Any, Any]:
         if not isinstance(value, Mapping):
-            raise Misfit(f"expected a dict, got {named(value)}")
+            raise AnnotationMismatch(f"expected a dict, got {type_name(value)}")
         items = cast("Mapping[object, object]", value).items()
         try:
-            return {work(self._of_key, key, " (a key)"): work(self._of_value, one, f"[{key!r}]") for key, one in items}
+            return {
+                convert(self._key_adapter, key, " (a key)"): convert(self._value_adapter, item, f"[{key!r}]")
+                for key, item in items
+            }
         except TypeError:
-            raise Misfit("a key would be sent as a dict, which is unhashable: use another key type") from None
+            raise AnnotationMismatch(
+                "a key would be sent as a dict, which is unhashable: use another key type"
+            ) from None
 
 
 class _TypedDictAdapter:
     def __init__(self) -> None:
         self.parts: dict[str, Adapter] = {}
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return isinstance(value, dict)
 
     def dump(self, value: Any) -> Any:
-        return self._made(value, dumped)
+        return self._convert(value, dump_part)
 
     def load(self, value: Any) -> Any:
-        return self._made(value, loaded)
+        return self._convert(value, load_part)
 
-    def _made(self, value: Any, work: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
+    def _convert(self, value: Any, convert: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
         if not isinstance(value, Mapping):
-            raise Misfit(f"expected a dict, got {named(value)}")
+            raise AnnotationMismatch(f"expected a dict, got {type_name(value)}")
         items = cast("Mapping[str, Any]", value).items()
-        return {name: work(self.parts.get(name), one, f"[{name!r}]") for name, one in items}
+        return {name: convert(self.parts.get(name), item, f"[{name!r}]") for name, item in items}
 
 
-def _typed_dict(kind: type[Any], scope: Scope) -> Adapter | None:
-    adapter = scope.known[kind] = _TypedDictAdapter()
-    adapter.parts = _parts_of(kind, scope.within(kind.__module__))
+def _typed_dict(origin: type[Any], scope: AnnotationScope) -> Adapter | None:
+    adapter = scope.adapters[origin] = _TypedDictAdapter()
+    adapter.parts = _field_adapters(origin, scope.for_module(origin.__module__))
     if not adapter.parts:
-        del scope.known[kind]
+        del scope.adapters[origin]
         return None
     return adapter
 
@@ -410,48 +425,48 @@ class _UnionAdapter:
         self._plain = plain
         self._adapters = adapters
 
-    def owns(self, value: object) -> bool:
-        return any(adapter.owns(value) for adapter in self._adapters)
+    def is_instance(self, value: object) -> bool:
+        return any(adapter.is_instance(value) for adapter in self._adapters)
 
     def dump(self, value: Any) -> Any:
         value = self.load(value)
-        owners = [adapter for adapter in self._adapters if adapter.owns(value)]
-        if not owners:
+        matching = [adapter for adapter in self._adapters if adapter.is_instance(value)]
+        if not matching:
             return value
-        plain = _first(adapter.dump for adapter in owners)(value)
-        back = self.load(plain)
+        plain = _first_successful(adapter.dump for adapter in matching)(value)
+        round_tripped = self.load(plain)
         # A task that accepts both paths and strings treats them as interchangeable.
-        if type(back) is not type(value) and back != value and not isinstance(value, PurePath):
-            raise Misfit(arrives_as(value, named(back)))
+        if type(round_tripped) is not type(value) and round_tripped != value and not isinstance(value, PurePath):
+            raise AnnotationMismatch(ambiguous_type_message(value, type_name(round_tripped)))
         return plain
 
     def load(self, value: Any) -> Any:
-        if any(_is_of(value, hint) for hint in self._plain):
+        if any(_matches_hint(value, hint) for hint in self._plain):
             return value
-        owners = [adapter for adapter in self._adapters if adapter.owns(value)]
-        return _first(adapter.load for adapter in owners or self._adapters)(value)
+        matching = [adapter for adapter in self._adapters if adapter.is_instance(value)]
+        return _first_successful(adapter.load for adapter in matching or self._adapters)(value)
 
 
-def _first(works: Iterable[Callable[[Any], Any]]) -> Callable[[Any], Any]:
+def _first_successful(converters: Iterable[Callable[[Any], Any]]) -> Callable[[Any], Any]:
     """Return a converter that tries each given one in turn. If all fail, it raises the first error."""
-    tried = list(works)
+    candidates = list(converters)
 
-    def work(value: Any) -> Any:
-        misfits: list[Misfit] = []
-        for one in tried:
+    def convert(value: Any) -> Any:
+        mismatches: list[AnnotationMismatch] = []
+        for converter in candidates:
             try:
-                return one(value)
-            except Misfit as misfit:
-                misfits.append(misfit)
-        raise misfits[0]
+                return converter(value)
+            except AnnotationMismatch as mismatch:
+                mismatches.append(mismatch)
+        raise mismatches[0]
 
-    return work
+    return convert
 
 
-def _union(parts: tuple[Any, ...], scope: Scope) -> Adapter | None:
-    found = [(part, adapter_of(part, scope)) for part in parts]
-    adapters = [adapter for _, adapter in found if adapter is not None]
-    return _UnionAdapter([part for part, adapter in found if adapter is None], adapters) if adapters else None
+def _union(parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
+    candidates = [(part, adapter_for(part, scope)) for part in parts]
+    adapters = [adapter for _, adapter in candidates if adapter is not None]
+    return _UnionAdapter([part for part, adapter in candidates if adapter is None], adapters) if adapters else None
 
 
 def list_of(adapter: Adapter | None) -> Adapter:
@@ -464,18 +479,18 @@ def optional(adapter: Adapter) -> Adapter:
     return _UnionAdapter([type(None)], [adapter])
 
 
-def _is_of(value: object, hint: Any) -> bool:
+def _matches_hint(value: object, hint: Any) -> bool:
     """Return whether a value matches an annotation that needs no adapter."""
     if hint is Any or isinstance(hint, TypeVar):
         return True
-    kind = typing.get_origin(hint) or hint
-    if kind is typing.Literal:
+    origin = typing.get_origin(hint) or hint
+    if origin is typing.Literal:
         return value in typing.get_args(hint)
-    if kind is float:
+    if origin is float:
         return isinstance(value, float | int)
-    if typing.is_typeddict(kind):
+    if typing.is_typeddict(origin):
         return isinstance(value, dict)
     try:
-        return isinstance(kind, type) and isinstance(value, kind)
+        return isinstance(origin, type) and isinstance(value, origin)
     except TypeError:  # The class is a Protocol that is not runtime-checkable.
         return False

@@ -23,7 +23,7 @@ from msgpack import unpackb
 from ..core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT
 from ..core.schema.messages import Frame
 from .encodings import WireError, WireInvalid, type_of
-from .records import form_of, packed
+from .records import encoding_for, pack_row
 
 __all__ = ["VERSION", "WireCluster", "WireError", "WireInvalid", "WireVersion", "cluster_tag", "decode", "encode"]
 
@@ -39,7 +39,7 @@ _MAGIC = b"zh"
 _HEADER = _MAGIC + bytes([VERSION])
 _HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
-_OPENING = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
+_CONTAINER_MARKERS = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 """The first bytes of msgpack arrays and maps. They also occur in strings and ids, so their count is an upper bound."""
 
 
@@ -77,7 +77,7 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
     if len(frame.messages) > MESSAGES_MAX_COUNT or len(frame.reliable) > MESSAGES_MAX_COUNT:
         _check_counts([frame.messages, frame.reliable])
     try:
-        data = _HEADER + packed([cluster, *_pack_frame(frame)])
+        data = _HEADER + pack_row([cluster, *_pack_frame(frame)])
     except OverflowError as error:
         raise WireInvalid(f"an integer is out of range: {error}") from error
     if len(data) > FRAME_MAX_BYTES:
@@ -121,16 +121,16 @@ def decode(data: bytes, cluster: bytes) -> Frame:
 
 
 def _unpack_large(body: bytes) -> Any:
-    if len(body) - len(body.translate(None, _OPENING)) <= ARRAYS_MAX_COUNT:
+    if len(body) - len(body.translate(None, _CONTAINER_MARKERS)) <= ARRAYS_MAX_COUNT:
         return unpackb(body)
-    left = ARRAYS_MAX_COUNT
+    remaining = ARRAYS_MAX_COUNT
 
-    def count(made: Any) -> Any:
-        nonlocal left
-        left -= 1
-        if left < 0:
+    def count(container: Any) -> Any:
+        nonlocal remaining
+        remaining -= 1
+        if remaining < 0:
             raise WireInvalid(f"more than {ARRAYS_MAX_COUNT} arrays")
-        return made
+        return container
 
     return unpackb(body, list_hook=count, object_hook=count)
 
@@ -142,7 +142,7 @@ def _check_counts(lists: list[Any]) -> None:
 
 
 def _compile_frame() -> tuple[Callable[[Frame], list[Any]], Callable[[Any], Frame]]:
-    form = form_of(Frame, "Frame")
+    form = encoding_for(Frame, "Frame")
     assert form.pack is not None
     return form.pack, form.unpack
 

@@ -9,8 +9,8 @@ from inspect import Parameter
 from typing import Any, cast
 
 from ..errors import ParamsInvalid
-from .adapter import Adapter, Misfit, ParamsUnfit, dumped, loaded
-from .annotations import Scope, adapter_of, list_of, never_data, optional
+from .adapter import Adapter, AnnotationMismatch, ParamsUnfit, dump_part, load_part
+from .annotations import AnnotationScope, adapter_for, list_of, optional, unserializable_type_name
 
 
 class FunctionAdapter:
@@ -30,12 +30,12 @@ class FunctionAdapter:
     """
 
     __slots__ = (
-        "_all",
+        "_by_name",
+        "_dict_adapter",
         "_function",
-        "_named",
-        "_others",
+        "_kwargs_adapter",
         "_parameters",
-        "_result",
+        "_result_adapter",
         "_takes_dict",
         "is_plain",
         "is_result_plain",
@@ -48,54 +48,64 @@ class FunctionAdapter:
         self._function = function
         self._parameters = parameters
         self._takes_dict = takes_dict
-        self._named: dict[str, Adapter] | None = None  # None until the annotations are read.
-        self._all: Adapter | None = None  # Used if `takes_dict` is set.
-        self._others: Adapter | None = None  # Used for `**kwargs`.
-        self._result: Adapter | None = None
+        self._by_name: dict[str, Adapter] | None = None  # None until the annotations are read.
+        self._dict_adapter: Adapter | None = None  # Used if `takes_dict` is set.
+        self._kwargs_adapter: Adapter | None = None  # Used for `**kwargs`.
+        self._result_adapter: Adapter | None = None
 
-    def read(self) -> None:
+    def read_annotations(self) -> None:
         """Build the adapters from the function's annotations, unless that is already done."""
-        if self._named is not None:
+        if self._by_name is not None:
             return
         scope = scope_of(self._function)
-        named = {it.name: adapter for it in self._parameters if (adapter := _adapter_of(it, scope)) is not None}
+        by_name = {
+            parameter.name: adapter
+            for parameter in self._parameters
+            if (adapter := _adapter_for_parameter(parameter, scope)) is not None
+        }
         if self._takes_dict:
-            self._all = named.get(self._parameters[0].name)
-            named = {}
-        others = next((it.name for it in self._parameters if it.kind is it.VAR_KEYWORD), "")
-        self._others = named.pop(others, None)
+            self._dict_adapter = by_name.get(self._parameters[0].name)
+            by_name = {}
+        kwargs_name = next(
+            (parameter.name for parameter in self._parameters if parameter.kind is parameter.VAR_KEYWORD), ""
+        )
+        self._kwargs_adapter = by_name.pop(kwargs_name, None)
         returned = inspect.signature(self._function).return_annotation
-        result = None if returned is Parameter.empty else adapter_of(returned, scope)
-        self._result = None if result is None else optional(result)
-        self._named = named
-        self.is_plain = not (named or self._all or self._others)
-        self.is_result_plain = self._result is None
+        result = None if returned is Parameter.empty else adapter_for(returned, scope)
+        self._result_adapter = None if result is None else optional(result)
+        self._by_name = by_name
+        self.is_plain = not (by_name or self._dict_adapter or self._kwargs_adapter)
+        self.is_result_plain = self._result_adapter is None
 
-    def result_never_sent(self) -> str | None:
+    def unserializable_result_type(self) -> str | None:
         """Return the name of the annotated return type if it can never be sent, and otherwise None.
 
         This method caches nothing, so it is safe to call while the function's module is still being imported.
         """
         module = getattr(inspect.unwrap(self._function), "__module__", None)
-        return never_data(inspect.signature(self._function).return_annotation, Scope(module))
+        return unserializable_type_name(inspect.signature(self._function).return_annotation, AnnotationScope(module))
 
-    def hints(self) -> dict[str, tuple[Any, Scope]]:
+    def hints(self) -> dict[str, tuple[Any, AnnotationScope]]:
         """Return each parameter's annotation and the scope in which to evaluate it, by parameter name."""
         scope = scope_of(self._function)
-        return {} if self._takes_dict else {it.name: (it.annotation, scope) for it in self._parameters}
+        return (
+            {}
+            if self._takes_dict
+            else {parameter.name: (parameter.annotation, scope) for parameter in self._parameters}
+        )
 
-    def described(self) -> dict[str, tuple[str, str | None]]:
+    def describe_params(self) -> dict[str, tuple[str, str | None]]:
         """Return each parameter's annotation and default as display text. The default is None if it is required."""
         return {
-            it.name: (
-                "" if it.annotation is it.empty else inspect.formatannotation(it.annotation),
-                None if it.default is it.empty else repr(it.default),
+            parameter.name: (
+                "" if parameter.annotation is parameter.empty else inspect.formatannotation(parameter.annotation),
+                None if parameter.default is parameter.empty else repr(parameter.default),
             )
-            for it in self._parameters
-            if not self._takes_dict and it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)
+            for parameter in self._parameters
+            if not self._takes_dict and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         }
 
-    def dumped(self, task: str, params: dict[str, Any]) -> dict[str, Any]:
+    def dump_params(self, task: str, params: dict[str, Any]) -> dict[str, Any]:
         """Convert arguments to plain data, and check that a worker can convert them back.
 
         Args:
@@ -105,74 +115,74 @@ class FunctionAdapter:
         Raises:
             ParamsInvalid: An argument does not match its annotation.
         """
-        self.read()
+        self.read_annotations()
         if self.is_plain:
             return params
         try:
-            plain = self._made(params, dumped)
-            self._made(plain, loaded)
+            plain = self._convert(params, dump_part)
+            self._convert(plain, load_part)
         except ParamsInvalid as error:
             raise ParamsInvalid(f"task {task}: {error}") from None
         return plain
 
-    def loaded(self, params: dict[str, Any]) -> dict[str, Any]:
+    def load_params(self, params: dict[str, Any]) -> dict[str, Any]:
         """Convert received arguments to the types that the function expects.
 
         Raises:
             ParamsUnfit: An argument does not match its annotation, because the sender had a different one or none.
         """
-        return self._made(params, loaded)
+        return self._convert(params, load_part)
 
-    def result_dumped(self, value: Any) -> Any:
+    def dump_result(self, value: Any) -> Any:
         """Convert a result to plain data. A result that does not match its annotation is returned unchanged."""
         try:
-            return dumped(self._result, value, "")
-        except Misfit:
+            return dump_part(self._result_adapter, value, "")
+        except AnnotationMismatch:
             return value
 
     def result_loader(self) -> Callable[[Any], Any] | None:
         """Return a function that converts a received result to its annotated type, or None if none is needed."""
-        self.read()
-        return None if self._result is None else self._result_loaded
+        self.read_annotations()
+        return None if self._result_adapter is None else self._load_result
 
-    def _result_loaded(self, value: Any) -> Any:
+    def _load_result(self, value: Any) -> Any:
         """Convert a received result to its annotated type.
 
         Raises:
             ParamsInvalid: The result does not match the annotation, as when another version of the task returned it.
         """
         try:
-            return loaded(self._result, value, "")
-        except Misfit as misfit:
-            why = misfit.told("result")
-            raise ParamsInvalid(f"{why} (`await node.result(job.id)` returns the unconverted result)") from None
+            return load_part(self._result_adapter, value, "")
+        except AnnotationMismatch as mismatch:
+            reason = mismatch.describe("result")
+            raise ParamsInvalid(f"{reason} (`await node.result(job.id)` returns the unconverted result)") from None
 
-    def _made(self, params: dict[str, Any], work: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
-        named, made, name = self._named or {}, params.copy(), ""
+    def _convert(self, params: dict[str, Any], convert: Callable[[Adapter | None, Any, str], Any]) -> dict[str, Any]:
+        by_name, converted, name = self._by_name or {}, params.copy(), ""
         try:
-            if self._all is not None:
-                return cast("dict[str, Any]", work(self._all, made, ""))
+            if self._dict_adapter is not None:
+                return cast("dict[str, Any]", convert(self._dict_adapter, converted, ""))
             for name, value in params.items():
-                made[name] = work(named.get(name, self._others), value, f"[{name!r}]")
-        except Misfit as misfit:
+                converted[name] = convert(by_name.get(name, self._kwargs_adapter), value, f"[{name!r}]")
+        except AnnotationMismatch as mismatch:
             # A model's own validation may put the value into its message, so omit the message entirely.
-            if name in self.sensitive or (self._all is not None and self.sensitive):
+            if name in self.sensitive or (self._dict_adapter is not None and self.sensitive):
                 raise ParamsUnfit(f"params[{name!r}] does not match its annotation") from None
-            raise ParamsUnfit(misfit.told("params")) from None
-        return made
+            raise ParamsUnfit(mismatch.describe("params")) from None
+        return converted
 
 
-def scope_of(function: Callable[..., Any]) -> Scope:
+def scope_of(function: Callable[..., Any]) -> AnnotationScope:
     """Return the scope in which to evaluate a function's annotations."""
-    written: Any = function
-    while isinstance(written, partial):
-        written = written.func  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]  # any function
-    return Scope(getattr(written, "__module__", None))
+    inner: Any = function
+    while isinstance(inner, partial):
+        inner = inner.func  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]  # any function
+    return AnnotationScope(getattr(inner, "__module__", None))
 
 
-def _adapter_of(parameter: Parameter, scope: Scope) -> Adapter | None:
+def _adapter_for_parameter(parameter: Parameter, scope: AnnotationScope) -> Adapter | None:
     """Return the adapter for a parameter. A default of None allows None, whatever the annotation says."""
-    adapter = None if parameter.annotation is Parameter.empty else adapter_of(parameter.annotation, scope)
+    adapter = None if parameter.annotation is Parameter.empty else adapter_for(parameter.annotation, scope)
     if parameter.kind is Parameter.VAR_POSITIONAL:
         return list_of(adapter)
     return adapter if adapter is None or parameter.default is not None else optional(adapter)

@@ -16,19 +16,19 @@ from .values import decode, encode
 
 def matches(params: bytes, where: bytes) -> bool:
     """Return whether the encoded arguments contain every name and value in `where`. Invalid data never matches."""
-    wanted = _wanted(where)
+    wanted = _decode_dict(where)
     try:
-        given: Any = decode(params)
+        decoded: Any = decode(params)
     except ParamsInvalid:
         return False
-    if not (wanted and isinstance(given, dict)):
+    if not (wanted and isinstance(decoded, dict)):
         return False
-    values = cast("dict[str, Any]", given)
-    return all(it in values and values[it] == wanted[it] for it in wanted)
+    values = cast("dict[str, Any]", decoded)
+    return all(item in values and values[item] == wanted[item] for item in wanted)
 
 
 @lru_cache(maxsize=1000)
-def _wanted(where: bytes) -> dict[str, Any]:
+def _decode_dict(where: bytes) -> dict[str, Any]:
     try:
         wanted: Any = decode(where)
     except ParamsInvalid:
@@ -39,10 +39,10 @@ def _wanted(where: bytes) -> dict[str, Any]:
 def read_param(params: bytes, name: str) -> bytes | None:
     """Return the encoded value of one argument, or None if it is absent or cannot be decoded."""
     try:
-        given: Any = decode(params)
-        if not isinstance(given, dict):
+        decoded: Any = decode(params)
+        if not isinstance(decoded, dict):
             return None
-        values = cast("dict[str, Any]", given)
+        values = cast("dict[str, Any]", decoded)
         return encode(values[name], name) if name in values else None
     except ParamsInvalid:
         return None
@@ -55,8 +55,10 @@ def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
     hash as an int and as a float.
     """
     try:
-        given: Any = {**_wanted(rule.defaults), **decode(params)}
-        compared = encode([_in_order(given.get(name)) for name in rule.by] if rule.by else _in_order(given), "params")
+        decoded: Any = {**_decode_dict(rule.defaults), **decode(params)}
+        compared = encode(
+            [_canonical(decoded.get(name)) for name in rule.by] if rule.by else _canonical(decoded), "params"
+        )
     except (ParamsInvalid, TypeError, RecursionError):  # The arguments are not a dict, or are nested too deeply.
         compared = params
     hashed = blake2b(task.encode("utf-8", "surrogatepass"), digest_size=16)
@@ -65,23 +67,23 @@ def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
     return hashed.digest()
 
 
-_IN_ORDER = frozenset((int, str, bytes, bool, type(None)))
+_CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
 
 
-def _in_order(value: Any) -> Any:
-    if type(value) in _IN_ORDER:
+def _canonical(value: Any) -> Any:
+    if type(value) in _CANONICAL_TYPES:
         return value
-    same: Any = value  # Prevent type checkers from narrowing the value.
+    untyped: Any = value  # Prevent type checkers from narrowing the value.
     if isinstance(value, dict):
-        return _table_in_order(same)
+        return _canonical_dict(untyped)
     if isinstance(value, list | tuple):
-        return _list_in_order(same)
+        return _canonical_sequence(untyped)
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _table_in_order(table: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: _in_order(table[key]) for key in sorted(table, key=lambda key: encode(key, "key"))}
+def _canonical_dict(mapping: dict[Any, Any]) -> dict[Any, Any]:
+    return {key: _canonical(mapping[key]) for key in sorted(mapping, key=lambda key: encode(key, "key"))}
 
 
-def _list_in_order(several: list[Any] | tuple[Any, ...]) -> list[Any] | tuple[Any, ...]:
-    return type(several)(_in_order(it) for it in several)
+def _canonical_sequence(items: list[Any] | tuple[Any, ...]) -> list[Any] | tuple[Any, ...]:
+    return type(items)(_canonical(item) for item in items)

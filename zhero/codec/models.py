@@ -18,34 +18,38 @@ from pathlib import PurePath
 from typing import Any, cast
 
 from ..spelling import closest_match
-from .adapter import Adapter, Misfit, dumped, loaded, named
+from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
 from .values import supported_type
 
 _type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 
-_MISTAKES_SHOWN = 3
+_SHOWN_ERRORS_MAX_COUNT = 3
 """The maximum number of pydantic validation errors in one message."""
 
 
-def is_record(kind: type[Any]) -> bool:
+def is_record(model: type[Any]) -> bool:
     """Return whether a class is a dataclass, an attrs class or a msgspec struct."""
-    return dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__") or hasattr(kind, "__struct_fields__")
+    return dataclasses.is_dataclass(model) or hasattr(model, "__attrs_attrs__") or hasattr(model, "__struct_fields__")
 
 
-def _attributes_of(kind: type[Any]) -> dict[str, str]:
+def _attributes_of(model: type[Any]) -> dict[str, str]:
     """Map each constructor parameter of a record class to the attribute that stores it."""
-    if hasattr(kind, "__attrs_attrs__"):
-        return {getattr(it, "alias", None) or it.name.lstrip("_"): it.name for it in kind.__attrs_attrs__ if it.init}
-    if hasattr(kind, "__struct_fields__"):
-        return {name: name for name in kind.__struct_fields__}
-    return {it.name: it.name for it in dataclasses.fields(kind) if it.init}
+    if hasattr(model, "__attrs_attrs__"):
+        return {
+            getattr(field, "alias", None) or field.name.lstrip("_"): field.name
+            for field in model.__attrs_attrs__
+            if field.init
+        }
+    if hasattr(model, "__struct_fields__"):
+        return {name: name for name in model.__struct_fields__}
+    return {field.name: field.name for field in dataclasses.fields(model) if field.init}
 
 
-def arrives_as(value: object, other: str) -> str:
+def ambiguous_type_message(value: object, other: str) -> str:
     """Return the error message for a value whose plain data would be rebuilt as a different type."""
     return (
-        f"this {named(value)} would arrive as a {other}: annotate it with {named(value)}; "
-        f"in a union, give each type a distinguishing field, such as kind: Literal['{named(value).lower()}']"
+        f"this {type_name(value)} would arrive as a {other}: annotate it with {type_name(value)}; "
+        f"in a union, give each type a distinguishing field, such as kind: Literal['{type_name(value).lower()}']"
     )
 
 
@@ -58,55 +62,66 @@ class RecordAdapter:
             class may be recursive.
     """
 
-    def __init__(self, kind: type[Any], find_parts: Callable[[], dict[str, Adapter]]) -> None:
-        self._kind = kind
-        self._find_parts = find_parts
-        self._parts: dict[str, Adapter] | None = None
-        self._attributes = _attributes_of(kind)
-        takes = list(inspect.signature(kind).parameters.values())
-        self._required = [it.name for it in takes if it.default is it.empty and it.kind is not it.VAR_KEYWORD]
-        self._or_none = {it.name for it in takes if it.default is None}  # These accept None whatever their annotation.
+    def __init__(self, model: type[Any], find_field_adapters: Callable[[], dict[str, Adapter]]) -> None:
+        self._model = model
+        self._find_field_adapters = find_field_adapters
+        self._field_adapters: dict[str, Adapter] | None = None
+        self._attributes = _attributes_of(model)
+        parameters = list(inspect.signature(model).parameters.values())
+        self._required = [
+            parameter.name
+            for parameter in parameters
+            if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
+        ]
+        self._nullable = {
+            parameter.name for parameter in parameters if parameter.default is None
+        }  # These accept None whatever their annotation.
 
-    def owns(self, value: object) -> bool:
-        return isinstance(value, self._kind)
+    def is_instance(self, value: object) -> bool:
+        return isinstance(value, self._model)
 
     def dump(self, value: Any) -> dict[str, Any]:
         value = self.load(value)
-        if type(value) is not self._kind:
-            raise Misfit(arrives_as(value, self._kind.__name__))
-        unheld = next((name for name in self._required if name not in self._attributes), None)
-        if unheld is not None:
-            raise Misfit(
-                f"a {named(value)} cannot be rebuilt: it does not store {unheld!r}, which its constructor needs"
+        if type(value) is not self._model:
+            raise AnnotationMismatch(ambiguous_type_message(value, self._model.__name__))
+        unstored = next((name for name in self._required if name not in self._attributes), None)
+        if unstored is not None:
+            raise AnnotationMismatch(
+                f"a {type_name(value)} cannot be rebuilt: it does not store {unstored!r}, which its constructor needs"
             )
-        return {name: self._part(dumped, name, getattr(value, held)) for name, held in self._attributes.items()}
+        return {
+            name: self._convert_field(dump_part, name, getattr(value, attribute))
+            for name, attribute in self._attributes.items()
+        }
 
     def load(self, value: Any) -> Any:
-        if isinstance(value, self._kind):
+        if isinstance(value, self._model):
             return value
-        name = self._kind.__name__
+        name = self._model.__name__
         if not isinstance(value, Mapping):
-            raise Misfit(f"expected a {name} or a dict of its fields, got {named(value)}")
-        given = cast("Mapping[str, object]", value)
-        for key in given:
+            raise AnnotationMismatch(f"expected a {name} or a dict of its fields, got {type_name(value)}")
+        values = cast("Mapping[str, object]", value)
+        for key in values:
             if key not in self._attributes:
-                near = closest_match(str(key), self._attributes)
-                raise Misfit(f"{name} has no field {key!r}{f'; did you mean {near!r}?' if near else ''}")
-        missing = next((key for key in self._required if key not in given), None)
+                suggestion = closest_match(str(key), self._attributes)
+                raise AnnotationMismatch(
+                    f"{name} has no field {key!r}{f'; did you mean {suggestion!r}?' if suggestion else ''}"
+                )
+        missing = next((key for key in self._required if key not in values), None)
         if missing is not None:
-            raise Misfit(f"{name} needs the field {missing!r}")
-        fields = {key: self._part(loaded, key, one) for key, one in given.items()}
+            raise AnnotationMismatch(f"{name} needs the field {missing!r}")
+        fields = {key: self._convert_field(load_part, key, item) for key, item in values.items()}
         try:
-            return self._kind(**fields)
+            return self._model(**fields)
         except Exception as error:  # The class's own validation may raise anything.
-            raise Misfit(f"{name} rejected these fields: {type(error).__name__}: {error}") from error
+            raise AnnotationMismatch(f"{name} rejected these fields: {type(error).__name__}: {error}") from error
 
-    def _part(self, work: Callable[[Adapter | None, Any, str], Any], name: str, value: Any) -> Any:
-        if self._parts is None:
-            self._parts = self._find_parts()
-        if value is None and name in self._or_none:
+    def _convert_field(self, convert: Callable[[Adapter | None, Any, str], Any], name: str, value: Any) -> Any:
+        if self._field_adapters is None:
+            self._field_adapters = self._find_field_adapters()
+        if value is None and name in self._nullable:
             return None
-        return work(self._parts.get(self._attributes[name]), value, f".{name}")
+        return convert(self._field_adapters.get(self._attributes[name]), value, f".{name}")
 
 
 # --- pydantic -----------------------------------------------------------------------------------------------------
@@ -131,54 +146,61 @@ class _PydanticAdapter:
         self._pydantic = sys.modules["pydantic"]
         self._adapter = self._pydantic.TypeAdapter(hint)
         # Fields are sent by name, but callers may pass plain data by alias. Before 2.11, pydantic cannot accept both.
-        takes_names = "by_name" in inspect.signature(self._adapter.validate_python).parameters
-        self._reading = {"by_name": True, "by_alias": True} if takes_names else {}
-        self._writing = {"by_alias": not takes_names}
+        supports_by_name = "by_name" in inspect.signature(self._adapter.validate_python).parameters
+        self._load_options = {"by_name": True, "by_alias": True} if supports_by_name else {}
+        self._dump_options = {"by_alias": not supports_by_name}
 
-    def owns(self, value: object) -> bool:
+    def is_instance(self, value: object) -> bool:
         return value is not None  # Pydantic handles all unions except the one that a default of None adds.
 
     def dump(self, value: Any) -> Any:
         value = self.load(value)
-        plain = _plain(self._adapter.dump_python(value, round_trip=True, warnings=False, **self._writing))
-        wrong = _other_type(value, self.load(plain))
-        if wrong:
-            raise Misfit(wrong)
+        plain = _to_plain(self._adapter.dump_python(value, round_trip=True, warnings=False, **self._dump_options))
+        mismatch = _find_type_change(value, self.load(plain))
+        if mismatch:
+            raise AnnotationMismatch(mismatch)
         return plain
 
     def load(self, value: Any) -> Any:
         try:
-            return self._adapter.validate_python(value, strict=False, **self._reading)
+            return self._adapter.validate_python(value, strict=False, **self._load_options)
         except self._pydantic.ValidationError as error:
-            mistakes = error.errors(include_url=False, include_context=False, include_input=False)
-            told = [f"{'.'.join(map(str, it['loc']))}: {it['msg']}" if it["loc"] else it["msg"] for it in mistakes]
-            more = f"; and {len(told) - _MISTAKES_SHOWN} more" if len(told) > _MISTAKES_SHOWN else ""
-            raise Misfit("; ".join(told[:_MISTAKES_SHOWN]) + more) from None
+            details = error.errors(include_url=False, include_context=False, include_input=False)
+            messages = [
+                f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}" if detail["loc"] else detail["msg"]
+                for detail in details
+            ]
+            more = (
+                f"; and {len(messages) - _SHOWN_ERRORS_MAX_COUNT} more"
+                if len(messages) > _SHOWN_ERRORS_MAX_COUNT
+                else ""
+            )
+            raise AnnotationMismatch("; ".join(messages[:_SHOWN_ERRORS_MAX_COUNT]) + more) from None
 
 
-def _plain(value: Any) -> Any:
+def _to_plain(value: Any) -> Any:
     """Convert the objects that remain in pydantic's output to plain data that pydantic can parse again."""
     if isinstance(value, Enum):
-        return _plain(value.value)
+        return _to_plain(value.value)
     if isinstance(value, dict):
-        return {_plain(key): _plain(one) for key, one in cast("dict[object, object]", value).items()}
+        return {_to_plain(key): _to_plain(item) for key, item in cast("dict[object, object]", value).items()}
     if isinstance(value, list | tuple | set | frozenset):
         parts = cast("list[Any]", value)
-        return (tuple if isinstance(value, tuple) else list)(_plain(one) for one in parts)
+        return (tuple if isinstance(value, tuple) else list)(_to_plain(item) for item in parts)
     if supported_type(_type_of(value)) is not None:
         return value
     if hasattr(value, "get_secret_value"):
-        return _plain(value.get_secret_value())
+        return _to_plain(value.get_secret_value())
     return str(value) if isinstance(value, PurePath) else sys.modules["pydantic_core"].to_jsonable_python(value)
 
 
-def _other_type(sent: Any, received: Any) -> str:
+def _find_type_change(sent: Any, received: Any) -> str:
     """Return an error message if a round trip changed the class of a model, and otherwise "".
 
     That happens to a subclass of the annotated model, and to union alternatives with the same fields.
     """
     if hasattr(_type_of(sent), "__pydantic_validator__") and _type_of(sent) is not _type_of(received):
-        return arrives_as(sent, named(received))
+        return ambiguous_type_message(sent, type_name(received))
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
         sent, received = (
             cast("Mapping[object, object]", sent).values(),
@@ -187,4 +209,4 @@ def _other_type(sent: Any, received: Any) -> str:
     elif not isinstance(sent, list | tuple):
         return ""
     pairs = zip(cast("list[Any]", sent), cast("list[Any]", received), strict=False)
-    return next(filter(None, (_other_type(one, other) for one, other in pairs)), "")
+    return next(filter(None, (_find_type_change(item, other) for item, other in pairs)), "")

@@ -35,15 +35,15 @@ from msgpack import Packer, packb, unpackb
 from ..core.schema.values import SUCCEEDED, Header, JobId, NodeId, Outcome
 from ..errors import Bug
 from . import encodings
-from .encodings import Form, WireInvalid, type_of
-from .type_ids import KINDS
+from .encodings import Encoding, WireInvalid, type_of
+from .type_ids import TYPE_IDS
 
 _PLAIN = (int, bool, str, bytes)
 _BUFFER_BYTES = 512
 """The initial size of the packer's buffer. msgpack's default is so large that allocating it needs a system call."""
 
 
-def form_of(hint: Any, where: str) -> Form:
+def encoding_for(hint: Any, where: str) -> Encoding:
     """Return the encoding for a type hint. `where` names the field in error messages.
 
     Raises:
@@ -66,22 +66,24 @@ def form_of(hint: Any, where: str) -> Form:
     if origin is tuple and args[1:] == (...,):
         return encodings.as_tuple(_list_of(args[0], where))
     if origin is tuple:
-        return encodings.tuple_of([form_of(arg, f"{where}[{index}]") for index, arg in enumerate(args)], where)
+        return encodings.tuple_of([encoding_for(arg, f"{where}[{index}]") for index, arg in enumerate(args)], where)
     if origin is dict and args[0] is str:
-        return encodings.dict_of(form_of(args[1], f"{where}[]"), where)
+        return encodings.dict_of(encoding_for(args[1], f"{where}[]"), where)
     if origin in (Union, UnionType):
         present = tuple(arg for arg in args if arg is not NoneType)
-        form = form_of(present[0], where) if len(present) == 1 else encodings.one_of(_kinds(present, where))
-        return form if len(present) == len(args) else encodings.optional(form)
+        encoding = (
+            encoding_for(present[0], where) if len(present) == 1 else encodings.single_of(_tagged_list(present, where))
+        )
+        return encoding if len(present) == len(args) else encodings.optional(encoding)
     if _is_record(hint):
         return _record(hint)
     if hasattr(hint, "_fields"):
-        forms = [form_of(its, f"{where}.{name}") for name, its in _hints_of(hint).items()]
-        return encodings.remembering(encodings.tuple_of(forms, where, hint))
+        field_encodings = [encoding_for(field_hint, f"{where}.{name}") for name, field_hint in _hints_of(hint).items()]
+        return encodings.cache_last(encodings.tuple_of(field_encodings, where, hint))
     raise Bug(f"{where}: {hint} has no wire encoding")
 
 
-def packed(row: Any) -> bytes:
+def pack_row(row: Any) -> bytes:
     """Serialize the output of an encoding with msgpack. Invalid Unicode in strings is escaped."""
     try:
         return Packer(buf_size=_BUFFER_BYTES).pack(row)
@@ -96,19 +98,19 @@ def packer(hint: Any, where: str) -> tuple[Callable[[Any], bytes], Callable[[byt
     """
 
     @cache
-    def form() -> Form:
-        return form_of(hint, where)
+    def encoding() -> Encoding:
+        return encoding_for(hint, where)
 
     def pack(value: Any) -> bytes:
-        pack_one = form().pack
-        return packed(value if pack_one is None else pack_one(value))
+        pack_one = encoding().pack
+        return pack_row(value if pack_one is None else pack_one(value))
 
     def unpack(data: bytes) -> Any:
         try:
             raw = unpackb(data)
         except Exception as error:  # Arbitrary bytes can raise many kinds of error.
             raise WireInvalid(f"{where}: invalid msgpack: {error or type(error).__name__}") from error
-        return form().unpack(raw)
+        return encoding().unpack(raw)
 
     return pack, unpack
 
@@ -119,7 +121,7 @@ def _is_record(hint: Any) -> bool:
 
 
 @cache
-def _evaluated(module: str, text: str) -> Any:
+def _evaluate_hint(module: str, text: str) -> Any:
     return eval(text, vars(sys.modules[module]))
 
 
@@ -128,49 +130,53 @@ def _hints_of(kind: Any) -> dict[str, Any]:
     """Return the type of each field. Many records share a hint, which `get_type_hints` would evaluate each time."""
     if not _is_record(kind):
         return get_type_hints(kind)
-    return {name: _evaluated(kind.__module__, text) for name, text in kind.__annotations__.items()}
+    return {name: _evaluate_hint(kind.__module__, text) for name, text in kind.__annotations__.items()}
 
 
-def _compile_record(kind: Any) -> Form:
-    form = encodings.record(kind, [form_of(its, f"{kind.__name__}.{name}") for name, its in _hints_of(kind).items()])
+def _compile_record(kind: Any) -> Encoding:
+    encoding = encodings.record(
+        kind, [encoding_for(field_hint, f"{kind.__name__}.{name}") for name, field_hint in _hints_of(kind).items()]
+    )
     if kind is Header:  # A header is immutable, and is sent with every job.
-        return encodings.remembering(form)
-    return _outcome(form) if kind is Outcome else form
+        return encodings.cache_last(encoding)
+    return _with_success_fast_path(encoding) if kind is Outcome else encoding
 
 
-def _outcome(form: Form) -> Form:
+def _with_success_fast_path(encoding: Encoding) -> Encoding:
     """Add a fast path for successes to the encoding of `Outcome`, as every job with a result has its own outcome."""
-    pack_any, unpack_any, status, nothing = form.pack, form.unpack, SUCCEEDED.status, SUCCEEDED.result
+    pack_any, unpack_any, status, empty_result = encoding.pack, encoding.unpack, SUCCEEDED.status, SUCCEEDED.result
     assert pack_any is not None
     assert Outcome.__match_args__ == ("status", "result", "failure")  # A new field must be added below.
-    word, *_ = pack_any(SUCCEEDED)
+    success_tag, *_ = pack_any(SUCCEEDED)
 
     def pack(value: Outcome) -> Any:
-        return [word, value.result, None] if value.status is status and value.failure is None else pack_any(value)
+        return (
+            [success_tag, value.result, None] if value.status is status and value.failure is None else pack_any(value)
+        )
 
     def unpack(raw: Any) -> Any:
         match raw:
-            case [told, result, None] if told == word and type_of(result) is bytes:
-                return SUCCEEDED if result == nothing else Outcome(status, result)
+            case [tag, result, None] if tag == success_tag and type_of(result) is bytes:
+                return SUCCEEDED if result == empty_result else Outcome(status, result)
             case _:
                 return unpack_any(raw)
 
-    return Form(pack, unpack, form.folds)
+    return Encoding(pack, unpack, encoding.is_collapsible)
 
 
-_record: Callable[[Any], Form] = cache(_compile_record)
+_record: Callable[[Any], Encoding] = cache(_compile_record)
 """The encoding of a record type, compiled on first use. Compiling all types would more than double startup time."""
 
 
-def _kinds(kinds: tuple[type, ...], where: str) -> Form:
+def _tagged_list(kinds: tuple[type, ...], where: str) -> Encoding:
     """Return the encoding of a list of mixed record types."""
     for kind in kinds:
-        if kind not in KINDS:
+        if kind not in TYPE_IDS:
             raise Bug(f"{kind.__name__} has no id in TYPE_IDS")
-    return encodings.kinds({kind: KINDS[kind] for kind in kinds}, _record, where)
+    return encodings.tagged_list({kind: TYPE_IDS[kind] for kind in kinds}, _record, where)
 
 
-def _list_of(hint: Any, where: str) -> Form:
+def _list_of(hint: Any, where: str) -> Encoding:
     if hint is JobId:
         return encodings.ids(where)
     if hint in _PLAIN:
@@ -179,28 +185,30 @@ def _list_of(hint: Any, where: str) -> Form:
         table = _tuple_table(get_args(hint), where)
         return encodings.jobs_table(table) if get_args(hint) == (JobId, bytes) else table
     if get_origin(hint) in (Union, UnionType) and NoneType not in get_args(hint):
-        return _kinds(get_args(hint), where)
+        return _tagged_list(get_args(hint), where)
     if _is_record(hint):
         if [*_hints_of(hint).values()][:1] == [JobId]:
             return _record_table(hint)
-        form = form_of(hint, f"{where}[]")
-        return encodings.repeats(form, where) if form.folds else encodings.list_of(form, where)
-    return encodings.list_of(form_of(hint, f"{where}[]"), where)
+        encoding = encoding_for(hint, f"{where}[]")
+        return encodings.repeats(encoding, where) if encoding.is_collapsible else encodings.list_of(encoding, where)
+    return encodings.list_of(encoding_for(hint, f"{where}[]"), where)
 
 
-def _tuple_table(hints: Sequence[Any], where: str) -> Form:
+def _tuple_table(hints: Sequence[Any], where: str) -> Encoding:
     columns = [
-        encodings.Column(itemgetter(place), _list_of(hint, f"{where}[]"), form_of(hint, where).folds)
-        for place, hint in enumerate(hints)
+        encodings.Column(itemgetter(index), _list_of(hint, f"{where}[]"), encoding_for(hint, where).is_collapsible)
+        for index, hint in enumerate(hints)
     ]
     return encodings.table(columns, len(hints), zip, where)
 
 
-def _record_table(kind: Any) -> Form:
+def _record_table(kind: Any) -> Encoding:
     where = kind.__name__
     columns = [
-        encodings.Column(attrgetter(name), _list_of(its, f"{where}.{name}"), form_of(its, where).folds)
-        for name, its in _hints_of(kind).items()
+        encodings.Column(
+            attrgetter(name), _list_of(field_hint, f"{where}.{name}"), encoding_for(field_hint, where).is_collapsible
+        )
+        for name, field_hint in _hints_of(kind).items()
     ]
 
     def make(*values: Iterable[Any]) -> Iterable[Any]:

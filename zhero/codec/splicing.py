@@ -23,30 +23,34 @@ def _list_of(values: Sequence[bytes]) -> bytes:
 def _header(kind: str, count: int) -> bytes:
     """Return the msgpack header of an "array" or "map" with the given number of elements."""
     packer: Any = Packer()  # Type checkers do not know the header methods.
-    made: bytes = getattr(packer, f"pack_{kind}_header")(count)
-    return made
+    header: bytes = getattr(packer, f"pack_{kind}_header")(count)
+    return header
 
 
-def _filled(params: bytes, given: Sequence[tuple[str, bytes]]) -> bytes:
+def _with_params(params: bytes, replacements: Sequence[tuple[str, bytes]]) -> bytes:
     """Add encoded values to encoded arguments, replacing arguments of the same name."""
-    table = cast("dict[str, Any]", decode(params))
-    names = dict(given)
-    if not names.keys().isdisjoint(table):
-        table = {name: value for name, value in table.items() if name not in names}
-        params = encode(table, "params")
-    before, now = _header("map", len(table)), _header("map", len(table) + len(names))
-    return now + params[len(before) :] + b"".join([encode(name, "name") + value for name, value in names.items()])
+    existing = cast("dict[str, Any]", decode(params))
+    names = dict(replacements)
+    if not names.keys().isdisjoint(existing):
+        existing = {name: value for name, value in existing.items() if name not in names}
+        params = encode(existing, "params")
+    old_header, new_header = _header("map", len(existing)), _header("map", len(existing) + len(names))
+    return (
+        new_header
+        + params[len(old_header) :]
+        + b"".join([encode(name, "name") + value for name, value in names.items()])
+    )
 
 
 def _elements(value: bytes) -> list[bytes] | None:
     """Split an encoded list, tuple or set into its encoded elements. Return None for any other value."""
     try:
-        several: Any = decode(value)
-        is_list = isinstance(several, list | tuple | set | frozenset)
-        return encode_all(cast("Iterable[object]", several), "element") if is_list else None
+        decoded: Any = decode(value)
+        is_list = isinstance(decoded, list | tuple | set | frozenset)
+        return encode_all(cast("Iterable[object]", decoded), "element") if is_list else None
     except ParamsInvalid:
         return None
 
 
-VALUES = Values(_filled, _list_of, _elements)
+VALUES = Values(_with_params, _list_of, _elements)
 """The splicing operations that the engine uses for workflows."""

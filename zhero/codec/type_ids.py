@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..core.schema import entries, gossip, messages, requests
 
-KINDS: dict[type, int] = {
+TYPE_IDS: dict[type, int] = {
     requests.ClientRequest: 1,
     requests.ClientResponse: 2,
     requests.AbandonRequest: 3,

@@ -42,21 +42,21 @@ from msgpack import ExtType, Packer, unpackb
 
 from ..core.lazy_dataclass import dataclass
 from ..errors import ParamsInvalid
-from .zones import in_database, key_of
+from .zones import load_zone, zone_key
 
-LEVELS_MAX = 1024
+CONTAINER_MAX_DEPTH = 1024
 """The maximum nesting depth of lists and dicts, which is msgpack's own limit.
 
 Since version 1.2.4, msgpack preallocates at most 10,000 elements per level, so this also bounds what hostile input can
 allocate.
 """
-NESTED_MAX = 8
+EXTENSION_MAX_DEPTH = 8
 """The maximum nesting depth of tuples and sets.
 
 Each level needs its own packer. With lists of the maximum depth inside each level, they use 3 MiB of C stack.
 """
 
-SAME_HASH_MAX = 100
+SAME_HASH_MAX_COUNT = 100
 """The maximum number of dict keys or set elements that may share one hash.
 
 The hashes of numbers are predictable, so hostile keys could make building a dict take quadratic time.
@@ -100,11 +100,11 @@ def encode(value: object, name: str) -> bytes:
     try:
         data: bytes = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
     except Exception as error:  # A third-party tzinfo may raise anything.
-        why = _explain(value, name)
-        if why:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
-            raise ParamsInvalid(why) from None
+        reason = _explain(value, name)
+        if reason:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
+            raise ParamsInvalid(reason) from None
         raise ParamsInvalid(f"{name} cannot be sent: {error}") from error
-    if data.translate(None, _STRANGE) != data and not _is_supported(value):
+    if data.translate(None, _BIN_AND_EXT_MARKERS) != data and not _is_supported(value):
         raise ParamsInvalid(_explain(value, name))
     return data
 
@@ -115,17 +115,17 @@ def encode_all(values: Iterable[object], name: str) -> list[bytes]:
     Raises:
         ParamsInvalid: One of the values cannot be sent.
     """
-    given = [*values]
+    items = [*values]
     pack: Callable[[object], bytes] = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack
     try:
-        encoded = [*map(pack, given)]
+        encoded = [*map(pack, items)]
     except Exception:  # The slow path below finds the value and the reason.
         pass
     else:
-        pairs = () if _are_flat(given) else zip(given, encoded, strict=True)
-        if _is_supported([value for value, data in pairs if data.translate(None, _STRANGE) != data]):
+        pairs = () if _are_flat(items) else zip(items, encoded, strict=True)
+        if _is_supported([value for value, data in pairs if data.translate(None, _BIN_AND_EXT_MARKERS) != data]):
             return encoded
-    return [encode(value, name) for value in given]
+    return [encode(value, name) for value in items]
 
 
 def decode(data: bytes) -> Any:
@@ -137,16 +137,16 @@ def decode(data: bytes) -> Any:
     try:
         if len(data) <= _SMALL_BYTES:  # The common case, twice for every job.
             return unpackb(data, ext_hook=_UNPACK[0], strict_map_key=False, timestamp=3)
-        return _decoded(data, 0)
+        return _decode_checked(data, 0)
     except Exception as error:  # Arbitrary bytes can raise many kinds of error.
         raise ParamsInvalid(f"the bytes are not a valid encoded value: {error or type(error).__name__}") from error
 
 
-def _decoded(data: bytes, nested: int) -> Any:
-    hook = _UNPACK[nested]
+def _decode_checked(data: bytes, extension_depth: int) -> Any:
+    hook = _UNPACK[extension_depth]
     # Only extension types need a hash check. String and bytes hashes are randomized, and at most about 200 plain 64-bit
     # numbers can share a hash.
-    if len(data) <= _SMALL_BYTES or len(data.translate(None, _EXTENDED)) == len(data):
+    if len(data) <= _SMALL_BYTES or len(data.translate(None, _EXT_MARKERS)) == len(data):
         return unpackb(data, ext_hook=hook, strict_map_key=False, timestamp=3)
     return unpackb(data, ext_hook=hook, strict_map_key=False, timestamp=3, object_pairs_hook=_dict_of)
 
@@ -157,15 +157,15 @@ def _dict_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
 
 
 def _check_hashes(keys: Collection[Any]) -> None:
-    if len(keys) > SAME_HASH_MAX and max(Counter(map(hash, keys)).values()) > SAME_HASH_MAX:
-        raise ValueError(f"more than {SAME_HASH_MAX} keys or elements have the same hash")
+    if len(keys) > SAME_HASH_MAX_COUNT and max(Counter(map(hash, keys)).values()) > SAME_HASH_MAX_COUNT:
+        raise ValueError(f"more than {SAME_HASH_MAX_COUNT} keys or elements have the same hash")
 
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 
-def _pack_moment(value: datetime | time) -> bytes:
-    zone, offset, key = value.tzinfo, value.utcoffset(), key_of(value)
+def _pack_datetime(value: datetime | time) -> bytes:
+    zone, offset, key = value.tzinfo, value.utcoffset(), zone_key(value)
     name = None
     if zone is not None and key is None:
         if offset is None:
@@ -184,9 +184,9 @@ def _plain_bytes(value: list[Any]) -> bytes:
 
 _PACK_PLAIN: dict[type, tuple[int, Callable[[Any], bytes]]] = {
     int: (_INT, lambda value: value.to_bytes(value.bit_length() // 8 + 1, signed=True)),
-    datetime: (_DATETIME, _pack_moment),
+    datetime: (_DATETIME, _pack_datetime),
     date: (_DATE, lambda value: value.isoformat().encode()),
-    time: (_TIME, _pack_moment),
+    time: (_TIME, _pack_datetime),
     timedelta: (_TIMEDELTA, lambda value: _plain_bytes([value.days, value.seconds, value.microseconds])),
     Decimal: (_DECIMAL, lambda value: str(value).encode()),
     UUID: (_UUID, lambda value: value.bytes),
@@ -195,42 +195,42 @@ _PACK_PLAIN: dict[type, tuple[int, Callable[[Any], bytes]]] = {
 _PACK_NESTED: dict[type, int] = {tuple: _TUPLE, set: _SET, frozenset: _FROZENSET}
 
 
-def _based_moment(base: type[datetime], value: datetime) -> datetime:
+def _to_base_datetime(base: type[datetime], value: datetime) -> datetime:
     date_and_time = (value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond)
-    made = base(*date_and_time, value.tzinfo, fold=value.fold)
-    if made != value:
+    converted = base(*date_and_time, value.tzinfo, fold=value.fold)
+    if converted != value:
         raise ValueError("it has sub-microsecond precision, which datetime cannot store")
-    return made
+    return converted
 
 
-def _based_timedelta(base: type[timedelta], value: timedelta) -> timedelta:
-    made = base(value.days, value.seconds, value.microseconds)
-    if made != value:
+def _to_base_timedelta(base: type[timedelta], value: timedelta) -> timedelta:
+    converted = base(value.days, value.seconds, value.microseconds)
+    if converted != value:
         raise ValueError("it has sub-microsecond precision, which timedelta cannot store")
-    return made
+    return converted
 
 
 # The converters receive the type as an argument, because libraries that freeze time replace the names `datetime` and
 # `date` in every module.
-_BASED: dict[type, Callable[[Any, Any], Any]] = {
+_BASE_CONVERTERS: dict[type, Callable[[Any, Any], Any]] = {
     str: lambda base, value: base.__str__(value),
     int: lambda base, value: base.__int__(value),
     float: lambda base, value: base.__float__(value),
     bytes: lambda base, value: base.__bytes__(value),
     dict: lambda base, value: base(base.items(value)),
     **dict.fromkeys((list, tuple, set, frozenset), lambda base, value: base(base.__iter__(value))),
-    datetime: _based_moment,
+    datetime: _to_base_datetime,
     date: lambda base, value: base(value.year, value.month, value.day),
     time: lambda base, value: base(
         value.hour, value.minute, value.second, value.microsecond, value.tzinfo, fold=value.fold
     ),
-    timedelta: _based_timedelta,
+    timedelta: _to_base_timedelta,
     Decimal: lambda base, value: base(value),
     UUID: lambda base, value: base(int=value.int),
 }
 """For each supported type, a function that converts an instance of a subclass to that type."""
 _call: Callable[[Any, Any], Any] = call  # pyright: ignore[reportAssignmentType]  # pyright cannot infer it
-_MADE_BY_PARTS = frozenset((datetime, date, time, timedelta, UUID))
+_BUILT_FROM_FIELDS = frozenset((datetime, date, time, timedelta, UUID))
 
 
 def supported_type(kind: type) -> type | None:
@@ -239,56 +239,60 @@ def supported_type(kind: type) -> type | None:
         return kind
     if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
         return None
-    return next((base for base in kind.__mro__ if base in _BASED), None)
+    return next((base for base in kind.__mro__ if base in _BASE_CONVERTERS), None)
 
 
-def _based(value: Any) -> Any:
+def _to_base_type(value: Any) -> Any:
     """Convert an instance of a subclass to its supported base type. Return any other value unchanged."""
     kind = supported_type(_type_of(value))
-    return value if kind is None or kind is _type_of(value) else _BASED[kind](kind, value)
+    return value if kind is None or kind is _type_of(value) else _BASE_CONVERTERS[kind](kind, value)
 
 
-def as_derived(kind: type, value: Any) -> Any:
+def to_subclass(kind: type, value: Any) -> Any:
     """Convert a value to a subclass of its type. Return it unchanged if the result would not be equal."""
     if isinstance(value, kind) or supported_type(kind) is not _type_of(value):
         return value
-    make: Callable[[Any, Any], Any] = _BASED[_type_of(value)] if _type_of(value) in _MADE_BY_PARTS else _call
+    make: Callable[[Any, Any], Any] = (
+        _BASE_CONVERTERS[_type_of(value)] if _type_of(value) in _BUILT_FROM_FIELDS else _call
+    )
     try:
-        made = make(kind, value)
+        converted = make(kind, value)
     except Exception:  # The subclass may have a different constructor.
         return value
-    return made if made == value else value
+    return converted if converted == value else value
 
 
-def _pack_extended(nested: int, value: Any) -> Any:
+def _pack_extended(extension_depth: int, value: Any) -> Any:
     """Convert a value that msgpack cannot represent exactly. `extension_depth` counts enclosing tuples and sets."""
     kind = _type_of(value)
     plain = _PACK_PLAIN.get(kind)
     if plain is not None:
         return ExtType(plain[0], plain[1](value))
     if kind not in _PACK_NESTED:
-        based = _based(value)
-        if based is value:
+        base_value = _to_base_type(value)
+        if base_value is value:
             raise TypeError(f"unsupported type {kind.__name__}")
-        if _type_of(based) in _EXTENDED_TYPES and not (_type_of(based) is int and _INT_MIN <= based <= _INT_MAX):
-            return _pack_extended(nested, based)
-        return based
-    if nested == NESTED_MAX:
+        if _type_of(base_value) in _EXTENDED_TYPES and not (
+            _type_of(base_value) is int and _INT_MIN <= base_value <= _INT_MAX
+        ):
+            return _pack_extended(extension_depth, base_value)
+        return base_value
+    if extension_depth == EXTENSION_MAX_DEPTH:
         raise ValueError("nested too deeply")
-    packer = Packer(default=_PACK[nested + 1], strict_types=True, buf_size=_BUFFER_BYTES)
+    packer = Packer(default=_PACK[extension_depth + 1], strict_types=True, buf_size=_BUFFER_BYTES)
     if kind is tuple:
         return ExtType(_TUPLE, packer.pack(list(value)))
     return ExtType(_PACK_NESTED[kind], packer.pack(sorted(value, key=packer.pack)))
 
 
 _EXTENDED_TYPES = _PACK_PLAIN.keys() | _PACK_NESTED.keys()
-_PACK = [partial(_pack_extended, nested) for nested in range(NESTED_MAX + 1)]
+_PACK = [partial(_pack_extended, extension_depth) for extension_depth in range(EXTENSION_MAX_DEPTH + 1)]
 
 
 # --- decoding ---------------------------------------------------------------------------------------------------------
 
 
-def _unpack_moment(kind: type[datetime] | type[time], payload: bytes) -> datetime | time:
+def _unpack_datetime(kind: type[datetime] | type[time], payload: bytes) -> datetime | time:
     text, fold, offset_us, key, name = unpackb(payload)
     value = kind.fromisoformat(text).replace(fold=fold)
     if offset_us is not None:
@@ -300,12 +304,12 @@ def _unpack_moment(kind: type[datetime] | type[time], payload: bytes) -> datetim
 def _in_zone(value: datetime | time, key: str) -> datetime | time:
     """Attach the time zone to a value. Keep its fixed offset if the zone is unknown here or has another offset."""
     try:
-        placed = value.replace(tzinfo=in_database(key))
+        zoned = value.replace(tzinfo=load_zone(key))
     except (LookupError, ValueError, OSError):
         if value.tzinfo is None:
             raise
         return value
-    return placed if placed.utcoffset() == value.utcoffset() else value
+    return zoned if zoned.utcoffset() == value.utcoffset() else value
 
 
 def _unpack_timedelta(payload: bytes) -> timedelta:
@@ -315,9 +319,9 @@ def _unpack_timedelta(payload: bytes) -> timedelta:
 
 _UNPACK_PLAIN: dict[int, Callable[[bytes], Any]] = {
     _INT: lambda payload: int.from_bytes(payload, signed=True),
-    _DATETIME: partial(_unpack_moment, datetime),
+    _DATETIME: partial(_unpack_datetime, datetime),
     _DATE: lambda payload: date.fromisoformat(payload.decode()),
-    _TIME: partial(_unpack_moment, time),
+    _TIME: partial(_unpack_datetime, time),
     _TIMEDELTA: _unpack_timedelta,
     _DECIMAL: lambda payload: Decimal(payload.decode()),
     _UUID: lambda payload: UUID(bytes=payload),
@@ -326,15 +330,15 @@ _UNPACK_PLAIN: dict[int, Callable[[bytes], Any]] = {
 _UNPACK_NESTED: dict[int, Callable[[Any], Any]] = {_TUPLE: tuple, _SET: set, _FROZENSET: frozenset}
 
 
-def _unpack_extended(nested: int, code: int, payload: bytes) -> Any:
+def _unpack_extended(extension_depth: int, code: int, payload: bytes) -> Any:
     plain = _UNPACK_PLAIN.get(code)
     if plain is not None:
         return plain(payload)
     if code not in _UNPACK_NESTED:
         raise ValueError(f"unknown code {code}")
-    if nested == NESTED_MAX:
+    if extension_depth == EXTENSION_MAX_DEPTH:
         raise ValueError("nested too deeply")
-    elements = _decoded(payload, nested + 1)
+    elements = _decode_checked(payload, extension_depth + 1)
     if type(elements) is not list:
         raise ValueError(f"code {code} without a list of elements")
     if code != _TUPLE:
@@ -342,14 +346,14 @@ def _unpack_extended(nested: int, code: int, payload: bytes) -> Any:
     return _UNPACK_NESTED[code](elements)
 
 
-_UNPACK = [partial(_unpack_extended, nested) for nested in range(NESTED_MAX + 1)]
+_UNPACK = [partial(_unpack_extended, extension_depth) for extension_depth in range(EXTENSION_MAX_DEPTH + 1)]
 
 
 # --- unsupported values -----------------------------------------------------------------------------------------------
 
-_EXTENDED = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
+_EXT_MARKERS = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
 """The first bytes of msgpack's ext types."""
-_STRANGE = bytes(range(0xC4, 0xC7)) + _EXTENDED
+_BIN_AND_EXT_MARKERS = bytes(range(0xC4, 0xC7)) + _EXT_MARKERS
 """The first bytes of msgpack's bin and ext types.
 
 Despite `strict_types`, the packer accepts a bytearray or memoryview as bytes, and lets a caller's `ExtType` pass.
@@ -368,27 +372,27 @@ def _are_flat(values: list[Any]) -> bool:
 
 def _is_supported(value: object) -> bool:
     """Return whether a value survives a round trip unchanged. The packer must have accepted it, so it has no cycle."""
-    waiting: list[Any] = [value]
-    for one in waiting:  # The list grows during the iteration.
-        if _type_of(one) in _PLAIN:
+    pending: list[Any] = [value]
+    for item in pending:  # The list grows during the iteration.
+        if _type_of(item) in _PLAIN:
             continue
-        if _type_of(one) not in _BASED:
-            one = _based(one)
-        kind = _type_of(one)
-        if kind in _HASHED and len(one) > SAME_HASH_MAX and _fault_of_hashes(one):
+        if _type_of(item) not in _BASE_CONVERTERS:
+            item = _to_base_type(item)
+        kind = _type_of(item)
+        if kind in _HASHED and len(item) > SAME_HASH_MAX_COUNT and _hash_problem(item):
             return False
         if kind is dict:
-            waiting += one
-            waiting += one.values()
+            pending += item
+            pending += item.values()
         elif kind is list or kind in _PACK_NESTED:
-            waiting += one
+            pending += item
         elif kind not in _PLAIN:
             return False
     return True
 
 
 @dataclass(slots=True)
-class _Place:
+class _Location:
     """A position within a nested value.
 
     Attributes:
@@ -401,46 +405,46 @@ class _Place:
 
     value: Any
     step: str
-    above: _Place | None
-    levels: int
-    nested: int
+    parent: _Location | None
+    container_depth: int
+    extension_depth: int
 
 
 def _explain(value: object, name: str) -> str:
     """Return the path to the first part of a value that cannot be sent and the reason, or "" if there is none."""
-    ways: list[Iterator[_Place]] = [iter((_Place(value, name, None, 0, 0),))]
-    while ways:
-        place = next(ways[-1], None)
-        if place is None:
-            ways.pop()
+    stack: list[Iterator[_Location]] = [iter((_Location(value, name, None, 0, 0),))]
+    while stack:
+        location = next(stack[-1], None)
+        if location is None:
+            stack.pop()
             continue
-        fault = _fault(place)
-        if fault:
-            return f"{_path(place)}: {fault}"
-        ways.append(_inside(place))
+        problem = _problem_at(location)
+        if problem:
+            return f"{_path(location)}: {problem}"
+        stack.append(_children(location))
     return ""
 
 
-def _fault(place: _Place) -> str:
-    value = place.value
+def _problem_at(location: _Location) -> str:
+    value = location.value
     kind = supported_type(_type_of(value))
     if kind is None:
         return f"a value of type {_type_of(value).__qualname__} cannot be sent; the supported types are {_SUPPORTED}"
     if kind in _PLAIN:
-        return _fault_of_plain(value)
-    above = place.above
-    while above is not None:
-        if above.value is value:
+        return _scalar_problem(value)
+    parent = location.parent
+    while parent is not None:
+        if parent.value is value:
             return "contains itself"
-        above = above.above
-    if place.levels >= LEVELS_MAX:
-        return f"lists and dicts are nested deeper than {LEVELS_MAX}"
-    if kind in _PACK_NESTED and place.nested >= NESTED_MAX:
-        return f"tuples and sets are nested deeper than {NESTED_MAX}"
-    return _fault_of_hashes(value) if kind in _HASHED else ""
+        parent = parent.parent
+    if location.container_depth >= CONTAINER_MAX_DEPTH:
+        return f"lists and dicts are nested deeper than {CONTAINER_MAX_DEPTH}"
+    if kind in _PACK_NESTED and location.extension_depth >= EXTENSION_MAX_DEPTH:
+        return f"tuples and sets are nested deeper than {EXTENSION_MAX_DEPTH}"
+    return _hash_problem(value) if kind in _HASHED else ""
 
 
-def _fault_of_hashes(value: Any) -> str:
+def _hash_problem(value: Any) -> str:
     try:
         _check_hashes(value)
     except ValueError as error:
@@ -448,7 +452,7 @@ def _fault_of_hashes(value: Any) -> str:
     return ""
 
 
-def _fault_of_plain(value: Any) -> str:
+def _scalar_problem(value: Any) -> str:
     try:
         Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
     except UnicodeEncodeError:
@@ -458,22 +462,24 @@ def _fault_of_plain(value: Any) -> str:
     return ""
 
 
-def _inside(place: _Place) -> Iterator[_Place]:
-    value = place.value
+def _children(location: _Location) -> Iterator[_Location]:
+    value = location.value
     kind = supported_type(_type_of(value))
     if kind is dict:
         for key, item in value.items():
-            yield _Place(key, " (a key)", place, place.levels + 1, place.nested)
-            yield _Place(item, f"[{_key_text(key)}]", place, place.levels + 1, place.nested)
+            yield _Location(key, " (a key)", location, location.container_depth + 1, location.extension_depth)
+            yield _Location(
+                item, f"[{_key_text(key)}]", location, location.container_depth + 1, location.extension_depth
+            )
     elif kind is list:
         for index, item in enumerate(value):
-            yield _Place(item, f"[{index}]", place, place.levels + 1, place.nested)
+            yield _Location(item, f"[{index}]", location, location.container_depth + 1, location.extension_depth)
     elif kind is tuple:
         for index, item in enumerate(value):
-            yield _Place(item, f"[{index}]", place, 1, place.nested + 1)
+            yield _Location(item, f"[{index}]", location, 1, location.extension_depth + 1)
     elif kind in _PACK_NESTED:
         for item in value:
-            yield _Place(item, " (an element)", place, 0, place.nested + 1)
+            yield _Location(item, " (an element)", location, 0, location.extension_depth + 1)
 
 
 def _key_text(key: Any) -> str:
@@ -481,12 +487,12 @@ def _key_text(key: Any) -> str:
     return text if len(text) <= _KEY_MAX_LENGTH else text[:_KEY_MAX_LENGTH] + "..."
 
 
-def _path(place: _Place) -> str:
+def _path(location: _Location) -> str:
     steps: list[str] = []
-    above: _Place | None = place
-    while above is not None:
-        steps.append(above.step)
-        above = above.above
+    parent: _Location | None = location
+    while parent is not None:
+        steps.append(parent.step)
+        parent = parent.parent
     if len(steps) > _PATH_MAX_STEPS:  # `steps` ends at the root.
         steps = ["...", *steps[-_PATH_MAX_STEPS:]]
     text = "".join(reversed(steps))

@@ -24,7 +24,7 @@ _DATABASE = "zoneinfo/"
 _LOCAL = "/etc/localtime"
 
 
-def key_of(value: datetime | time) -> str | None:
+def zone_key(value: datetime | time) -> str | None:
     """Return the IANA key of a value's time zone, or None if the value is naive or its offset is fixed.
 
     Raises:
@@ -33,19 +33,19 @@ def key_of(value: datetime | time) -> str | None:
     zone = value.tzinfo
     if zone is None or type(zone) is timezone:
         return None
-    named = _named(zone)
-    if named or not isinstance(value, datetime):
-        return named
+    declared = _declared_key(zone)
+    if declared or not isinstance(value, datetime):
+        return declared
     offsets = _offsets(value)
     if len(set(offsets)) == 1:
         return None
     local = _local_key()
-    if local is not None and _offsets(value.replace(tzinfo=in_database(local))) == offsets:
+    if local is not None and _offsets(value.replace(tzinfo=load_zone(local))) == offsets:
         return local
     raise ValueError("its time zone cannot be identified; use a ZoneInfo such as ZoneInfo('Europe/Berlin')")
 
 
-def in_database(key: str) -> tzinfo:
+def load_zone(key: str) -> tzinfo:
     """Return the time zone for an IANA key.
 
     Raises:
@@ -56,16 +56,16 @@ def in_database(key: str) -> tzinfo:
     return ZoneInfo(key)
 
 
-def _named(zone: tzinfo) -> str | None:
+def _declared_key(zone: tzinfo) -> str | None:
     for attribute in ("key", "zone"):
         key: object = getattr(zone, attribute, None)
         if isinstance(key, str):
             return key
     file: object = getattr(zone, "_filename", None)
-    return _key_in(file) if isinstance(file, str) else None
+    return _key_from_path(file) if isinstance(file, str) else None
 
 
-def _key_in(path: str) -> str | None:
+def _key_from_path(path: str) -> str | None:
     return path.partition(_DATABASE)[2] or None
 
 
@@ -76,10 +76,15 @@ def _offsets(value: datetime) -> list[timedelta | None]:
 
 def _local_key() -> str | None:
     """Return the IANA key of this host's time zone, or None if it cannot be determined."""
-    named = os.environ.get("TZ", "").removeprefix(":")
+    declared = os.environ.get("TZ", "").removeprefix(":")
     try:
-        key = _key_in(named) or named or _key_in(os.path.realpath(_LOCAL)) or Path("/etc/timezone").read_text().strip()
-        in_database(key)
+        key = (
+            _key_from_path(declared)
+            or declared
+            or _key_from_path(os.path.realpath(_LOCAL))
+            or Path("/etc/timezone").read_text().strip()
+        )
+        load_zone(key)
     except (LookupError, ValueError, OSError):
         return None
     return key

@@ -9,7 +9,7 @@ from functools import cached_property
 from inspect import Parameter
 from typing import Annotated, Any, cast
 
-from ..codec.annotations import Scope, adapter_of
+from ..codec.annotations import AnnotationScope, adapter_for
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.definitions import parse_definition
@@ -112,7 +112,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         return call.wrapped() if params is None or (prefer_wrapped and not needs_names) else params
 
 
-def _named_signature(parameters: list[Parameter], scope: Scope) -> inspect.Signature:
+def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> inspect.Signature:
     """Make every parameter keyword-only. That also keeps `api` and `params` ordinary names, as they are in Django."""
     named = [
         Parameter(
@@ -126,13 +126,13 @@ def _named_signature(parameters: list[Parameter], scope: Scope) -> inspect.Signa
     return inspect.Signature(sorted(named, key=lambda it: it.kind))
 
 
-def _without_conversion(annotation: Any, scope: Scope) -> Any:
+def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
     """Drop a type that zhero would convert values to, but keep limits: Django tasks receive plain JSON data."""
     try:
-        hint = scope.evaluated(annotation)
+        hint = scope.evaluate(annotation)
     except Exception:  # it names something that is defined later, or only for type checkers
         return annotation if "Limit(" in str(annotation) else Parameter.empty
-    if hint is Parameter.empty or adapter_of(hint, scope) is None:
+    if hint is Parameter.empty or adapter_for(hint, scope) is None:
         return hint
     metadata = getattr(hint, "__metadata__", ())
     return cast("Any", Annotated)[(Any, *metadata)] if metadata else Parameter.empty

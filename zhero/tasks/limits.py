@@ -267,7 +267,7 @@ def with_params(spec: TaskSpec, signature: Signature, *, is_final: bool = True) 
     hints = None if adapter is None else adapter.hints()
     for name, (hint, scope) in hints.items() if hints else ():
         try:
-            said = scope.evaluated(hint)
+            said = scope.evaluate(hint)
         except Exception:  # the annotation uses a name that exists only for type checkers, or is defined later
             if is_final and isinstance(hint, str) and "Limit(" in hint:
                 raise TaskInvalid(f"task {spec.name}: the annotation of {name} cannot be evaluated: {hint}") from None
@@ -294,7 +294,7 @@ def _default(name: str, signature: Signature) -> bytes:
     if name not in signature.defaults:
         return b""
     try:
-        plain = signature.adapter.dumped("", {name: signature.defaults[name]})
+        plain = signature.adapter.dump_params("", {name: signature.defaults[name]})
         encoded = encode(plain[name], name)
     except ParamsInvalid:  # no job can pass this value explicitly
         return b""

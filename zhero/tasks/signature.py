@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from inspect import Parameter
 from typing import Any, cast
 
-from ..codec.annotations import is_data, takes_dict
+from ..codec.annotations import accepts_dict, is_serializable
 from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
 from ..errors import ParamsInvalid
@@ -72,13 +72,13 @@ class Signature:
         scope = scope_of(function)
         self.takes_api = _begins_with(parameters, "api")
         if self.takes_api:
-            if is_data(parameters[0].annotation, scope):
+            if is_serializable(parameters[0].annotation, scope):
                 raise ValueError(
                     "a first parameter named api receives the node, but this one is annotated with another type: "
                     "rename the parameter"
                 )
             del parameters[0]
-        self.takes_dict = _begins_with(parameters, "params") and takes_dict(parameters[0].annotation, scope)
+        self.takes_dict = _begins_with(parameters, "params") and accepts_dict(parameters[0].annotation, scope)
         # `*args` together with `**kwargs` usually belongs to a decorator that forwards its arguments.
         if any(it.kind is Parameter.VAR_KEYWORD for it in parameters):
             parameters = [it for it in parameters if it.kind is not Parameter.VAR_POSITIONAL]
@@ -129,7 +129,7 @@ class Signature:
         """
         fits = not args and self._required <= kwargs.keys() <= self._names
         params = kwargs if fits else self.bound(task, args, kwargs)
-        return params if self.adapter.is_plain else self.adapter.dumped(task, params)
+        return params if self.adapter.is_plain else self.adapter.dump_params(task, params)
 
     def bound(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Bind the arguments of a call to parameter names, without checking or converting their values."""
@@ -230,18 +230,18 @@ class Signature:
         sent: list[Mapping[str, Any]] = []
         for params in batch:
             self.check(task, params)
-            sent.append(self.adapter.dumped(task, dict(params)))
+            sent.append(self.adapter.dump_params(task, dict(params)))
         return sent
 
     def caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that takes a job's decoded arguments and calls the function, with `api` if it takes it."""
-        self.adapter.read()
-        call, loaded = self._caller(function, api), self.adapter.loaded
+        self.adapter.read_annotations()
+        call, loaded = self._caller(function, api), self.adapter.load_params
         return call if self.adapter.is_plain else lambda params: call(loaded(params))
 
     def runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable like that of `make_caller`, which also converts the (awaited) result to plain data."""
-        call, dumped = self.caller(function, api), self.adapter.result_dumped
+        call, dumped = self.caller(function, api), self.adapter.dump_result
         if self.adapter.is_result_plain:
             return call
 

@@ -172,7 +172,7 @@ class TaskInternals:
         task = internals(self)
         task._signature.check(task.name, params)
         adapter = task._signature.adapter
-        return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
+        return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def plain_batch(self, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Check the arguments of several jobs against the function, and convert their values to plain data."""
@@ -197,7 +197,7 @@ class TaskInternals:
         task = internals(self)
         adapter = task._signature.adapter
         with task.hiding(params):
-            return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
+            return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def first_param(self) -> str:
         """Return the name of the function's first positional parameter.
@@ -223,7 +223,7 @@ class TaskInternals:
             raise ParamsInvalid(f"task {task.name}: {unknown}")
         task.refuse_sensitive(params, "a pause")
         adapter = task._signature.adapter
-        return params if adapter.is_plain else adapter.dumped(task.name, dict(params))
+        return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
         """Raise `ParamsInvalid` if any of the arguments is sensitive.
@@ -243,7 +243,7 @@ class TaskInternals:
         """Return the annotation and the default of each parameter as display text. A default of None means required."""
         task = internals(self)
         hidden = task._definition.spec.sensitive
-        described = task._signature.adapter.described().items()
+        described = task._signature.adapter.describe_params().items()
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
     def read_typed(self, params: dict[str, Any], texts: Mapping[str, str]) -> dict[str, Any]:
@@ -346,7 +346,7 @@ class TaskInternals:
         self._mode = self._mode_of(definition.executor, place)
         self.name = definition.spec.name
         self.description = definition.description or summary_of(home)
-        unsent = self._signature.adapter.result_never_sent()
+        unsent = self._signature.adapter.unserializable_result_type()
         if unsent is not None:
             LOG.warning(
                 "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data",

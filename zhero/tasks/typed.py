@@ -17,7 +17,7 @@ from types import NoneType
 from typing import Any, NoReturn
 from uuid import UUID
 
-from ..codec.annotations import Scope, alternatives_of, kinds_of
+from ..codec.annotations import AnnotationScope, alternatives_of, classes_of
 
 _TRUTHS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 _READERS: dict[type, Callable[[str], Any]] = {
@@ -48,13 +48,13 @@ def guessed(text: str) -> Any:
     return text if type(value) in (int, float) and json.dumps(value) != text else value
 
 
-def read_as(hint: Any, scope: Scope, text: str) -> Any:
+def read_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
     """Parse the text as the type that the annotation `hint` describes.
 
     Raises:
         ValueError: The text is not a valid value of that type.
     """
-    kinds = kinds_of(hint, scope)
+    kinds = classes_of(hint, scope)
     for kind in kinds:
         if issubclass(kind, Enum):
             for member in kind:
@@ -76,7 +76,7 @@ def read_as(hint: Any, scope: Scope, text: str) -> Any:
     raise ValueError(f"{text!r} cannot be parsed as {names}")
 
 
-def refuses_strings(hint: Any, scope: Scope) -> bool:
+def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
     """Return whether an annotation allows only types that `parse_as` can parse, and `str` is not among them."""
     return all(
         kind is not None and kind is not str and (kind in _READERS or issubclass(kind, Enum))

@@ -108,7 +108,7 @@ def with_defaults(rule: UniqueRule, signature: Signature) -> UniqueRule:
 
 def _as_sent(name: str, default: object, signature: Signature) -> Mapping[str, Any]:
     try:
-        plain = signature.adapter.dumped("", {name: default})
+        plain = signature.adapter.dump_params("", {name: default})
         return plain if len(encode(plain, "params")) <= DEFAULT_MAX_BYTES else {}
     except (ParamsInvalid, ParamsUnfit):  # no job can pass this value explicitly, so there is nothing to compare
         return {}

@@ -15,8 +15,8 @@ from uuid import UUID
 
 import pytest
 
-from zhero.codec.adapter import Misfit
-from zhero.codec.annotations import Scope, adapter_of
+from zhero.codec.adapter import AnnotationMismatch
+from zhero.codec.annotations import AnnotationScope, adapter_for
 from zhero.codec.values import decode, encode
 
 
@@ -112,7 +112,7 @@ Tint = NewType("Tint", Colour)
 
 
 def adapter(hint: Any) -> Any:
-    found = adapter_of(hint, Scope(__name__))
+    found = adapter_for(hint, AnnotationScope(__name__))
     assert found is not None
     return found
 
@@ -186,7 +186,7 @@ def test_recursive_dataclass_round_trips() -> None:
     ids=str,
 )
 def test_natively_supported_type_needs_no_adapter(hint: Any) -> None:
-    assert adapter_of(hint, Scope(__name__)) is None
+    assert adapter_for(hint, AnnotationScope(__name__)) is None
 
 
 @pytest.mark.parametrize(
@@ -237,11 +237,11 @@ def test_plain_data_is_accepted_in_place_of_the_type(hint: Any, given: Any, valu
     ids=str,
 )
 def test_mismatch_error_has_path_and_reason(hint: Any, value: Any, told: str) -> None:
-    with pytest.raises(Misfit) as caught:
+    with pytest.raises(AnnotationMismatch) as caught:
         returned(hint, value)
     begin, _, end = told.partition(".*")
-    assert caught.value.told("params").startswith(begin)
-    assert end in caught.value.told("params")
+    assert caught.value.describe("params").startswith(begin)
+    assert end in caught.value.describe("params")
 
 
 def test_unresolvable_annotation_still_passes_plain_data() -> None:
@@ -293,10 +293,10 @@ def test_pydantic_error_names_the_field_but_not_the_value() -> None:
     pydantic = pytest.importorskip("pydantic")
     model = pydantic.create_model("Model", size=(int, ...), name=(str, ...))
     derived = pydantic.create_model("Derived", __base__=model)
-    with pytest.raises(Misfit, match=r"^size: .*valid integer.*; name: Field required$") as caught:
+    with pytest.raises(AnnotationMismatch, match=r"^size: .*valid integer.*; name: Field required$") as caught:
         adapter(model).dump({"size": "hunter2"})
     assert "hunter2" not in str(caught.value)
-    with pytest.raises(Misfit, match="this Derived would arrive as a Model"):
+    with pytest.raises(AnnotationMismatch, match="this Derived would arrive as a Model"):
         adapter(list[model]).dump([derived(size=1, name="a")])
 
 

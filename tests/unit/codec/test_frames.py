@@ -21,8 +21,8 @@ import pytest
 from msgpack import packb, unpackb
 
 from zhero.codec import frames as wire
-from zhero.codec.encodings import RUN_MAX
-from zhero.codec.type_ids import KINDS
+from zhero.codec.encodings import RUN_MAX_COUNT
+from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
 from zhero.core.schema.entries import (
     Adopted,
@@ -422,19 +422,19 @@ def bytes_of(row: Any) -> bytes:
 
 def test_each_type_has_a_unique_number() -> None:
     kinds = {*get_args(Message), *get_args(Call), *get_args(Answer), *get_args(Entry)}
-    assert kinds == KINDS.keys()
-    assert len(set(KINDS.values())) == len(KINDS)
-    assert all(0 <= number < 128 for number in KINDS.values())  # Each number fits into one byte.
+    assert kinds == TYPE_IDS.keys()
+    assert len(set(TYPE_IDS.values())) == len(TYPE_IDS)
+    assert all(0 <= number < 128 for number in TYPE_IDS.values())  # Each number fits into one byte.
 
 
 def test_each_type_has_a_sample() -> None:
-    assert SAMPLES.keys() == KINDS.keys()
+    assert SAMPLES.keys() == TYPE_IDS.keys()
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", TYPE_IDS, ids=lambda kind: kind.__name__)
 def test_encoding_matches_the_golden_bytes(kind: type) -> None:
     frame = Frame(ME, PEER, [SAMPLES[kind]])
-    path = GOLDEN / f"{KINDS[kind]:02}_{kind.__name__}.bin"
+    path = GOLDEN / f"{TYPE_IDS[kind]:02}_{kind.__name__}.bin"
     if REWRITE:
         written = wire.encode(frame, TAG)
         if path.exists() and path.read_bytes() != written:
@@ -449,7 +449,7 @@ def test_encoding_matches_the_golden_bytes(kind: type) -> None:
 
 def test_every_golden_file_belongs_to_a_type() -> None:
     assert {path.name for path in GOLDEN.glob("*.bin")} == {
-        f"{number:02}_{kind.__name__}.bin" for kind, number in KINDS.items()
+        f"{number:02}_{kind.__name__}.bin" for kind, number in TYPE_IDS.items()
     }
 
 
@@ -465,7 +465,7 @@ def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
         kind = type(message.answer)
     elif isinstance(message, AppendEntries) and not path.name.startswith("23_"):
         kind = type(message.entries[0])
-    assert path.name.startswith(f"{KINDS[kind]:02}_{kind.__name__}.")
+    assert path.name.startswith(f"{TYPE_IDS[kind]:02}_{kind.__name__}.")
     assert grew_from(unpackb(golden[3:]), row_of(frame))
 
 
@@ -553,8 +553,8 @@ def runs_of(jobs: list[JobId]) -> bytes:
 
 def test_consecutive_ids_are_run_length_encoded() -> None:
     first = 7 << 64
-    row = [JobId(first + place) for place in range(RUN_MAX + 2)]
-    assert runs_of(row) == row[0].to_bytes(16) + bytes([RUN_MAX - 1]) + row[RUN_MAX].to_bytes(16) + b"\x01"
+    row = [JobId(first + place) for place in range(RUN_MAX_COUNT + 2)]
+    assert runs_of(row) == row[0].to_bytes(16) + bytes([RUN_MAX_COUNT - 1]) + row[RUN_MAX_COUNT].to_bytes(16) + b"\x01"
     assert runs_of(row[:1]) == row[0].to_bytes(16) + b"\x00"
     assert runs_of([]) == b""
 

@@ -18,7 +18,7 @@ from zoneinfo import ZoneInfo, available_timezones
 import pytest
 from msgpack import ExtType, packb
 
-from zhero.codec.values import LEVELS_MAX, NESTED_MAX, SAME_HASH_MAX, decode, encode
+from zhero.codec.values import CONTAINER_MAX_DEPTH, EXTENSION_MAX_DEPTH, SAME_HASH_MAX_COUNT, decode, encode
 from zhero.core.schema.values import ENCODED_NONE, NO_PARAMS
 from zhero.errors import ParamsInvalid
 
@@ -424,10 +424,10 @@ def test_cyclic_value_is_rejected() -> None:
 @pytest.mark.parametrize(
     ("wrap", "most", "what"),
     [
-        (lambda value: [value], LEVELS_MAX, f"nested deeper than {LEVELS_MAX}"),
-        (lambda value: {"k": value}, LEVELS_MAX, f"nested deeper than {LEVELS_MAX}"),
-        (lambda value: (value,), NESTED_MAX, f"nested deeper than {NESTED_MAX}"),
-        (lambda value: frozenset((value,)), NESTED_MAX, f"nested deeper than {NESTED_MAX}"),
+        (lambda value: [value], CONTAINER_MAX_DEPTH, f"nested deeper than {CONTAINER_MAX_DEPTH}"),
+        (lambda value: {"k": value}, CONTAINER_MAX_DEPTH, f"nested deeper than {CONTAINER_MAX_DEPTH}"),
+        (lambda value: (value,), EXTENSION_MAX_DEPTH, f"nested deeper than {EXTENSION_MAX_DEPTH}"),
+        (lambda value: frozenset((value,)), EXTENSION_MAX_DEPTH, f"nested deeper than {EXTENSION_MAX_DEPTH}"),
     ],
     ids=["list", "dict", "tuple", "frozenset"],
 )
@@ -454,7 +454,7 @@ SAME_HASHES: list[Callable[[int], Any]] = [
 @pytest.mark.parametrize("make", SAME_HASHES, ids=["int", "Decimal", "UUID", "tuple"])
 @pytest.mark.parametrize("kind", [dict.fromkeys, set, frozenset], ids=["dict", "set", "frozenset"])
 def test_colliding_keys_are_rejected(make: Callable[[int], Any], kind: Callable[[list[Any]], Any]) -> None:
-    few = kind([make(number) for number in range(SAME_HASH_MAX)])
+    few = kind([make(number) for number in range(SAME_HASH_MAX_COUNT)])
     assert decode(encode(few, "params")) == few
     many = [make(number) for number in range(1_000)]
     with pytest.raises(ParamsInvalid, match="the same hash"):
@@ -473,7 +473,7 @@ def test_many_similar_keys_round_trip() -> None:
 
 
 def test_deepest_value_fits_in_a_thread_stack() -> None:
-    value = nested(lambda value: (nested_lists(value),), NESTED_MAX)
+    value = nested(lambda value: (nested_lists(value),), EXTENSION_MAX_DEPTH)
     sizes: list[int] = []
     thread = threading.Thread(target=lambda: sizes.append(len(decode(encode(value, "params")))))
     thread.start()
@@ -482,7 +482,7 @@ def test_deepest_value_fits_in_a_thread_stack() -> None:
 
 
 def nested_lists(value: Any) -> Any:
-    for _ in range(LEVELS_MAX - 2):
+    for _ in range(CONTAINER_MAX_DEPTH - 2):
         value = [value]
     return value
 
@@ -538,7 +538,7 @@ def test_malformed_bytes_are_rejected(data: bytes) -> None:
 
 def test_too_deeply_nested_bytes_are_rejected() -> None:
     data = b"\x90"
-    for _ in range(NESTED_MAX + 1):
+    for _ in range(EXTENSION_MAX_DEPTH + 1):
         data = b"\x91" + packb(ExtType(2, data))
     with pytest.raises(ParamsInvalid, match="not a valid encoded value"):
         decode(data)
