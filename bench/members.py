@@ -184,7 +184,7 @@ class Herd:
         """Wait until every node sees `count` live members. If `settle` is true, also wait a few heartbeats."""
         await until(lambda: self._count(count), f"{count} nodes did not form a cluster")
         if heard:
-            await asyncio.sleep(BEATS_HEARD * PROFILES[self.profile].beat_ms / 1000)
+            await asyncio.sleep(BEATS_HEARD * PROFILES[self.profile].heartbeat_ms / 1000)
 
     async def _count(self, count: int) -> bool:
         told = await asyncio.gather(*(child.ask() for child in self.children))
@@ -298,7 +298,7 @@ def beats_bytes_per_s(nodes: int, profile: Profile) -> float:
     life = Incarnation(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
     beat = Heartbeat(1_000, nodes, (1 << 64) - 1, (1 << 64) - 1, 8, 0, 0)
     size = len(wire.encode(Frame(life, None, [beat]), wire.cluster_tag(CLUSTER))) + _FRAME_HEADER_BYTES
-    return size * (nodes - 1) * 1000 / profile.beat_ms
+    return size * (nodes - 1) * 1000 / profile.heartbeat_ms
 
 
 async def watched(children: Sequence[Child], seconds: float) -> tuple[float, float]:

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from .cluster.identity import new_id
 from .cluster.secrets import generate
-from .core.limits import SPAN_MAX_MS
+from .core.limits import DURATION_MAX_MS
 from .core.schema.requests import Answer, Call, Enqueue
 from .core.schema.values import TaskSpec, deadline_after, display_id
 from .errors import TaskNotFound
@@ -153,7 +153,9 @@ class TestNode(Node):
 
     def _specs(self) -> list[TaskSpec]:
         """Return the task specs with the longest result TTL, because advancing the clock would expire results."""
-        return [replace(spec, result_ttl_ms=SPAN_MAX_MS) if spec.result_ttl_ms else spec for spec in super()._specs()]
+        return [
+            replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in super()._specs()
+        ]
 
     async def advance(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.

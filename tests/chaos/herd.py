@@ -314,7 +314,7 @@ class Herd:
     async def settled(self) -> None:
         """Wait until the cluster is healthy and connected, so that the next death is detected immediately."""
         await self.whole()
-        await asyncio.sleep(BEATS_HEARD * PROFILES[self._settings["profile"]].beat_ms / 1000)
+        await asyncio.sleep(BEATS_HEARD * PROFILES[self._settings["profile"]].heartbeat_ms / 1000)
 
     async def states(self) -> list[dict[str, Any]]:
         """Return each running node's view of the cluster."""

@@ -142,10 +142,10 @@ class Node:
     # --- inputs ---------------------------------------------------------------------------------------------------
 
     def define(self, *specs: TaskSpec) -> list[Effect]:
-        return self._done(self.engine.define(specs, self.now_ms))
+        return self._done(self.engine.set_tasks(specs, self.now_ms))
 
     def capacity(self, count: int) -> list[Effect]:
-        return self._done(self.engine.capacity(count, self.now_ms))
+        return self._done(self.engine.set_capacity(count, self.now_ms))
 
     def ask(self, call: Call) -> Answer | None:
         """Make a call from the node's own process. Return the answer, or None if it is not immediate."""
@@ -175,7 +175,7 @@ class Node:
         return made
 
     def started(self, *jobs: JobId) -> list[Effect]:
-        return self._done(self.engine.started(jobs, self.now_ms))
+        return self._done(self.engine.handle_started(jobs, self.now_ms))
 
     def finished(
         self, job: JobId, verdict: Disposition = Disposition.DONE, outcome: Outcome | None = None, delay_ms: int = 0
@@ -192,14 +192,14 @@ class Node:
 
     def report(self, *reports: RunReport) -> list[Effect]:
         """Deliver run reports twice, as an executor may, and assert that the second delivery is ignored."""
-        effects = self._done(self.engine.finished(reports, self.now_ms))
+        effects = self._done(self.engine.handle_finished(reports, self.now_ms))
         ignored = [Emit(ReportIgnored(report.job, report.attempt)) for report in reports]
-        assert self.engine.finished(reports, self.now_ms) == ignored
+        assert self.engine.handle_finished(reports, self.now_ms) == ignored
         self.engine.check()
         return effects
 
     def cannot_stop(self, job: JobId) -> list[Effect]:
-        return self._done(self.engine.cannot_stop(job, self.now_ms))
+        return self._done(self.engine.handle_cannot_stop(job, self.now_ms))
 
     def give_up(self, ref: int) -> None:
         self.engine.give_up(ref)
@@ -214,7 +214,7 @@ class Node:
 
     def time_of_day(self, ahead_ms: int) -> list[Effect]:
         """Set the wall clock to `offset_ms` ahead of the engine's clock."""
-        return self._done(self.engine.time_of_day(ahead_ms, self.now_ms))
+        return self._done(self.engine.set_wall_clock_offset(ahead_ms, self.now_ms))
 
     def go_on(self) -> None:
         """Run all ticks that are due now, such as those of a long listing, and record them as one input."""

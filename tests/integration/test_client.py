@@ -80,7 +80,7 @@ class HandNode:
         self._transport.listen()
         member = MemberInfo(self._life, "hand", self.endpoint, os.getpid(), "0")
         self.engine = Engine(member, self._limits, self._now_ms, Random(1))
-        self.carry_out(self.engine.define(SPECS, self._now_ms))
+        self.carry_out(self.engine.set_tasks(SPECS, self._now_ms))
         entry = NodeEntry(self._life.node, 1, "hand", self.endpoint, os.getpid(), "0", 1)
         Directory(root, self._cluster).announce(entry)
 
@@ -90,11 +90,11 @@ class HandNode:
         self._transport.term()
 
     def work(self, slots: int) -> None:
-        self.carry_out(self.engine.capacity(slots, self._now_ms))
+        self.carry_out(self.engine.set_capacity(slots, self._now_ms))
 
     def end(self, run: Run, outcome: Outcome, verdict: Disposition = Disposition.DONE) -> None:
-        self.carry_out(self.engine.started([run.job], self._now_ms))
-        self.carry_out(self.engine.finished([RunReport(run.job, run.attempt, verdict, outcome)], self._now_ms))
+        self.carry_out(self.engine.handle_started([run.job], self._now_ms))
+        self.carry_out(self.engine.handle_finished([RunReport(run.job, run.attempt, verdict, outcome)], self._now_ms))
 
     def carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:

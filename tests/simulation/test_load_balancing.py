@@ -43,7 +43,7 @@ def said(cluster: Cluster) -> Counter[type]:
 
 
 def without_workers(peer: Peer) -> None:
-    peer.do(partial(peer.engine.capacity, 0))
+    peer.do(partial(peer.engine.set_capacity, 0))
     peer.cluster.run(2_000)
     said(peer.cluster)
 

@@ -105,8 +105,8 @@ class Peer:
             self.clock_ms,
             Random(number),
             profile=PROFILES["lan"],
-            seeds=seeds,
-            has_elder=has_elder,
+            set_seeds=seeds,
+            has_older_local_node=has_elder,
             journal=disk is not None,
             calendar=cluster.calendar,
             read_param=read_param,
@@ -140,7 +140,7 @@ class Peer:
             for effect in act(self.clock_ms):
                 self._carry_out(effect)
         if self.engine.has_more:
-            self.do(self.engine.settle)
+            self.do(self.engine.process_pending)
         self.engine.check()
 
     def ask(self, call: Call) -> int:
@@ -174,10 +174,10 @@ class Peer:
 
     def hear_lost(self, life: Incarnation) -> None:
         """Report to the engine that its connection to a member was lost."""
-        self.do(partial(self.engine.peer_lost, life))
+        self.do(partial(self.engine.handle_connection_lost, life))
 
     def define(self, *specs: TaskSpec) -> None:
-        self.do(partial(self.engine.define, specs))
+        self.do(partial(self.engine.set_tasks, specs))
 
     def told(self, kind: type[F]) -> list[F]:
         """Return the emitted events of one type."""
@@ -221,7 +221,9 @@ class Peer:
                 self.links.pop(life, None)
             case Probe(member):
                 found = cluster.listener(self, member.endpoint)
-                cluster.later(1, lambda: self.do(partial(self.engine.probed, member.incarnation, found)), self)
+                cluster.later(
+                    1, lambda: self.do(partial(self.engine.handle_probe_result, member.incarnation, found)), self
+                )
             case Reply(ref, answer):
                 self.replies[ref] = answer
             case Start(runs):
@@ -248,7 +250,7 @@ class Peer:
         assert self.disk is not None
         if self.writes:
             self.disk.write([persist])
-            self.do(partial(self.engine.persisted, persist.ticket))
+            self.do(partial(self.engine.handle_persisted, persist.ticket))
 
     # --- executor -----------------------------------------------------------------------------------------------------
 
@@ -256,14 +258,14 @@ class Peer:
         assert self.works_ms is not None
         self.executing[run.job] = run
         self.cluster.begun.append(Begun(self.name, run, self.cluster.now_ms))
-        self.cluster.later(1, partial(self.do, partial(self.engine.started, [run.job])), self)
+        self.cluster.later(1, partial(self.do, partial(self.engine.handle_started, [run.job])), self)
         self.cluster.later(1 + self.works_ms, partial(self._end, run, Disposition.DONE), self)
 
     def _interrupt(self, run: Run) -> None:
         if self.executing.get(run.job) is run:
             del self.executing[run.job]
             self.interrupted.append(run.job)
-            self.do(lambda now_ms: self.engine.finished([interrupted_report(run, has_started=True)], now_ms))
+            self.do(lambda now_ms: self.engine.handle_finished([interrupted_report(run, has_started=True)], now_ms))
 
     def _end(self, run: Run, verdict: Disposition) -> None:
         if self.executing.get(run.job) is run:
@@ -272,7 +274,7 @@ class Peer:
                 verdict, outcome = self.cluster.work(run)
             else:
                 outcome = Outcome(Status.CANCELLED)
-            self.do(partial(self.engine.finished, [RunReport(run.job, run.attempt, verdict, outcome)]))
+            self.do(partial(self.engine.handle_finished, [RunReport(run.job, run.attempt, verdict, outcome)]))
 
 
 class Cluster:
@@ -343,11 +345,11 @@ class Cluster:
         )
         self.peers[name] = peer
         if visits:
-            peer.engine.visit()
+            peer.engine.become_recovery_node()
         if disk is not None:
-            peer.do(partial(peer.engine.recovered, disk.take_found()))
+            peer.do(partial(peer.engine.restore, disk.take_found()))
         self._run(peer)
-        peer.do(partial(peer.engine.capacity, slots))
+        peer.do(partial(peer.engine.set_capacity, slots))
         return peer
 
     def runs_of(self, jobs: Iterable[JobId]) -> list[Begun]:
@@ -434,7 +436,7 @@ class Cluster:
         if peer.stopped:
             return
         if self.now_ms >= peer.next_beat_ms:
-            peer.next_beat_ms = self.now_ms + peer.engine.beat_ms
+            peer.next_beat_ms = self.now_ms + peer.engine.heartbeat_ms
             self._publish(peer)
         if peer.age_from_ms is not None:
             return
@@ -450,7 +452,7 @@ class Cluster:
 
     def _publish(self, peer: Peer) -> None:
         peer.beats += 1
-        frame = peer.engine.beat(peer.clock_ms)
+        frame = peer.engine.make_heartbeat(peer.clock_ms)
         (beat,) = frame.messages
         assert isinstance(beat, Heartbeat)
         age_ms = 0 if peer.age_from_ms is None else self.now_ms - peer.age_from_ms

@@ -219,12 +219,12 @@ def test_full_disk_refuses_new_jobs_and_lets_others_finish() -> None:
     node = cluster.peers["a"]
     jobs = node.put("t", 2)
     cluster.run(20)
-    node.do(lambda now_ms: node.engine.persist_failed(DiskFault.FULL, "full", now_ms))
+    node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "full", now_ms))
     node.put("t")
     assert isinstance(node.answer, Refused)
     assert node.answer.reason is Refusal.DISK_FULL
     assert node.outcomes(jobs) == {"succeeded": 2}
-    node.do(node.engine.disk_has_room)
+    node.do(node.engine.handle_disk_space)
     node.put("t")
     cluster.run(20)
     assert isinstance(node.answer, Accepted)
@@ -302,7 +302,7 @@ def test_missing_node_is_taken_over_from_journaled_replicas() -> None:
     for name in rest:
         back(cluster, name, *"abc".replace(name, ""))
     peer = cluster.peers[rest[0]]
-    cluster.until(lambda: all(cluster.peers[name].engine.joined for name in rest))
+    cluster.until(lambda: all(cluster.peers[name].engine.has_joined for name in rest))
     cluster.run(400)
     assert not peer.told(TakeoverCompleted)  # The owner might still come back. Its jobs are listed meanwhile.
     counted, listed = peer.hear(CountJobs()), peer.hear(ListJobs())
@@ -533,7 +533,7 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
-    assert peer.engine._loans.moves.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert peer.engine._assignments.moves.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
 def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None:
@@ -544,7 +544,7 @@ def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
-    assert peer.engine._loans.moves.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert peer.engine._assignments.moves.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
 def test_dead_letter_order_survives_a_restart() -> None:
@@ -602,13 +602,13 @@ def test_full_disk_on_the_only_backup_refuses_only_new_jobs() -> None:
     jobs = one.put("t", 4)
     cluster.run(500)
     other.writes = False
-    other.do(partial(other.engine.persist_failed, DiskFault.FULL, "no room"))
+    other.do(partial(other.engine.handle_persist_failed, DiskFault.FULL, "no room"))
     assert one.outcomes(jobs) == {"succeeded": 4}
     one.put("t")
     assert isinstance(one.answer, Refused)
     assert one.answer.reason is Refusal.QUEUE_FULL
     other.writes = True
-    other.do(other.engine.disk_has_room)
+    other.do(other.engine.handle_disk_space)
     cluster.run(2_000)
     jobs = one.put("t", 4)
     assert one.outcomes(jobs) == {"succeeded": 4}
@@ -620,7 +620,7 @@ def test_failed_journal_is_reported_and_a_peer_takes_over() -> None:
     jobs = one.put("t", 30)
     cluster.run(30)
     one.writes = False
-    one.do(lambda now_ms: one.engine.persist_failed(DiskFault.FAILED, "no sync", now_ms))
+    one.do(lambda now_ms: one.engine.handle_persist_failed(DiskFault.FAILED, "no sync", now_ms))
     assert one.told(DiskFailed)
     one.ask(Leave(0))
     cluster.run(20)

@@ -58,7 +58,7 @@ def lends_all(*names: str, **given: Any) -> tuple[Cluster, Peer, Peer]:
     """Form a cluster whose first node has no slots, and return the cluster and its first two nodes."""
     cluster = formed(*names, **given)
     a, b, *_ = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     return cluster, a, b
 
@@ -214,7 +214,7 @@ def test_killing_a_backup_causes_no_long_stall_or_rerun() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
     victim = backup_of(cluster, a)
-    victim.do(partial(victim.engine.capacity, 0))  # jobs that ran on the victim would be repeated
+    victim.do(partial(victim.engine.set_capacity, 0))  # jobs that ran on the victim would be repeated
     cluster.run(1_000)
     jobs: list[JobId] = []
     for number in range(60):
@@ -269,7 +269,7 @@ def test_single_node_replicates_to_first_member_that_joins() -> None:
     assert followers(a) == ["b"]
     cluster.kill("a")
     b.works_ms = 5
-    b.do(partial(b.engine.capacity, 4))
+    b.do(partial(b.engine.set_capacity, 4))
     cluster.run(10_000)
     assert b.outcomes(jobs) == {"succeeded": 30}
 
@@ -389,7 +389,7 @@ def test_lasting_under_replication_is_reported() -> None:
 def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
-    b.do(partial(b.engine.capacity, 0))
+    b.do(partial(b.engine.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("once")
     cluster.run(2)
@@ -403,8 +403,8 @@ def test_at_most_once_job_starts_after_its_assignment_is_replicated() -> None:
 def test_jobs_in_every_state_survive_failover() -> None:
     cluster = formed("a", "b", works_ms=None)
     a, b = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 2))
-    b.do(partial(b.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 2))
+    b.do(partial(b.engine.set_capacity, 0))
     cluster.run(1_000)
     jobs: list[JobId] = a.put("t", 5) + a.put("t", 2, delay_ms=60_000) + a.put("all", 1)
     a.ask(Enqueue("t", [(JobId(5), NO_PARAMS)], keyed=True))
@@ -462,7 +462,7 @@ def test_job_limits_never_reject_existing_jobs() -> None:
     cluster = formed("a", "b", works_ms=5, limits=Limits(jobs_max=50), specs=(TICK,))
     for peer in cluster.peers.values():
         peer.works_ms = None
-        peer.do(partial(peer.engine.capacity, 0))
+        peer.do(partial(peer.engine.set_capacity, 0))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 48)]
     cluster.run(3_000)
     cluster.kill("a")
@@ -473,7 +473,7 @@ def test_job_limits_never_reject_existing_jobs() -> None:
     b.put("t")
     assert isinstance(b.answer, Refused)
     b.works_ms = 5
-    b.do(partial(b.engine.capacity, 4))
+    b.do(partial(b.engine.set_capacity, 4))
     cluster.run(8_000)
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
     assert any(it.run.header.task == "tick" for it in cluster.begun)
@@ -492,7 +492,7 @@ def test_backup_can_be_full_by_bytes() -> None:
 
 @pytest.mark.parametrize("kind", ["delayed", "own"])
 def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
-    cluster = formed("a", works_ms=20, limits=Limits(at_once_count=5, piece_bytes=100))
+    cluster = formed("a", works_ms=20, limits=Limits(at_once_count=5, chunk_bytes=100))
     a = cluster.peers["a"]
     delay_ms = 15_000 if kind == "delayed" else 0
     jobs = a.put("t", 500, delay_ms=delay_ms)
@@ -509,7 +509,7 @@ def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     assert len(cluster.said(SnapshotChunk)) > 30
     assert len(new) > 20
     cluster.run(100)
-    b.do(partial(b.engine.capacity, 4))
+    b.do(partial(b.engine.set_capacity, 4))
     cluster.kill("a")
     cluster.run(40_000)
     assert {it.run.job for it in cluster.runs_of(jobs + new)} == {*jobs, *new}

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from ..cluster.directory import PORT_MAX
-from ..core.limits import FREQUENCY_MIN_MS, SPAN_MAX_MS
+from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..settings.fields import number_of
 from ..views.log import printable
 from ..views.redaction import without_keys
@@ -355,7 +355,7 @@ def _parse_duration(text: str) -> float:
     """Parse a duration such as "90s" or "2d", and return it in seconds."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
     duration_s = float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]] if match else 0.0
-    if not 0 < duration_s * 1000 <= SPAN_MAX_MS:
+    if not 0 < duration_s * 1000 <= DURATION_MAX_MS:
         raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 10m, 1h or 2d")
     return duration_s
 

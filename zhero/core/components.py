@@ -61,126 +61,138 @@ class Components:
     ) -> None:
         self._limits = limits
         outbox = self.outbox = Outbox()
-        roster = self.roster = Roster(me, matches)
+        member_list = self.member_list = Roster(me, matches)
         self.membership = Membership(
-            roster,
+            member_list,
             profile,
             outbox,
             rng,
             now_ms,
-            self._on_joined,
-            self._on_reborn,
+            self._handle_joined,
+            self._reset_after_rejoin,
             lambda now_ms: self.task_tables.on_changed(now_ms),
-            lambda: self.loans.held_count,
+            lambda: self.assignments.held_count,
             limits,
         )
         majority = self.majority = self.membership.majority
         shards = self.shards = Shards(ShardLog(Shard("own", me.incarnation, 1, limits)))
         self.replication = Replication(
-            *(roster, shards, majority, limits, outbox, self.membership.link.has_room),
-            lambda: homes.takeover.lacking(),
+            *(member_list, shards, majority, limits, outbox, self.membership.link.has_room),
+            lambda: placement.takeover.lacking(),
         )
         self.replicas = Replicas(shards, limits, outbox)
         self.admission = Admission(
-            *(me.name, shards, roster.specs, majority, limits, outbox),
+            *(me.name, shards, member_list.specs, majority, limits, outbox),
             lambda: self.replicas.disk_is_full,
             self.replication.full_backup,
-            lambda: homes.takeover.coming(),
+            lambda: placement.takeover.coming(),
             key_of,
             self.replication.knows_all,
-            roster.signatures,
+            member_list.signatures,
         )
         self.starts = Starts(outbox, self.replicas.receipt_reaches)
-        self.loans = Loans(roster, majority, outbox, shards, self.starts)
-        self.schedule = Schedule(shards, roster.specs, outbox, self.loans.rounds, calendar, roster.pauses.tasks)
-        self.dispatcher = Dispatcher(roster, shards, majority, self.loans, outbox, self.replication.flush, read_param)
-        self.fanout = FanOut(roster, shards)
-        waiters = self.waiters = Waiters(roster, shards, limits, outbox)
-        self.inspection = Inspection(roster, shards, waiters.by_task, now_ms, lambda: homes.takeover.homeless())
+        self.assignments = Loans(member_list, majority, outbox, shards, self.starts)
+        self.scheduler = Schedule(
+            shards, member_list.specs, outbox, self.assignments.rounds, calendar, member_list.pauses.tasks
+        )
+        self.dispatcher = Dispatcher(
+            member_list, shards, majority, self.assignments, outbox, self.replication.flush, read_param
+        )
+        self.fanout = FanOut(member_list, shards)
+        waiters = self.waiters = Waiters(member_list, shards, limits, outbox)
+        self.inspection = Inspection(
+            member_list, shards, waiters.by_task, now_ms, lambda: placement.takeover.homeless()
+        )
         self.inspection.waits = self.dispatcher.wait_times.by_task
-        self.verdicts = Verdicts(roster, waiters, outbox)
-        homes = self.placement = Placement(
-            roster,
+        self.dispositions = Verdicts(member_list, waiters, outbox)
+        placement = self.placement = Placement(
+            member_list,
             shards,
             majority,
             self.replicas,
-            self.loans,
+            self.assignments,
             self.replication,
             self.dispatcher,
-            self.verdicts,
+            self.dispositions,
             limits,
             outbox,
-            self._on_owner_changed,
-            self._on_given,
-            self._on_resumed,
+            self._handle_owner_changed,
+            self._handle_shard_moved,
+            self._handle_shard_resumed,
         )
-        self.ownership = homes.ownership
+        self.ownership = placement.ownership
         self.task_tables = TaskTables(
-            roster, shards, self.ownership, self.admission, self.schedule, self.inspection, outbox
+            member_list, shards, self.ownership, self.admission, self.scheduler, self.inspection, outbox
         )
         self.calls = Calls(
-            roster,
+            member_list,
             shards,
             self.membership,
             self.ownership,
             self.replication,
-            self.schedule,
+            self.scheduler,
             self.admission,
             waiters,
             self.inspection,
             profile,
             limits,
             outbox,
-            homes.transfer.knows,
+            placement.transfer.knows,
             self.task_tables.on_changed,
             self.starts.stop,
         )
         self.flows = Flows(
-            *(roster, shards, waiters, limits, values),
-            lambda: not homes.takeover.coming(),
+            *(member_list, shards, waiters, limits, values),
+            lambda: not placement.takeover.coming(),
             self.calls.jobs.cancel_now,
         )
         self.reports = Results(
-            roster,
+            member_list,
             shards,
-            self.verdicts,
+            self.dispositions,
             self.dispatcher,
             waiters,
             self.fanout,
-            self.schedule,
+            self.scheduler,
             outbox,
             limits.backups,
         )
         self.journal = JournalWriter(
-            roster, shards, self.replicas, outbox, self.loans.moves.parts_of, limits.journal_wait_ms, is_on=journal
+            member_list,
+            shards,
+            self.replicas,
+            outbox,
+            self.assignments.moves.parts_of,
+            limits.journal_wait_ms,
+            is_on=journal,
         )
         self.recovery = Recovery(
-            roster,
+            member_list,
             shards,
             majority,
             self.replicas,
-            self.loans,
-            homes.takeover,
+            self.assignments,
+            placement.takeover,
             self.ownership,
-            homes.rejoin,
+            placement.rejoin,
             self.journal,
             self.calls.routing,
             limits,
             outbox,
         )
         self.draining = Draining(
-            roster,
+            member_list,
             shards,
             self.membership,
             self.admission,
             self.calls,
-            self.loans,
+            self.assignments,
             self.dispatcher,
             self.replication,
             self.replicas,
-            homes.takeover,
-            homes.transfer,
-            homes.rejoin,
+            placement.takeover,
+            placement.transfer,
+            placement.rejoin,
             self.ownership,
             self.journal,
             self.inspection,
@@ -189,74 +201,74 @@ class Components:
 
     # --- membership changes -------------------------------------------------------------------------------------------
 
-    def _on_joined(self, now_ms: int) -> None:
+    def _handle_joined(self, now_ms: int) -> None:
         """Resume the work that waited for the node to join a cluster or to form one."""
         self.placement.on_joined(now_ms)
         self.calls.go_on(now_ms)
 
-    def _on_reborn(self, before: Incarnation, now_ms: int) -> None:
+    def _reset_after_rejoin(self, old_incarnation: Incarnation, now_ms: int) -> None:
         """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
-        self.placement.be_reborn(before, now_ms)
+        self.placement.be_reborn(old_incarnation, now_ms)
         self.calls.be_reborn(now_ms)
-        for row in self.roster.others:
-            self.membership.show_tasks(row.life)
+        for member in self.member_list.others:
+            self.membership.show_tasks(member.life)
         self.placement.rejoin.begin(now_ms)
-        self.outbox.emit(Rejoined(self.roster.mine.member.incarnation))
+        self.outbox.emit(Rejoined(self.member_list.mine.member.incarnation))
 
     def apply_member_changes(self, now_ms: int) -> None:
         """Notify the components of the members that have joined or left since the last call."""
-        roster = self.roster
-        while roster.arrived or roster.departed:
-            arrived, roster.arrived = roster.arrived, []
-            departed, roster.departed = roster.departed, []
-            for row in arrived:
-                self._on_arrived(row)
+        member_list = self.member_list
+        while member_list.arrived or member_list.departed:
+            arrived, member_list.arrived = member_list.arrived, []
+            departed, member_list.departed = member_list.departed, []
+            for member in arrived:
+                self._handle_member_added(member)
                 self.calls.routing.on_arrived(now_ms)
-            for gone in departed:
-                self._on_gone(gone, now_ms)
+            for departure in departed:
+                self._handle_member_removed(departure, now_ms)
 
-    def _on_arrived(self, row: Row) -> None:
-        if row.life in self.roster:
-            if not self.roster.is_crowd:
-                self.membership.show_tasks(row.life)
-            self.placement.on_arrived(row)
-            if self.draining.is_begun or self.draining.is_visitor:
-                self.draining.on_arrived(row)
+    def _handle_member_added(self, member: Row) -> None:
+        if member.life in self.member_list:
+            if not self.member_list.is_crowd:
+                self.membership.show_tasks(member.life)
+            self.placement.on_arrived(member)
+            if self.draining.is_active or self.draining.is_recovery_node:
+                self.draining.announce_leaving(member)
 
-    def _on_gone(self, gone: Gone, now_ms: int) -> None:
-        life = gone.member.incarnation
-        self.placement.on_gone(gone, now_ms)
-        self.calls.on_gone(life, now_ms)
-        self.draining.on_gone(life)
+    def _handle_member_removed(self, departure: Gone, now_ms: int) -> None:
+        incarnation = departure.member.incarnation
+        self.placement.on_gone(departure, now_ms)
+        self.calls.on_gone(incarnation, now_ms)
+        self.draining.handle_member_removed(incarnation)
         self.task_tables.on_changed(now_ms)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
-    def _on_owner_changed(self, now_ms: int) -> None:
-        if self.ownership.is_mine and self.ownership.owner == self.roster.mine.member.incarnation:
-            self.schedule.on_tasks({}, now_ms)
+    def _handle_owner_changed(self, now_ms: int) -> None:
+        if self.ownership.is_mine and self.ownership.owner == self.member_list.mine.member.incarnation:
+            self.scheduler.on_tasks({}, now_ms)
         self.calls.routing.ask_owner_again(now_ms)
 
-    def _on_given(self, log: ShardLog, now_ms: int) -> None:
+    def _handle_shard_moved(self, log: ShardLog, now_ms: int) -> None:
         """Clean up after a local shard has moved to another primary, and forward the calls that waited for its jobs."""
-        self.recovery.on_given(log)
+        self.recovery.handle_shard_moved(log)
         waiters = self.waiters.take_waiters(log)
         if log.name == "own":
             self.admission.on_given(log.shard, now_ms)
-            term = log.term + 1 if log.home == self.roster.mine.member.incarnation else 1
+            term = log.term + 1 if log.home == self.member_list.mine.member.incarnation else 1
             self.shards.begin(
-                ShardLog(Shard("own", self.roster.mine.member.incarnation, log.shard.epoch, self._limits), term)
+                ShardLog(Shard("own", self.member_list.mine.member.incarnation, log.shard.epoch, self._limits), term)
             )
         else:
             self.shards.lose_delayed()
             self.ownership.lose(now_ms)
         log.let_go()
-        for asker, job, cancel in waiters:
-            self.calls.put_again(asker, job, cancel, now_ms)
+        for caller, job, cancel in waiters:
+            self.calls.put_again(caller, job, cancel, now_ms)
         if not self.shards.own.frozen:
             self.calls.go_on(now_ms)
 
-    def _on_resumed(self, log: ShardLog, now_ms: int) -> None:
+    def _handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:
         if log.name == "delayed":
             self.ownership.renew(now_ms)
         else:

@@ -41,11 +41,11 @@ from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResul
 from .schema.values import Incarnation, ShardId, earliest
 
 CLIENTS_MAX_COUNT = 1_000
-CLIENT_MS = 10_000
+CLIENT_IDLE_MS = 10_000
 """A client that has been idle for this long is not notified. It moves to another node when its connection closes."""
 LINGER_MS = 200
 """How long the node stays after it has notified a client, so that requests already in transit can arrive."""
-ASK_MS = LATE_MS + 500
+DEADLINE_EXTENSION_MS = LATE_MS + 500
 """How far the deadline may be extended while the node finds out which shards it still has, or after its loop was
 blocked.
 
@@ -63,12 +63,12 @@ class Draining:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         membership: Membership,
         admission: Admission,
         calls: Calls,
-        loans: Loans,
+        assignments: Loans,
         dispatcher: Dispatcher,
         replication: Replication,
         replicas: Replicas,
@@ -80,12 +80,12 @@ class Draining:
         inspection: Inspection,
         outbox: Outbox,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._membership = membership
         self._admission = admission
         self._calls = calls
-        self._loans = loans
+        self._assignments = assignments
         self._dispatcher = dispatcher
         self._replication = replication
         self._replicas = replicas
@@ -96,141 +96,145 @@ class Draining:
         self._journal = journal
         self._inspection = inspection
         self._outbox = outbox
-        self.is_visitor = False
+        self.is_recovery_node = False
         self.has_waiting_jobs = False  # a running job is waiting for another job's result
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
-        self._askers: list[Caller] = []
+        self._callers: list[Caller] = []
         self._until_ms = 0
         self._last_start_ms: int | None = None  # None once it has passed
         self._refused_by: dict[Incarnation, None] = {}
         self._clients: dict[Incarnation, int] = {}
         self._lingers_until_ms: int | None = None
-        self._expects_heir_until_ms: int | None = None
+        self._expects_successor_until_ms: int | None = None
 
-    def on_client(self, life: Incarnation, now_ms: int) -> None:
+    def handle_client_activity(self, incarnation: Incarnation, now_ms: int) -> None:
         """Record a client's activity, or notify the client if the node is draining."""
-        if self._askers:
-            self._tell(life, now_ms)
+        if self._callers:
+            self._notify_client(incarnation, now_ms)
             return
-        self._clients.pop(life, None)
-        self._clients[life] = now_ms
+        self._clients.pop(incarnation, None)
+        self._clients[incarnation] = now_ms
         if len(self._clients) > CLIENTS_MAX_COUNT:
             del self._clients[next(iter(self._clients))]
 
-    def begin(self, asker: Caller, call: Leave, now_ms: int) -> None:
+    def begin(self, caller: Caller, call: Leave, now_ms: int) -> None:
         """Start draining, or change the deadline if the node is draining already."""
-        if not self._askers:
-            for row in self._roster.others:
-                self.on_arrived(row)
-            if self._roster.others or self._roster.gone:  # A node that has always been alone expects no successor.
-                self._expects_heir_until_ms = now_ms + self._shards.own.shard.limits.heir_wait_ms
+        if not self._callers:
+            for member in self._member_list.others:
+                self.announce_leaving(member)
+            if (
+                self._member_list.others or self._member_list.gone
+            ):  # A node that has always been alone expects no successor.
+                self._expects_successor_until_ms = now_ms + self._shards.own.shard.limits.successor_wait_ms
         self._admission.draining = True
         if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.
             self._admission.closed = True
         self._takeover.rests = self._journal.keeps
         self._calls.go_on(now_ms)
         self._replicas.leave()
-        for life, heard_at_ms in self._clients.items():
-            if now_ms - heard_at_ms < CLIENT_MS:
-                self._tell(life, now_ms)
+        for incarnation, active_at_ms in self._clients.items():
+            if now_ms - active_at_ms < CLIENT_IDLE_MS:
+                self._notify_client(incarnation, now_ms)
         self._clients.clear()
-        self._askers.append(asker)
+        self._callers.append(caller)
         self._until_ms = now_ms + call.within_ms
-        if len(self._askers) == 1 or self._last_start_ms is not None:
+        if len(self._callers) == 1 or self._last_start_ms is not None:
             self._last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
 
-    def visit(self) -> None:
+    def become_recovery_node(self) -> None:
         """Mark this node as a temporary recovery node, which announces from the start that it is leaving."""
-        self.is_visitor = self._takeover.rests = True
+        self.is_recovery_node = self._takeover.rests = True
 
-    def on_arrived(self, row: Row) -> None:
+    def announce_leaving(self, member: Row) -> None:
         """Notify a member that this node is leaving. The notice is a `ReplicaAck` that refers to no replica."""
         self._outbox.send_reliable(
-            row.life, ReplicaAck(ShardId("own", self._roster.mine.life, 0), NO_REPLICA, is_leaving=True)
+            member.life, ReplicaAck(ShardId("own", self._member_list.mine.life, 0), NO_REPLICA, is_leaving=True)
         )
 
-    def _tell(self, client: Incarnation, now_ms: int) -> None:
+    def _notify_client(self, client: Incarnation, now_ms: int) -> None:
         self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
         self._lingers_until_ms = now_ms + LINGER_MS
 
     @property
-    def is_begun(self) -> bool:
+    def is_active(self) -> bool:
         """Whether the node has started to drain and has not left yet."""
-        return bool(self._askers)
+        return bool(self._callers)
 
-    def on_slept(self, late_ms: int, now_ms: int) -> None:
+    def handle_process_pause(self, paused_ms: int, now_ms: int) -> None:
         """Extend the deadline after this process was paused for `late_ms`."""
-        if self._askers:
-            self._until_ms = max(self._until_ms, now_ms + min(late_ms, ASK_MS))
+        if self._callers:
+            self._until_ms = max(self._until_ms, now_ms + min(paused_ms, DEADLINE_EXTENSION_MS))
 
-    def on_gone(self, life: Incarnation) -> None:
+    def handle_member_removed(self, incarnation: Incarnation) -> None:
         """Forget that a departed member refused a handoff."""
-        self._refused_by.pop(life, None)
+        self._refused_by.pop(incarnation, None)
 
     def deadline_ms(self) -> int | None:
         """Return the next time at which the shutdown can advance, or None if the node is not draining."""
-        if not self._askers:
+        if not self._callers:
             return None
-        until_ms = self._until_ms + ASK_MS if self._rejoin.is_open else self._until_ms
+        until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._rejoin.is_open else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
-        last_start_ms = self._last_start_ms if self._journal.keeps or self._roster.others else None
-        return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_heir_until_ms)
+        last_start_ms = self._last_start_ms if self._journal.keeps or self._member_list.others else None
+        return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_successor_until_ms)
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Advance the shutdown: hand shards off, wait for running jobs, and leave when done or at the deadline.
 
         A node without a successor may keep running jobs instead.
         """
-        if not self._askers:
+        if not self._callers:
             return
         if self._last_start_ms is not None and now_ms >= self._last_start_ms:
             self._last_start_ms = None
-        heir = self._heir()
-        if self._takes_jobs(heir):
-            self._loans.closed = False
+        successor = self._choose_successor()
+        if self._starts_jobs(successor):
+            self._assignments.closed = False
         else:
-            self._loans.give_all_back()
-        if heir is not None:
+            self._assignments.give_all_back()
+        if successor is not None:
             self._dispatcher.closed = self._takeover.closed = self._ownership.closed = True
             for log in list(self._shards):
                 if log.frozen or (_is_empty(log) and log.name != "delayed"):
                     continue
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
-                if now_ms < self._until_ms or not self._has_copy(log):
-                    to = self._backup(log) or heir.life
-                    self._transfer.give(log, to, partial(self._on_gift, to), now_ms)
+                if now_ms < self._until_ms or not self._has_staying_replica(log):
+                    target = self._caught_up_backup(log) or successor.life
+                    self._transfer.give(log, target, partial(self._handle_handoff_result, target), now_ms)
         else:  # Other draining members may need a job from this node.
             self._dispatcher.closed = self._stop_by_ms is not None
             self._dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
             self._lingers_until_ms = None
-        if self._expects_heir_until_ms is not None and now_ms >= self._expects_heir_until_ms:
-            self._expects_heir_until_ms = None
-        owes = self._lingers_until_ms is not None or self._calls.owes_answers
-        busy = owes or self._transfer.is_giving or self._takeover.is_busy or self._loans.is_busy
-        busy = busy or self._shards.own.frozen or self._replicas.are_needed(self._roster)
+        if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
+            self._expects_successor_until_ms = None
+        owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
+        busy = owes_answers or self._transfer.is_giving or self._takeover.is_busy or self._assignments.is_busy
+        busy = busy or self._shards.own.frozen or self._replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
-        if is_draining and (busy or (heir is None and self._can_go_on())):
+        if is_draining and (busy or (successor is None and self._should_wait())):
             return
-        if now_ms < self._until_ms + ASK_MS and self._rejoin.is_open:
+        if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._rejoin.is_open:
             return
         if self._stop_by_ms is None:
             self._stop_by_ms = now_ms + STOP_MS
             self._dispatcher.closed = True
-            self._loans.interrupt_all()
-        if now_ms >= self._stop_by_ms or not self._loans.has_stoppable_runs:
+            self._assignments.interrupt_all()
+        if now_ms >= self._stop_by_ms or not self._assignments.has_stoppable_runs:
             self._leave(now_ms)
 
-    def _takes_jobs(self, heir: Row | None) -> bool:
+    def _starts_jobs(self, successor: Row | None) -> bool:
         """Return whether this node still starts jobs."""
         if self._stop_by_ms is not None:
             return False
-        if self._last_start_ms is None and (heir is not None or self._journal.keeps):
+        if self._last_start_ms is None and (successor is not None or self._journal.keeps):
             return False
-        if self.has_waiting_jobs and not any(row.has_workers and not row.leaves for row in self._roster.others):
+        if self.has_waiting_jobs and not any(
+            member.has_workers and not member.leaves for member in self._member_list.others
+        ):
             return True  # Otherwise no member would run the job that a running job waits for.
-        return heir is None and not self._journal.takes_work
+        return successor is None and not self._journal.takes_work
 
     def _leave(self, now_ms: int) -> None:
         """Send the leave message and reply to the callers that wait for it."""
@@ -250,72 +254,82 @@ class Draining:
             # Freeze the shard: the peers would not learn of jobs that finish from now on, and will run them again. A
             # recovered shard may also have a new primary. In seed 7200242 a node left before it had met any peer, and
             # became the owner of a delayed shard that already had one.
-            log.frozen = log.frozen or bool(self._roster.others)
+            log.frozen = log.frozen or bool(self._member_list.others)
         self._rejoin.close()
         self._membership.leave()
-        for asker in self._askers:
-            self._outbox.reply(asker, LeaveResult(lost))
-        self._askers = []
+        for caller in self._callers:
+            self._outbox.reply(caller, LeaveResult(lost))
+        self._callers = []
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
         """Record that runs which could not be interrupted are over, or a restart would count them as crashes."""
-        mine = self._roster.mine.life
-        runs = [it for it in log.shard.records.values() if it.worker == mine]
+        local = self._member_list.mine.life
+        runs = [item for item in log.shard.records.values() if item.worker == local]
         # The restart finishes the others as lost or cancelled, without counting a crash.
-        jobs = [it.job for it in runs if not (it.header.once or it.target or it.cancel_requested)]
+        jobs = [item.job for item in runs if not (item.header.once or item.target or item.cancel_requested)]
         if jobs:
             log.append(Orphaned(jobs, []))
 
-    def _has_copy(self, log: ShardLog) -> bool:
+    def _has_staying_replica(self, log: ShardLog) -> bool:
         """Return whether a staying member has a full replica, or will have one when it receives the leave message."""
-        rows = [self._roster.get(life) for life, it in log.followers.items() if it.receipt >= 0]
-        return any(row is not None and not row.leaves for row in rows)
+        members = [
+            self._member_list.get(incarnation) for incarnation, item in log.followers.items() if item.receipt >= 0
+        ]
+        return any(member is not None and not member.leaves for member in members)
 
-    def _heir(self) -> Row | None:
+    def _choose_successor(self) -> Row | None:
         """Return the member that receives this node's shards: the oldest member that stays.
 
         If all members are leaving, return the oldest of them, but only once this node has run all that it can. A node
         with a journal needs no successor in that case.
         """
-        mine = self._roster.mine
-        rows = [row for row in self._roster.peers if row.life not in self._refused_by]
-        heir = min(rows, key=lambda row: (row.leaves, row.lagging, row.joined, row.life), default=None)
-        if heir is None or not heir.leaves:
-            return heir
-        is_last = (mine.joined, mine.life) < (heir.joined, heir.life)
-        return None if is_last or self._journal.keeps or self._has_work() else heir
+        local = self._member_list.mine
+        members = [member for member in self._member_list.peers if member.life not in self._refused_by]
+        successor = min(
+            members, key=lambda member: (member.leaves, member.lagging, member.joined, member.life), default=None
+        )
+        if successor is None or not successor.leaves:
+            return successor
+        is_last = (local.joined, local.life) < (successor.joined, successor.life)
+        return None if is_last or self._journal.keeps or self._has_work() else successor
 
-    def _backup(self, log: ShardLog) -> Incarnation | None:
+    def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
         """Return a staying backup that already has almost all of the shard, or None.
 
         The delayed shard always goes to the oldest member, so the result for it is None.
         """
         if log.name == "delayed":
             return None
-        able = [row for row in self._roster.peers if not (row.leaves or row.lagging or row.life in self._refused_by)]
-        return next((row.life for row in able if self._replication.has_all(log, row.life)), None)
+        candidates = [
+            member
+            for member in self._member_list.peers
+            if not (member.leaves or member.lagging or member.life in self._refused_by)
+        ]
+        return next((member.life for member in candidates if self._replication.has_all(log, member.life)), None)
 
-    def _on_gift(self, heir: Incarnation, into: ShardId | None, now_ms: int) -> None:
+    def _handle_handoff_result(self, successor: Incarnation, into: ShardId | None, now_ms: int) -> None:
         if into is None:
-            self._refused_by[heir] = None
+            self._refused_by[successor] = None
 
-    def _can_go_on(self) -> bool:
+    def _should_wait(self) -> bool:
         """Return whether the node should keep waiting, because a job may still finish or a successor may appear."""
-        if self._loans.is_busy or any(life in self._roster for log in self._shards for life in log.shard.lent):
+        if self._assignments.is_busy or any(
+            incarnation in self._member_list for log in self._shards for incarnation in log.shard.lent
+        ):
             return True  # The results of assigned jobs must be recorded here.
-        others_leave = any(row.leaves for row in self._roster.peers)
-        if others_leave and self._ownership.is_mine:
+        are_others_leaving = any(member.leaves for member in self._member_list.peers)
+        if are_others_leaving and self._ownership.is_mine:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.keeps:
-            return self._has_work() and not self._loans.closed
-        heir_may_come = others_leave or self._expects_heir_until_ms is not None
-        return self._has_work() or (heir_may_come and self._shards.jobs_count > 0)
+            return self._has_work() and not self._assignments.closed
+        successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
+        return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
 
     def _has_work(self) -> bool:
         """Return whether this node can run any ready job. Jobs that are due later do not count."""
-        mine = self._roster.mine
-        return mine.has_workers and any(
-            task in mine.specs and task not in self._roster.pauses.tasks
+        local = self._member_list.mine
+        return local.has_workers and any(
+            task in local.specs and task not in self._member_list.pauses.tasks
             for log in self._shards
             for (task, _), count in (*log.shard.waiting_tasks().items(), *log.shard.limited_tasks().items())
             if count

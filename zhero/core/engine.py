@@ -80,8 +80,8 @@ class Engine:
         rng: Random,
         *,
         profile: Profile = PROFILES["lan"],
-        seeds: Sequence[str] = (),
-        has_elder: bool = False,
+        set_seeds: Sequence[str] = (),
+        has_older_local_node: bool = False,
         journal: bool = False,
         calendar: Following = never,
         matches: Matches = matches_never,
@@ -116,9 +116,9 @@ class Engine:
             values=values,
         )
         self._router = MessageRouter(components, limits)
-        self._agenda = components.outbox.pending_work
+        self._pending_work = components.outbox.pending_work
         self._outbox = components.outbox
-        self._roster = components.roster
+        self._member_list = components.member_list
         self._membership = components.membership
         self._majority = components.majority
         self._shards = components.shards
@@ -126,13 +126,13 @@ class Engine:
         self._replicas = components.replicas
         self._admission = components.admission
         self._starts = components.starts
-        self._loans = components.loans
-        self._schedule = components.schedule
+        self._assignments = components.assignments
+        self._scheduler = components.scheduler
         self._dispatcher = components.dispatcher
         self._fanout = components.fanout
         self._waiters = components.waiters
         self._inspection = components.inspection
-        self._verdicts = components.verdicts
+        self._dispositions = components.dispositions
         self._placement = components.placement
         self._ownership = components.ownership
         self._task_tables = components.task_tables
@@ -143,27 +143,27 @@ class Engine:
         self._recovery = components.recovery
         self._draining = components.draining
         self.has_more = False  # A call of `process_pending` must follow.
-        self._noticed_at_ms = -1
-        self._seeds, self._has_elder = seeds, has_elder
+        self._pause_checked_at_ms = -1
+        self._seeds, self._has_older_local_node = set_seeds, has_older_local_node
         if not journal:
-            self._membership.start(seeds, has_elder, now_ms)
+            self._membership.start(set_seeds, has_older_local_node, now_ms)
 
     # --- input ----------------------------------------------------------------------------------------------------
 
     @property
     def me(self) -> MemberInfo:
         """This node's identity. Its incarnation changes when the node rejoins."""
-        return self._roster.mine.member
+        return self._member_list.mine.member
 
     @property
-    def joined(self) -> bool:
+    def has_joined(self) -> bool:
         """Whether the node has joined the cluster. Until then, enqueue calls wait."""
-        return self._roster.mine.joined > 0
+        return self._member_list.mine.joined > 0
 
     @property
-    def is_settled(self) -> bool:
+    def is_stable(self) -> bool:
         """Whether the node has joined, and every shard that it knows has a primary."""
-        return self.joined and self._has_homes()
+        return self.has_joined and self._has_stable_primaries()
 
     @property
     def owner(self) -> Incarnation | None:
@@ -175,14 +175,14 @@ class Engine:
         return self._membership.statuses(self._ownership.owner, self._replication.degraded(), now_ms)
 
     @property
-    def beat_ms(self) -> int:
+    def heartbeat_ms(self) -> int:
         """The interval between heartbeats."""
         return self._membership.beat_ms
 
-    def beat(self, now_ms: int) -> Frame:
+    def make_heartbeat(self, now_ms: int) -> Frame:
         """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
         self._inspection.minutes.notice(now_ms)
-        slots = 0 if self._loans.closed else self._roster.mine.slots
+        slots = 0 if self._assignments.closed else self._member_list.mine.slots
         return self._membership.beat(now_ms, slots, self._replicas.full())
 
     @property
@@ -198,38 +198,46 @@ class Engine:
     def is_for_other_code(self, call: Enqueue) -> bool:
         """Return whether another member's function accepts the call's arguments, and this node's does not."""
         job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
-        found = {row.life: definition_of(row.specs[call.task]) for row in self._roster if call.task in row.specs}
-        able = [life for life, it in found.items() if it.has_signature and it.accepts(job)]
-        return job.has_signature and bool(able) and self.me.incarnation not in able
+        definitions = {
+            member.life: definition_of(member.specs[call.task])
+            for member in self._member_list
+            if call.task in member.specs
+        }
+        candidates = [
+            incarnation
+            for incarnation, definition in definitions.items()
+            if definition.has_signature and definition.accepts(job)
+        ]
+        return job.has_signature and bool(candidates) and self.me.incarnation not in candidates
 
-    def held_up(self) -> list[tuple[NodeId, NodeId]]:
+    def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return pairs of nodes in which the first waits for the second before it can resume one of its shards."""
         return self._placement.held_up()
 
     def phases(self) -> Iterator[tuple[ShardId, Phase]]:
         """Yield the phase of each known shard (see `failover/phases.py`). Call this only between inputs."""
-        return self._placement.phases(recovers=self._recovery.homes_wait)
+        return self._placement.phases(recovers=self._recovery.has_frozen_shards)
 
     @property
-    def moved(self) -> Container[ShardId]:
+    def moved_shards(self) -> Container[ShardId]:
         """The shards that are known to have been merged into other shards."""
-        return self._loans.moves.moved
+        return self._assignments.moves.moved
 
-    def dropped(self, counts: dict[str, int]) -> None:
+    def set_drop_counts(self, counts: dict[str, int]) -> None:
         """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""
         self._inspection.dropped = counts
 
-    def sees_stacks_by(self, stack_of: Callable[[JobId], str]) -> None:
+    def set_stack_source(self, stack_of: Callable[[JobId], str]) -> None:
         """Set the function that returns the stack trace of a running job, or "" if the job does not run here."""
         self._inspection.stack_of = stack_of
 
-    def reads_loop_lags_from(self, lags_ms: Sequence[int]) -> None:
+    def set_loop_lag_source(self, lags_ms: Sequence[int]) -> None:
         """Set where the runtime keeps its recent samples of event loop lag."""
         self._inspection.loop_lags_ms = lags_ms
 
-    def counts_spans_in(self, spans: Mapping[str, Sequence[float]]) -> None:
+    def set_duration_source(self, durations: Mapping[str, Sequence[float]]) -> None:
         """Set where the runtime keeps its histograms of run durations: as in `MemberStats`, but in seconds."""
-        self._inspection.spans = spans
+        self._inspection.spans = durations
 
     @property
     def listening(self) -> bool:
@@ -240,27 +248,27 @@ class Engine:
     def listening(self, listening: bool) -> None:
         self._outbox.listening = listening
 
-    def define(self, specs: Iterable[TaskSpec], now_ms: int) -> list[Effect]:
+    def set_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> list[Effect]:
         """Set the tasks of this node, at startup or after a reload. Periodic tasks are scheduled."""
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         self._task_tables.define(specs, now_ms)
-        for row in self._roster.others:
-            self._membership.show_tasks(row.life)
-        return self._settle_all(now_ms)
+        for member in self._member_list.others:
+            self._membership.show_tasks(member.life)
+        return self._process_all(now_ms)
 
     def call(self, ref: int, call: Call, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle a call from the node's own process. A `Reply` with this `ref` follows, now or later."""
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         if type(call) is Leave:
             self._draining.begin(ref, call, now_ms)
-            self._agenda.cluster = True
+            self._pending_work.cluster = True
         else:
             self._calls.take(ref, call, now_ms)
         # Two changes cannot wait for the end of the batch. Callers that wait for a skipped occurrence must be answered
         # before the next call can schedule it again. A change to one step of a workflow must reach the other steps
         # before the next call can query them.
-        is_seen = self._schedule.skipped or (self._agenda.cluster and self._flows.has_news)
-        return self._put_off() if more and not is_seen else self.settle(now_ms)
+        is_urgent = self._scheduler.skipped or (self._pending_work.cluster and self._flows.has_news)
+        return self._defer_processing() if more and not is_urgent else self.process_pending(now_ms)
 
     def give_up(self, ref: int) -> None:
         """Record that the caller no longer waits for the reply to `ref`. The requested work continues."""
@@ -268,79 +276,79 @@ class Engine:
 
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle a frame from another process. Invalid content never raises."""
-        self._notice(now_ms)
-        roster, router, sender = self._roster, self._router, frame.sender
+        self._detect_pause(now_ms)
+        member_list, router, sender = self._member_list, self._router, frame.sender
         for message in self._membership.receive(frame, now_ms):
-            if roster.arrived or roster.departed:
+            if member_list.arrived or member_list.departed:
                 self._components.apply_member_changes(now_ms)
-            if sender in roster.rows:
-                hear = router.handlers.get(type(message), router.handle_unexpected)
+            if sender in member_list.rows:
+                handler = router.handlers.get(type(message), router.handle_unexpected)
             else:
-                hear = router.handle_client_message
+                handler = router.handle_client_message
             try:
-                hear(sender, message, now_ms)
+                handler(sender, message, now_ms)
             except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
                 self._outbox.emit(misbehavior_event(sender, message, error))
-                self._agenda.cluster = True
-        if not self._agenda.cluster:
-            return self._put_off() if more else self.settle(now_ms)
+                self._pending_work.cluster = True
+        if not self._pending_work.cluster:
+            return self._defer_processing() if more else self.process_pending(now_ms)
         if self._membership.has_farewells:
             # A leaving member's handoff may have arrived in the same frame.
             self._placement.transfer.settle(now_ms, waits=False)
             self._membership.hear_farewells(now_ms)
         # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
-        may_wait = sender in roster.rows and not (roster.arrived or roster.departed)
-        return self._put_off() if more and may_wait else self.settle(now_ms)
+        may_wait = sender in member_list.rows and not (member_list.arrived or member_list.departed)
+        return self._defer_processing() if more and may_wait else self.process_pending(now_ms)
 
-    def seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
+    def set_seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
         """Update the addresses of the nodes to join."""
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         self._membership.on_seeds(endpoints, now_ms)
-        return self._settle_all(now_ms)
+        return self._process_all(now_ms)
 
-    def peer_lost(self, life: Incarnation, now_ms: int) -> list[Effect]:
+    def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> list[Effect]:
         """Handle a hint that an established connection to a member was lost."""
-        self._notice(now_ms)
-        self._membership.on_lost(life, now_ms)
-        return self._settle_all(now_ms)
+        self._detect_pause(now_ms)
+        self._membership.on_lost(incarnation, now_ms)
+        return self._process_all(now_ms)
 
-    def probed(self, life: Incarnation, found: ProbeResult, now_ms: int) -> list[Effect]:
+    def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> list[Effect]:
         """Handle the result of a `Probe`."""
-        self._notice(now_ms)
-        self._membership.on_probed(life, found, now_ms)
-        return self._settle_all(now_ms)
+        self._detect_pause(now_ms)
+        self._membership.on_probed(incarnation, result, now_ms)
+        return self._process_all(now_ms)
 
-    def visit(self) -> None:
+    def become_recovery_node(self) -> None:
         """Make this a temporary recovery node, to which peers give no shards or replicas. Call this before it joins."""
-        self._draining.visit()
+        self._draining.become_recovery_node()
 
-    def recovered(self, found: JournalContents, now_ms: int) -> list[Effect]:
+    def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the contents of the journal. This must be the first input, even if the journal is empty."""
-        self._recovery.take(found)
-        self._roster.pauses.learn(found.metadata.pauses, now_ms)
+        self._recovery.restore(contents)
+        self._member_list.pauses.learn(contents.metadata.pauses, now_ms)
         self._task_tables.on_changed(now_ms)
-        self._membership.start(self._seeds, self._has_elder, now_ms)
-        return self._settle_all(now_ms)
+        self._membership.start(self._seeds, self._has_older_local_node, now_ms)
+        return self._process_all(now_ms)
 
-    def persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
+    def handle_persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the journal has completed all writes up to `ticket`."""
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         self._journal.on_persisted(ticket)
-        return self._put_off() if more else self.settle(now_ms)
+        return self._defer_processing() if more else self.process_pending(now_ms)
 
-    def persist_failed(self, fault: DiskFault, why: str, now_ms: int) -> list[Effect]:
+    def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
         """Handle a failed journal write. After a full disk the write is retried; any other fault is permanent."""
-        self._notice(now_ms)
-        self._journal.on_fault(fault, why)
-        return self._settle_all(now_ms)
+        self._detect_pause(now_ms)
+        self._journal.on_fault(fault, reason)
+        return self._process_all(now_ms)
 
-    def disk_has_room(self, now_ms: int) -> list[Effect]:
+    def handle_disk_space(self, now_ms: int) -> list[Effect]:
         """Record that the journal can write again after its disk was full."""
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         self._journal.on_room()
-        return self._settle_all(now_ms)
+        return self._process_all(now_ms)
 
-    def capacity(
+    def set_capacity(
         self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, *, more: bool = False
     ) -> list[Effect]:
         """Set how many unfinished jobs the executor wants to hold.
@@ -349,97 +357,97 @@ class Engine:
             ahead: How many of them it prefetches because jobs are short.
             waiting: How many running jobs are waiting for another job's result.
         """
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         self._draining.has_waiting_jobs = waiting > 0
-        mine = self._roster.mine
-        if (count > 0) != mine.has_workers:
-            self._roster.rematch()
-            self._agenda.cluster = True
-        mine.slots = count - ahead
+        local = self._member_list.mine
+        if (count > 0) != local.has_workers:
+            self._member_list.rematch()
+            self._pending_work.cluster = True
+        local.slots = count - ahead
         # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
-        mine.capacity = mine.slots if self._majority.is_on else count
-        return self._put_off() if more else self.settle(now_ms)
+        local.capacity = local.slots if self._majority.is_on else count
+        return self._defer_processing() if more else self.process_pending(now_ms)
 
-    def started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
+    def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the executor has started these jobs."""
-        self._notice(now_ms)
-        own = self._loans.on_started(jobs)
+        self._detect_pause(now_ms)
+        own = self._assignments.on_started(jobs)
         if own:
             self._reports.on_own_started(own, now_ms)
-        return self._put_off() if more else self.settle(now_ms)
+        return self._defer_processing() if more else self.process_pending(now_ms)
 
-    def progressed(self, told: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
+    def handle_progress(self, updates: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record the progress of running jobs. It is only for display, so the runtime may skip updates."""
-        self._notice(now_ms)
-        self._reports.on_own_progress(self._loans.on_progress(told))
-        return self._put_off() if more else self.settle(now_ms)
+        self._detect_pause(now_ms)
+        self._reports.on_own_progress(self._assignments.on_progress(updates))
+        return self._defer_processing() if more else self.process_pending(now_ms)
 
-    def finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
+    def handle_finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle the reports of finished runs. A report for a run that is no longer known is ignored."""
-        self._notice(now_ms)
-        own, unknown = self._loans.on_finished(reports)
+        self._detect_pause(now_ms)
+        own, unknown = self._assignments.on_finished(reports)
         if own:
             self._reports.on_own(own, now_ms)
         for report in unknown:
             self._outbox.emit(ReportIgnored(report.job, report.attempt))
-        return self._put_off() if more else self.settle(now_ms)
+        return self._defer_processing() if more else self.process_pending(now_ms)
 
-    def cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
+    def handle_cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
         """Record that the executor cannot stop this job, which therefore runs to its end."""
-        self._notice(now_ms)
-        if self._loans.cannot_stop(job):
+        self._detect_pause(now_ms)
+        if self._assignments.cannot_stop(job):
             self._waiters.on_cannot_cancel(job)
-        return self._settle_all(now_ms)
+        return self._process_all(now_ms)
 
-    def time_of_day(self, ahead_ms: int, now_ms: int) -> list[Effect]:
+    def set_wall_clock_offset(self, offset_ms: int, now_ms: int) -> list[Effect]:
         """Set the wall clock minus the engine's clock, in milliseconds. The offset is 0 at startup."""
-        self._notice(now_ms)
-        self._roster.pauses.ahead_ms = ahead_ms
-        self._schedule.on_time_of_day(ahead_ms, now_ms)
-        return self._settle_all(now_ms)
+        self._detect_pause(now_ms)
+        self._member_list.pauses.ahead_ms = offset_ms
+        self._scheduler.on_time_of_day(offset_ms, now_ms)
+        return self._process_all(now_ms)
 
     def tick(self, now_ms: int) -> list[Effect]:
         """Handle all timers that are due."""
-        self._notice(now_ms)
+        self._detect_pause(now_ms)
         self._membership.tick(now_ms)
-        self._replicas.forget(self._roster, now_ms)
+        self._replicas.forget(self._member_list, now_ms)
         self._journal.tick(now_ms)
         for log, lost in self._dispatcher.tick(now_ms):
-            self._verdicts.on_back(log, self.me.incarnation, self._loans.take_refused(lost), now_ms)
-            self._verdicts.on_not_held(log, self.me.incarnation, lost, now_ms)
+            self._dispositions.on_back(log, self.me.incarnation, self._assignments.take_refused(lost), now_ms)
+            self._dispositions.on_not_held(log, self.me.incarnation, lost, now_ms)
         if self._outbox.is_empty and not self._is_due(now_ms):
-            return self.settle(now_ms)  # Only link or failure detector timers were due.
+            return self.process_pending(now_ms)  # Only link or failure detector timers were due.
         self._components.apply_member_changes(now_ms)
         for log in self._shards:
             log.shard.memory.forget(now_ms)
         self._admission.forget(now_ms)
         self._task_tables.tick(now_ms)
-        self._schedule.tick(now_ms, rounds=self._makes_rounds)
+        self._scheduler.tick(now_ms, rounds=self._runs_schedules)
         self._calls.tick(now_ms)
         self._task_tables.may_lack = True
-        return self._settle_all(now_ms)
+        return self._process_all(now_ms)
 
     @property
-    def _makes_rounds(self) -> bool:
+    def _runs_schedules(self) -> bool:
         return not self._admission.draining and self._majority.holds
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
         if self.has_more:
             return 0
-        return earliest(self._deadline_of_jobs_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
+        return earliest(self._job_deadline_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
 
     def _is_due(self, now_ms: int) -> bool:
         """Return whether a tick has work besides membership. Ready jobs count, because their task may be missing."""
-        if self._agenda.cluster or any(log.shard.has_ready for log in self._shards.logs):
+        if self._pending_work.cluster or any(log.shard.has_ready for log in self._shards.logs):
             return True
-        deadline_ms = self._deadline_of_jobs_ms()
+        deadline_ms = self._job_deadline_ms()
         return deadline_ms is not None and deadline_ms <= now_ms
 
-    def _deadline_of_jobs_ms(self) -> int | None:
+    def _job_deadline_ms(self) -> int | None:
         """Return the earliest deadline of all components except membership and the journal."""
-        of_jobs = earliest(
-            self._schedule.deadline_ms(rounds=self._makes_rounds),
+        job_deadline_ms = earliest(
+            self._scheduler.deadline_ms(rounds=self._runs_schedules),
             *[log.shard.memory.deadline_ms() for log in self._shards],
             self._calls.deadline_ms(),
             self._task_tables.deadline_ms(),
@@ -447,10 +455,10 @@ class Engine:
             self._replication.deadline_ms(),
             self._flows.again_at_ms,
         )
-        if not self._agenda.cluster:
-            return of_jobs
+        if not self._pending_work.cluster:
+            return job_deadline_ms
         return earliest(
-            of_jobs,
+            job_deadline_ms,
             self._draining.deadline_ms(),
             self._placement.deadline_ms(),
             self._recovery.deadline_ms(),
@@ -467,130 +475,130 @@ class Engine:
             log.shard.check()
         self._membership.check()
         self._replication.check()
-        self._loans.check()
+        self._assignments.check()
         self._dispatcher.check()
         if self._ownership.is_mine:
-            self._schedule.check()
+            self._scheduler.check()
         self._waiters.check()
         self._replicas.check()
         self._journal.check()
-        if not (self._agenda.cluster or self._is_steady()):
+        if not (self._pending_work.cluster or self._is_steady()):
             raise Bug("members, primaries or replicas have changed, but the cluster flag is not set")
 
     # --- pending work -------------------------------------------------------------------------------------------------
 
-    def settle(self, now_ms: int) -> list[Effect]:
+    def process_pending(self, now_ms: int) -> list[Effect]:
         """Run the components that have pending work until nothing changes, and return the effects."""
-        agenda, outbox, link = self._agenda, self._outbox, self._membership.link
+        pending_work, outbox, link = self._pending_work, self._outbox, self._membership.link
         self.has_more = False
         self._dispatcher.now_ms = now_ms
-        if agenda.cluster:
-            self._settle_homes(now_ms)
-        if agenda.acks:
+        if pending_work.cluster:
+            self._process_cluster(now_ms)
+        if pending_work.acks:
             self._replicas.settle()
-        self._settle_jobs(now_ms)
-        if agenda.cluster:
-            self._settle_questions(now_ms)
+        self._process_jobs(now_ms)
+        if pending_work.cluster:
+            self._process_queries(now_ms)
         if self._starts.waiting and not self._dispatcher.doubtful:
             self._starts.settle()
-        if agenda.journal:
+        if pending_work.journal:
             self._journal.flush(self._ownership.known, now_ms)
-        agenda.cluster = agenda.cluster and not self._is_steady()
+        pending_work.cluster = pending_work.cluster and not self._is_steady()
         if outbox.reliable or outbox.unreliable or link.awake:
             link.pack(now_ms)
         return outbox.drain()
 
-    def _settle_all(self, now_ms: int) -> list[Effect]:
+    def _process_all(self, now_ms: int) -> list[Effect]:
         """Run all components, after an input that may affect any of them."""
-        self._agenda.cluster = True
-        return self.settle(now_ms)
+        self._pending_work.cluster = True
+        return self.process_pending(now_ms)
 
-    def _settle_homes(self, now_ms: int) -> None:
+    def _process_cluster(self, now_ms: int) -> None:
         """Update membership and the primaries of shards. This runs first, because job processing depends on it."""
-        agenda = self._agenda
+        pending_work = self._pending_work
         self._membership.settle(now_ms)
         self._components.apply_member_changes(now_ms)
         if self._majority.take_end_of_wait():
             self._calls.go_on(now_ms)
         self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
-        self._recovery.settle(now_ms)
+        self._recovery.process_pending(now_ms)
         self._placement.settle(now_ms)
         for log, refused in self._dispatcher.refused():
-            self._verdicts.on_back(log, self.me.incarnation, refused, now_ms)
+            self._dispositions.on_back(log, self.me.incarnation, refused, now_ms)
         self._reports.hear_early(now_ms)
         self._ownership.open(now_ms)
         self._calls.routing.settle(now_ms)
         self._dispatcher.doubtful = self._membership.is_doubtful
-        agenda.dispatch = agenda.assignments = True
+        pending_work.dispatch = pending_work.assignments = True
 
-    def _settle_jobs(self, now_ms: int) -> None:
+    def _process_jobs(self, now_ms: int) -> None:
         """Assign jobs, process reports and replicate entries until there is no more progress."""
-        agenda, shards, dispatcher = self._agenda, self._shards, self._dispatcher
-        is_lone = False
-        if not agenda.cluster:  # While the cluster changes, it is not known yet which backups count.
-            if shards.own.shard.withheld.lines and not agenda.dispatch:
-                is_lone = dispatcher.hand_off(now_ms)
+        pending_work, shards, dispatcher = self._pending_work, self._shards, self._dispatcher
+        is_single = False
+        if not pending_work.cluster:  # While the cluster changes, it is not known yet which backups count.
+            if shards.own.shard.withheld.lines and not pending_work.dispatch:
+                is_single = dispatcher.hand_off(now_ms)
             for log in shards.logs:
                 if log.waits or log.shard.withheld.lines:
                     log.release()  # Commit first, so that newly committed jobs are assigned with the rest.
-        goes_on = True
-        while goes_on:
-            goes_on = False
-            if agenda.cluster:
-                self._reports.on_own(self._loans.take_late(), now_ms)
+        has_progressed = True
+        while has_progressed:
+            has_progressed = False
+            if pending_work.cluster:
+                self._reports.on_own(self._assignments.take_late(), now_ms)
             for log in shards.logs:
                 shard = log.shard
                 if shard.steps.news or shard.steps.late:
                     self._flows.settle(log, now_ms)
-                if shard.has_line or (shard.withheld.lines and not is_lone):
-                    agenda.dispatch = True
-            if agenda.dispatch and not dispatcher.doubtful:
+                if shard.has_line or (shard.withheld.lines and not is_single):
+                    pending_work.dispatch = True
+            if pending_work.dispatch and not dispatcher.doubtful:
                 self._fanout.settle(now_ms)
                 dispatcher.settle(now_ms)
             for log in shards.logs:
                 if log.shard.endings or log.shard.given:
-                    goes_on |= self._reports.settle(log, now_ms)
+                    has_progressed |= self._reports.settle(log, now_ms)
                 if log.shard.copies_asked != log.copies_chosen:  # A job requests a new number of backups.
-                    agenda.cluster = True
-            if agenda.cluster:
-                goes_on |= self._replication.settle(now_ms)
+                    pending_work.cluster = True
+            if pending_work.cluster:
+                has_progressed |= self._replication.settle(now_ms)
                 continue
             for log in shards.logs:
                 if log.pending:
                     self._replication.flush(log, now_ms)
                 if log.kept_entries:
-                    agenda.journal = True
+                    pending_work.journal = True
                 if log.shard.withheld.lines:
-                    goes_on |= log.release()
-        if agenda.assignments:
-            self._loans.settle(self._loans.has_line and dispatcher.own_waits)
-        if self._schedule.skipped:
-            self._tell_of_skipped()
+                    has_progressed |= log.release()
+        if pending_work.assignments:
+            self._assignments.settle(self._assignments.has_line and dispatcher.own_waits)
+        if self._scheduler.skipped:
+            self._notify_skipped()
 
-    def _settle_questions(self, now_ms: int) -> None:
+    def _process_queries(self, now_ms: int) -> None:
         """Emit warnings, answer queries and advance a shutdown. This runs last, as it depends on the state of jobs."""
         self._replication.warn(now_ms)
         if self._task_tables.may_lack:
             self._task_tables.warn_of_missing()
-        self._draining.settle(now_ms)
+        self._draining.process_pending(now_ms)
         self._calls.settle(now_ms)
-        self._agenda.journal = True
+        self._pending_work.journal = True
 
-    def _has_homes(self) -> bool:
+    def _has_stable_primaries(self) -> bool:
         """Return whether every shard has a primary that will keep it.
 
         This is never true in majority mode, where any input can grant or end the quorum lease.
         """
         return (
             self._placement.is_at_rest
-            and self._recovery.is_at_rest
-            and not (self._draining.is_begun or self._majority.is_on)
+            and self._recovery.is_idle
+            and not (self._draining.is_active or self._majority.is_on)
         )
 
     def _is_steady(self) -> bool:
         """Return whether jobs can take the fast path, without involving membership or failover."""
         return (
-            self._has_homes()
+            self._has_stable_primaries()
             and self._membership.is_member
             and self._replication.is_steady
             and not (self._membership.is_doubtful or self._dispatcher.doubtful or self._shards.own.frozen)
@@ -598,31 +606,31 @@ class Engine:
             and self._reports.deadline_ms() is None
         )
 
-    def _tell_of_skipped(self) -> None:
+    def _notify_skipped(self) -> None:
         """Answer the callers that wait for a skipped occurrence, once the skip is replicated."""
-        skipped, self._schedule.skipped = self._schedule.skipped, []
+        skipped, self._scheduler.skipped = self._scheduler.skipped, []
         delayed = self._shards.delayed
         if delayed is not None:
             for job in skipped:
                 delayed.when_committed(self.limits.backups, partial(self._waiters.on_skipped, job))
 
-    def _put_off(self) -> list[Effect]:
+    def _defer_processing(self) -> list[Effect]:
         """Return the effects that exist already, and leave the remaining work to the next `process_pending`."""
         self.has_more = True
         return self._outbox.drain()
 
-    def _notice(self, now_ms: int) -> None:
+    def _detect_pause(self, now_ms: int) -> None:
         """Check whether this process was paused. Every input calls this first.
 
         After a pause, the silence of peers proves nothing, their messages are still queued, and the delayed shard may
         have a new owner.
         """
-        if now_ms == self._noticed_at_ms and not self._agenda.cluster:
+        if now_ms == self._pause_checked_at_ms and not self._pending_work.cluster:
             return
-        self._noticed_at_ms = now_ms
-        late_ms = self._membership.notice(now_ms)
-        if late_ms:
-            self._agenda.cluster = True
-            self._draining.on_slept(late_ms, now_ms)
-            if self._placement.on_slept(late_ms, now_ms):
+        self._pause_checked_at_ms = now_ms
+        paused_ms = self._membership.notice(now_ms)
+        if paused_ms:
+            self._pending_work.cluster = True
+            self._draining.handle_process_pause(paused_ms, now_ms)
+            if self._placement.on_slept(paused_ms, now_ms):
                 self._calls.routing.doubt(now_ms)

@@ -26,25 +26,25 @@ else:
         """Return a decorator that turns a class into a lazy dataclass with slots."""
         assert slots
 
-        def made(kind):
-            body = {name: value for name, value in vars(kind).items() if name not in ("__dict__", "__weakref__")}
-            names = tuple(kind.__annotations__)
-            later = _Later({name: body.pop(name) for name in names if name in body}, frozen)
+        def decorate(cls):
+            body = {name: value for name, value in vars(cls).items() if name not in ("__dict__", "__weakref__")}
+            names = tuple(cls.__annotations__)
+            lazy = _LazyFields({name: body.pop(name) for name in names if name in body}, frozen)
             methods = _FROZEN if frozen else {"__hash__": None}
             if repr:
-                methods = {"__repr__": _shown, **methods}
-            told = attrgetter(*names) if names else _nothing
+                methods = {"__repr__": _repr, **methods}
+            get_values = attrgetter(*names) if names else _no_values
             body.update(
-                __annotations__=kind.__annotations__, __slots__=names, __match_args__=names, __init__=later.init()
+                __annotations__=cls.__annotations__, __slots__=names, __match_args__=names, __init__=lazy.make_init()
             )
-            later.kind = type(kind.__name__, (), {**methods, **body, _FIELDS: later, "__eq__": _equality(told)})
+            lazy.kind = type(cls.__name__, (), {**methods, **body, _FIELDS: lazy, "__eq__": _make_eq(get_values)})
             if frozen:
-                later.kind.__hash__ = lambda self: hash(told(self))
-            return later.kind
+                lazy.kind.__hash__ = lambda self: hash(get_values(self))
+            return lazy.kind
 
-        return made
+        return decorate
 
-    class _Later:
+    class _LazyFields:
         """A descriptor that replaces `__dataclass_fields__` until first use, and that provides the lazy `__init__`."""
 
         __slots__ = ("_defaults", "_frozen", "kind")
@@ -54,29 +54,29 @@ else:
             self._frozen = frozen
 
         def __get__(self, instance, owner):
-            kind = self.kind
+            cls = self.kind
             # Without a docstring, `dataclasses` would generate one from the signature, which is slow.
-            body = {"__annotations__": kind.__annotations__, "__module__": kind.__module__, "__doc__": kind.__name__}
-            twin = type(kind.__name__, (), {**body, **self._defaults})
-            fields = getattr(dataclasses.dataclass(twin, init=False, eq=False, repr=False), _FIELDS)
-            setattr(kind, _FIELDS, fields)
+            body = {"__annotations__": cls.__annotations__, "__module__": cls.__module__, "__doc__": cls.__name__}
+            stand_in = type(cls.__name__, (), {**body, **self._defaults})
+            fields = getattr(dataclasses.dataclass(stand_in, init=False, eq=False, repr=False), _FIELDS)
+            setattr(cls, _FIELDS, fields)
             return fields
 
-        def init(self):
+        def make_init(self):
             def __init__(instance, /, *args, **kwargs):
                 self.kind.__init__ = compiled = _compile_init(self.kind, self._defaults, self._frozen)
                 compiled(instance, *args, **kwargs)
 
             return __init__
 
-    def _compile_init(kind, declared, frozen):
+    def _compile_init(cls, declared, frozen):
         """Compile the `__init__` of a class. `declared` maps field names to their defaults or `field(...)` objects.
 
         Compile time grows with the length of the source, so defaults and annotations are attached afterwards.
         """
-        scope = {"__name__": kind.__module__, "__unset": _UNSET}
+        scope = {"__name__": cls.__module__, "__unset": _UNSET}
         lines, defaults = [], []
-        for name in kind.__slots__:
+        for name in cls.__slots__:
             value, default = name, declared.get(name, dataclasses.MISSING)
             if isinstance(default, dataclasses.Field):
                 assert default.init
@@ -91,29 +91,29 @@ else:
             elif defaults:
                 raise TypeError(f"non-default argument {name!r} follows default argument")
             if frozen:  # The slot descriptor bypasses the frozen check, and is faster than `object.__setattr__`.
-                scope[f"__set_{name}"] = getattr(kind, name).__set__
+                scope[f"__set_{name}"] = getattr(cls, name).__set__
                 lines.append(f"__set_{name}(self, {value})")
             else:
                 lines.append(f"self.{name} = {value}")
-        exec(f"def __init__(self, {', '.join(kind.__slots__)}): {'; '.join(lines) or 'pass'}", scope)
+        exec(f"def __init__(self, {', '.join(cls.__slots__)}): {'; '.join(lines) or 'pass'}", scope)
         init = scope["__init__"]
-        init.__qualname__ = f"{kind.__qualname__}.__init__"
+        init.__qualname__ = f"{cls.__qualname__}.__init__"
         init.__defaults__ = tuple(defaults) or None
-        init.__annotations__ = {**kind.__annotations__, "return": None}
+        init.__annotations__ = {**cls.__annotations__, "return": None}
         return init
 
-    def _equality(told):
+    def _make_eq(get_values):
         def __eq__(self, other):
-            return told(self) == told(other) if other.__class__ is self.__class__ else NotImplemented
+            return get_values(self) == get_values(other) if other.__class__ is self.__class__ else NotImplemented
 
         return __eq__
 
-    def _nothing(instance):
+    def _no_values(instance):
         return ()
 
-    def _shown(self):
-        shown = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.__match_args__)
-        return f"{self.__class__.__qualname__}({shown})"
+    def _repr(self):
+        arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.__match_args__)
+        return f"{self.__class__.__qualname__}({arguments})"
 
     def _refuse_to_set(self, name, value):
         raise dataclasses.FrozenInstanceError(f"cannot assign to field {name!r}")
@@ -121,16 +121,16 @@ else:
     def _refuse_to_delete(self, name):
         raise dataclasses.FrozenInstanceError(f"cannot delete field {name!r}")
 
-    def _state(self):
+    def _getstate(self):
         return [getattr(self, name) for name in self.__match_args__]
 
-    def _restore(self, state):
+    def _setstate(self, state):
         for name, value in zip(self.__match_args__, state, strict=True):
             object.__setattr__(self, name, value)
 
     _FROZEN = {
         "__setattr__": _refuse_to_set,
         "__delattr__": _refuse_to_delete,
-        "__getstate__": _state,
-        "__setstate__": _restore,
+        "__getstate__": _getstate,
+        "__setstate__": _setstate,
     }

@@ -11,7 +11,7 @@ from .lazy_dataclass import dataclass
 MIB = 1024 * 1024
 SOLO_AFTER_MS = 5_000
 """The default time after which a node works alone if its known peers do not respond."""
-HEIR_WAIT_MS = 20_000
+SUCCESSOR_WAIT_MS = 20_000
 """The default of `Limits.successor_wait_ms`."""
 
 
@@ -60,9 +60,9 @@ class Limits:
     accept_timeout_ms: int = 10_000
     solo_after_ms: int = SOLO_AFTER_MS
     at_once_count: int = 500
-    piece_bytes: int = 16 * 1024
+    chunk_bytes: int = 16 * 1024
     journal_wait_ms: int = 0
-    heir_wait_ms: int = HEIR_WAIT_MS
+    successor_wait_ms: int = SUCCESSOR_WAIT_MS
     majority: bool = False
     quorum: int = 0
 
@@ -89,7 +89,7 @@ class Profile:
         refused_ms: How long the node waits for another member to confirm a refused connection.
     """
 
-    beat_ms: int = 500
+    heartbeat_ms: int = 500
     silence_ms: int = 2_000
     ping_ms: int = 500
     suspicion_ms: int = 4_000
@@ -106,16 +106,16 @@ class Profile:
 PROFILES: dict[str, Profile] = {
     "lan": Profile(),
     "fast": Profile(
-        beat_ms=200, silence_ms=800, ping_ms=250, suspicion_ms=1_500, retry_ms=5_000, sync_ms=300, resend_ms=400
+        heartbeat_ms=200, silence_ms=800, ping_ms=250, suspicion_ms=1_500, retry_ms=5_000, sync_ms=300, resend_ms=400
     ),
     "wan": Profile(
         silence_ms=5_000, ping_ms=2_000, suspicion_ms=15_000, resend_ms=3_000, answer_ms=5_000, refused_ms=1_000
     ),
 }
 
-FULL = 95
+FULL_PERCENT = 95
 """The storage usage above which a primary refuses new jobs and a backup is replaced."""
-ROOMY = 75
+SPARE_CAPACITY_PERCENT = 75
 """The storage usage below which a member may replace a full backup."""
 STUCK_AFTER_MS = 60_000
 """A node whose event loop is blocked for this long stops its heartbeats, so that its peers declare it dead."""
@@ -138,7 +138,7 @@ BACKUPS_MAX = 2
 """The maximum number of backups. Two survive the loss of any two members, and each one slows down every enqueue."""
 CRON_MAX_LENGTH = 400
 """The maximum length of a cron expression, including its time zone."""
-SPAN_MAX_MS = 10 * 365 * 24 * 3600 * 1000
+DURATION_MAX_MS = 10 * 365 * 24 * 3600 * 1000
 """The longest delay or interval: ten years."""
 VERSION_MAX = 2**31 - 1
 """The highest task version. Dates such as 20260131 and Unix timestamps in seconds fit."""
@@ -153,7 +153,7 @@ UNIQUE_BY_MAX_COUNT = 100
 UNIQUE_DEFAULTS_MAX_BYTES = 110_000
 """The maximum encoded size of the default values in a deduplication rule."""
 UNIQUE_KEY_MAX_BYTES = 64
-SAVED_MAX_BYTES = 16 * 1024
+CHECKPOINT_MAX_BYTES = 16 * 1024
 """The maximum encoded size of a job's checkpoint."""
 PROGRESS_TEXT_MAX_LENGTH = 200
 """The maximum length of the text in a progress report."""

@@ -35,7 +35,7 @@ from .schema.messages import (
 from .schema.requests import AbandonRequest, ClientRequest, Hello, Leave, PeerRequest, PeerResponse, Welcome
 from .schema.values import Incarnation
 
-_Hear = Callable[[Incarnation, Any, int], None]
+_Handler = Callable[[Incarnation, Any, int], None]
 
 
 class MessageRouter:
@@ -46,50 +46,50 @@ class MessageRouter:
     """
 
     def __init__(self, components: Components, limits: Limits) -> None:
-        self._roster = components.roster
+        self._member_list = components.member_list
         self._calls = components.calls
         self._draining = components.draining
         self._outbox = components.outbox
-        self._agenda = components.outbox.pending_work
+        self._pending_work = components.outbox.pending_work
         self._limits = limits
-        self.handlers = self._table(components)
+        self.handlers = self._build_handlers(components)
 
-    def _table(self, components: Components) -> dict[type[Any], _Hear]:
+    def _build_handlers(self, components: Components) -> dict[type[Any], _Handler]:
         """Build the table of handlers for messages from members, by message type."""
-        calls, replicas, loans = components.calls, components.replicas, components.loans
-        seldom: dict[type[Any], _Hear] = {
+        calls, replicas, assignments = components.calls, components.replicas, components.assignments
+        cluster_handlers: dict[type[Any], _Handler] = {
             StartReplica: replicas.on_follow,
             SnapshotChunk: replicas.on_copied,
-            BackupList: lambda sender, it, now_ms: replicas.on_followers(sender, it),
-            DropReplica: lambda sender, it, now_ms: replicas.on_unfollow(sender, it),
+            BackupList: lambda sender, message, now_ms: replicas.on_followers(sender, message),
+            DropReplica: lambda sender, message, now_ms: replicas.on_unfollow(sender, message),
             **components.placement.hear,
-            RecallJobs: lambda sender, it, now_ms: loans.on_recall(sender, it),
-            RunsObsolete: lambda sender, it, now_ms: loans.on_not_yours(sender, it),
-            CheckAssignments: lambda sender, it, now_ms: loans.on_check(sender, it),
+            RecallJobs: lambda sender, message, now_ms: assignments.on_recall(sender, message),
+            RunsObsolete: lambda sender, message, now_ms: assignments.on_not_yours(sender, message),
+            CheckAssignments: lambda sender, message, now_ms: assignments.on_check(sender, message),
             CannotStop: components.reports.on_cannot_stop,
             AssignmentsMissing: components.reports.on_not_held,
         }
         return {
             PeerRequest: calls.on_ask,
             PeerResponse: calls.on_answered,
-            AbandonRequest: lambda sender, it, now_ms: calls.give_up(PeerCaller(sender, it.ref)),
+            AbandonRequest: lambda sender, message, now_ms: calls.give_up(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.on_entries,
             ReplicaAck: components.replication.on_received,
-            AssignJobs: lambda sender, it, now_ms: loans.on_grant(sender, it),
-            ReportsAcked: lambda sender, it, now_ms: loans.on_settled(sender, it),
-            NoWork: lambda sender, it, now_ms: loans.flow_control.on_no_work(sender, it),
-            WorkAvailable: lambda sender, it, now_ms: loans.flow_control.on_work_available(sender, it),
-            WindowUpdate: lambda sender, it, now_ms: components.dispatcher.on_window_update(sender, it),
+            AssignJobs: lambda sender, message, now_ms: assignments.on_grant(sender, message),
+            ReportsAcked: lambda sender, message, now_ms: assignments.on_settled(sender, message),
+            NoWork: lambda sender, message, now_ms: assignments.flow_control.on_no_work(sender, message),
+            WorkAvailable: lambda sender, message, now_ms: assignments.flow_control.on_work_available(sender, message),
+            WindowUpdate: lambda sender, message, now_ms: components.dispatcher.on_window_update(sender, message),
             RunsStarted: components.reports.on_began,
             RunsFinished: components.reports.on_reported,
             ReturnJobs: components.reports.on_give_back,
-            **{kind: partial(self._hear_for_all, hear) for kind, hear in seldom.items()},
+            **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
 
-    def _hear_for_all(self, hear: _Hear, sender: Incarnation, message: Message, now_ms: int) -> None:
+    def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Run the handler with the cluster flag set, so that it need not know which components its message affects."""
-        self._agenda.cluster = True
-        hear(sender, message, now_ms)
+        self._pending_work.cluster = True
+        handler(sender, message, now_ms)
 
     def handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         self._outbox.emit(PeerMisbehaved(sender, f"sent an unexpected {type(message).__name__}"))
@@ -100,12 +100,12 @@ class MessageRouter:
             if isinstance(message.call, Leave):
                 self._outbox.emit(PeerMisbehaved(sender, "sent Leave, which clients are not allowed to send"))
             else:
-                self._draining.on_client(sender, now_ms)
+                self._draining.handle_client_activity(sender, now_ms)
                 self._calls.take((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
-            self._outbox.send(sender, Welcome(self._roster.mine.member, self._limits.payload_max_bytes, now_ms))
-            self._draining.on_client(sender, now_ms)
+            self._outbox.send(sender, Welcome(self._member_list.mine.member, self._limits.payload_max_bytes, now_ms))
+            self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.give_up((sender, message.ref))
-        elif sender not in self._roster.gone:  # Late messages from a departed member are expected.
+        elif sender not in self._member_list.gone:  # Late messages from a departed member are expected.
             self.handle_unexpected(sender, message, now_ms)

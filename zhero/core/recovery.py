@@ -44,11 +44,11 @@ class Recovery:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
-        loans: Loans,
+        assignments: Loans,
         takeover: Takeover,
         ownership: Ownership,
         rejoin: Rejoin,
@@ -57,11 +57,11 @@ class Recovery:
         limits: Limits,
         outbox: Outbox,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._majority = majority
         self._replicas = replicas
-        self._loans = loans
+        self._assignments = assignments
         self._takeover = takeover
         self._ownership = ownership
         self._rejoin = rejoin
@@ -69,89 +69,92 @@ class Recovery:
         self._routing = routing
         self._limits = limits
         self._outbox = outbox
-        self._waited_for: Sequence[NodeId] = ()  # The other members when this node stopped.
+        self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
         self._until_ms: int | None = None  # The end of the wait for them; None until this node has joined.
-        self._homes_wait = False
-        self._copies_wait: list[ShardId] = []
+        self._has_frozen_shards = False
+        self._waiting_replicas: list[ShardId] = []
 
-    def take(self, found: JournalContents) -> None:
+    def restore(self, contents: JournalContents) -> None:
         """Rebuild all shards and replicas from the journal. The shards stay frozen, so no job is assigned yet."""
-        count = 0
-        for shelf in found.segments:
-            shard = rebuilt(shelf, self._limits)
-            if shelf.is_replica:
-                replica = Replica(shard, shard.last, shelf.behind_ms, True, written=shard.last)
-                self._replicas.put(shelf.shard_id, replica)
-                if shelf.is_damaged:
+        job_count = 0
+        for segment in contents.segments:
+            shard = rebuild_shard(segment, self._limits)
+            if segment.is_replica:
+                replica = Replica(shard, shard.last, segment.behind_ms, True, written=shard.last)
+                self._replicas.put(segment.shard_id, replica)
+                if segment.is_damaged:
                     replica.pieces = list(export_all(shard))  # The replica is not stored in any segment yet.
-                    for source in _parts_of(shelf):
+                    for source in _imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
-                        self._loans.moves.moved[source], self._loans.moves.moving[source] = shelf.shard_id, None
+                        self._assignments.moves.moved[source], self._assignments.moves.moving[source] = (
+                            segment.shard_id,
+                            None,
+                        )
                 else:
-                    self._journal.place(replica, shelf)
-                self._copies_wait.append(shelf.shard_id)
-                self._takeover.expected[shelf.shard_id] = None
+                    self._journal.place(replica, segment)
+                self._waiting_replicas.append(segment.shard_id)
+                self._takeover.expected[segment.shard_id] = None
                 continue
-            log = ShardLog(shard, shelf.shard_id.term)
-            log.home, log.frozen = shelf.shard_id.primary, True
+            log = ShardLog(shard, segment.shard_id.term)
+            log.home, log.frozen = segment.shard_id.primary, True
             self._shards.begin(log)
-            self._journal.place(log, shelf)
-            self._rejoin.reaches[log.id] = shard.last - _frozen_count(shelf)
-            self._homes_wait = True
-            count += len(shard)
-        self._waited_for = found.metadata.nodes
-        self._journal.before = found.metadata
-        self._majority.remember(found.metadata.nodes)
-        delayed = found.metadata.delayed
-        owned_here = any(it.shard_id.name == "delayed" and not it.is_replica for it in found.segments)
-        if delayed is not None and not owned_here and self._waited_for:
+            self._journal.place(log, segment)
+            self._rejoin.reaches[log.id] = shard.last - _count_frozen_entries(segment)
+            self._has_frozen_shards = True
+            job_count += len(shard)
+        self._former_peers = contents.metadata.nodes
+        self._journal.before = contents.metadata
+        self._majority.remember(contents.metadata.nodes)
+        delayed = contents.metadata.delayed
+        owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
+        if delayed is not None and not owned_here and self._former_peers:
             self._ownership.waits_for_owner = True
         for source, into in self._journal.taken():
             is_own = into not in self._replicas
-            self._loans.moves.moved[source] = self._rejoin.name_to_be(into) if is_own else into
+            self._assignments.moves.moved[source] = self._rejoin.name_to_be(into) if is_own else into
             if self._replicas.get(source) is not None:
-                self._loans.moves.moving[source] = None  # The node stopped before the import was complete.
-        if found.segments:
-            self._outbox.emit(Recovered(count, len(self._copies_wait)))
+                self._assignments.moves.moving[source] = None  # The node stopped before the import was complete.
+        if contents.segments:
+            self._outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
 
     @property
-    def homes_wait(self) -> bool:
+    def has_frozen_shards(self) -> bool:
         """Whether this node has recovered shards and has not yet asked if another member took them over."""
-        return self._homes_wait
+        return self._has_frozen_shards
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether recovery is complete: no recovered shard or replica waits for another member."""
-        return not self._is_open
+        return not self._is_waiting
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Continue recovery once all former peers are back, or the wait for them has timed out."""
-        if not self._is_open:
+        if not self._is_waiting:
             self._journal.before = None
             return
-        if not self._roster.mine.joined:
+        if not self._member_list.mine.joined:
             return
         self._routing.doubt(now_ms)
         if self._until_ms is None:
             self._until_ms = now_ms + self._limits.solo_after_ms
-        nodes = {row.life.node for row in self._roster.others}
-        over = now_ms >= self._until_ms
-        if over or self._rejoin.is_wanted or all(node in nodes for node in self._waited_for):
+        nodes = {member.life.node for member in self._member_list.others}
+        has_timed_out = now_ms >= self._until_ms
+        if has_timed_out or self._rejoin.is_wanted or all(node in nodes for node in self._former_peers):
             # In a minority, wait: the majority may have taken the shards over.
-            if self._homes_wait and self._majority.holds:
-                self._homes_wait = False
+            if self._has_frozen_shards and self._majority.holds:
+                self._has_frozen_shards = False
                 self._rejoin.recover(now_ms)
-            if over or not self._waited_for:
+            if has_timed_out or not self._former_peers:
                 self._ownership.waits_for_owner = False
-        for shard_id in list(self._copies_wait):
-            if self._is_settled(shard_id, over=over, now_ms=now_ms):
-                self._copies_wait.remove(shard_id)
+        for shard_id in list(self._waiting_replicas):
+            if self._resolve_replica(shard_id, has_timed_out=has_timed_out, now_ms=now_ms):
+                self._waiting_replicas.remove(shard_id)
                 self._takeover.expected.pop(shard_id, None)
         if self._ownership.owner is not None:
             self._ownership.waits_for_owner = False
 
-    def _is_settled(self, shard_id: ShardId, *, over: bool, now_ms: int) -> bool:
+    def _resolve_replica(self, shard_id: ShardId, *, has_timed_out: bool, now_ms: int) -> bool:
         """Drop a recovered replica if its primary is alive, or start a takeover if the wait has timed out.
 
         Returns:
@@ -160,55 +163,57 @@ class Recovery:
         replica = self._replicas.get(shard_id)
         if replica is None:
             return True
-        if shard_id.primary in self._roster:
+        if shard_id.primary in self._member_list:
             self._replicas.drop(shard_id)
             return True
-        if over:
-            replica.followers = [row.life for row in self._roster.others]
+        if has_timed_out:
+            replica.followers = [member.life for member in self._member_list.others]
             self._takeover.begin(shard_id, now_ms)
-        return over
+        return has_timed_out
 
     @property
-    def _is_open(self) -> bool:
-        return self._homes_wait or bool(self._copies_wait) or self._ownership.waits_for_owner
+    def _is_waiting(self) -> bool:
+        return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.waits_for_owner
 
-    def on_given(self, log: ShardLog) -> None:
+    def handle_shard_moved(self, log: ShardLog) -> None:
         """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
-        into = self._loans.moves.moved.get(log.id)
-        if into is not None and log.home != self._roster.mine.life:
+        into = self._assignments.moves.moved.get(log.id)
+        if into is not None and log.home != self._member_list.mine.life:
             name = self._rejoin.name_to_be(log.id)
-            for source in [source for source, it in self._loans.moves.moved.items() if it == name]:
-                self._loans.moves.moved[source] = into
+            for source in [source for source, item in self._assignments.moves.moved.items() if item == name]:
+                self._assignments.moves.moved[source] = into
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
-        return self._until_ms if self._is_open and self._majority.holds else None
+        return self._until_ms if self._is_waiting and self._majority.holds else None
 
 
-def _parts_of(shelf: StoredSegment) -> list[ShardId]:
+def _imported_sources(segment: StoredSegment) -> list[ShardId]:
     """Return the ids of the shards that were merged into the segment's shard."""
-    return [*shelf.imported, *[entry.source for entry in shelf.entries if isinstance(entry, Imported)]]
+    return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
 
 
-def _frozen_count(shelf: StoredSegment) -> int:
+def _count_frozen_entries(segment: StoredSegment) -> int:
     """Count the entries of earlier restarts that ended while the shard was still frozen. No replica has them."""
-    return sum(isinstance(entry, PrimaryRejoined) and entry.primary > shelf.shard_id.primary for entry in shelf.entries)
+    return sum(
+        isinstance(entry, PrimaryRejoined) and entry.primary > segment.shard_id.primary for entry in segment.entries
+    )
 
 
-def rebuilt(shelf: StoredSegment, limits: Limits) -> Shard:
+def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     """Rebuild the shard that a segment stores. For a damaged segment, skip the entries that cannot be applied."""
-    shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, limits)
-    shard.take_in(shelf.contents)
-    shard.epoch = shelf.epoch
-    shard.last = max(0, shelf.last_index)
-    shard.copies_asked.update(shelf.backup_counts)
-    for entry in shelf.entries:
+    shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, limits)
+    shard.take_in(segment.contents)
+    shard.epoch = segment.epoch
+    shard.last = max(0, segment.last_index)
+    shard.copies_asked.update(segment.backup_counts)
+    for entry in segment.entries:
         try:
             shard.apply(entry)
         except (Bug, LookupError):
-            if not shelf.is_damaged:
+            if not segment.is_damaged:
                 raise
-    if shelf.is_damaged:
+    if segment.is_damaged:
         shard.last = 0
     shard.endings.clear()
     shard.given.clear()

@@ -210,8 +210,8 @@ class Driver:
             self.clock.now_ms(),
             self._rng,
             profile=setup.profile,
-            seeds=seeds,
-            has_elder=self._network.has_elder,
+            set_seeds=seeds,
+            has_older_local_node=self._network.has_elder,
             journal=self._journal is not None,
             calendar=cron.following,
             matches=matches,
@@ -219,8 +219,8 @@ class Driver:
             key_of=unique_key,
             values=VALUES,
         )
-        self._engine.counts_spans_in(self._executor.spans)
-        self._engine.sees_stacks_by(self._executor.stack)
+        self._engine.set_duration_source(self._executor.spans)
+        self._engine.set_stack_source(self._executor.stack)
         stack.callback(self._tell_dropped)
         self._executor.open()
         stack.callback(self._callers.refuse_all)
@@ -229,7 +229,7 @@ class Driver:
         self._heart = Heart(self._loop, self._log, self._executor.who, pulse=pulse)
         stack.callback(self._heart.stop)
         self._heart.start()
-        self._engine.reads_loop_lags_from(self._heart.lags_ms)
+        self._engine.set_loop_lag_source(self._heart.lags_ms)
         stack.callback(self._rest)
         stack.callback(self._network.leave)
         self._log.info(
@@ -240,7 +240,7 @@ class Driver:
 
     def visit(self) -> None:
         """Start without tasks, and announce to peers that this node is about to leave."""
-        self._engine.visit()
+        self._engine.become_recovery_node()
         self.begin([])
 
     def begin(self, specs: list[TaskSpec]) -> None:
@@ -276,7 +276,7 @@ class Driver:
         told = on_loop(self._on_written), on_loop(self._on_disk_fault), on_loop(self._on_room)
         journal.begin(*told, is_optional=self._setup.is_journal_optional)
         found, journal.found = journal.found, JournalContents()
-        self._carry_out(self._engine.recovered(found, self.clock.now_ms()))
+        self._carry_out(self._engine.restore(found, self.clock.now_ms()))
 
     def _on_written(self, ticket: int) -> None:
         """Report a finished journal write to the engine.
@@ -285,24 +285,24 @@ class Driver:
         """
         if self._running:
             now_ms, more = self.clock.now_ms(), self._turn_handle is not None
-            if not self._carry_out(self._engine.persisted(ticket, now_ms, more=more)):
+            if not self._carry_out(self._engine.handle_persisted(ticket, now_ms, more=more)):
                 self._alarm.soon(now_ms)
             self._is_idle = not more
 
     def _on_disk_fault(self, fault: DiskFault, why: str) -> None:
         if self._running:
-            self._take_in(self._engine.persist_failed(fault, why, self.clock.now_ms()))
+            self._take_in(self._engine.handle_persist_failed(fault, why, self.clock.now_ms()))
 
     def _on_room(self) -> None:
         if self._running:
-            self._take_in(self._engine.disk_has_room(self.clock.now_ms()))
+            self._take_in(self._engine.handle_disk_space(self.clock.now_ms()))
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's tasks. Running jobs keep their old code."""
         self.listen()
         self._executor.renew_children()
         self._callers.define(specs)
-        self._carry_out(self._engine.define(specs, self.clock.now_ms()))
+        self._carry_out(self._engine.set_tasks(specs, self.clock.now_ms()))
         self.wake()
 
     def leave(self, drain_s: float) -> asyncio.Future[Answer]:
@@ -367,7 +367,7 @@ class Driver:
     @property
     def is_settled(self) -> bool:
         """Whether the node has joined and has resumed or given away each shard of its journal. Read it on the loop."""
-        return self._engine.is_settled
+        return self._engine.is_stable
 
     def members(self) -> list[MemberStatus]:
         """Return this node's view of the member list. Call this only on the loop.
@@ -391,7 +391,7 @@ class Driver:
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
         if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
-            if not self._carry_out(effects + engine.settle(now_ms)):
+            if not self._carry_out(effects + engine.process_pending(now_ms)):
                 self._alarm.soon(now_ms)
             return
         if effects:
@@ -454,17 +454,17 @@ class Driver:
         has_reports = bool(executor.started or executor.finished)
         if executor.started:
             self.listen()
-            effects += engine.started(executor.take_started(), now_ms, more=True)
+            effects += engine.handle_started(executor.take_started(), now_ms, more=True)
         if executor.has_progress:
-            effects += engine.progressed(executor.take_progress(), now_ms, more=True)
+            effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
         if executor.finished:
-            effects += engine.finished(executor.take_finished(), now_ms, more=True)
+            effects += engine.handle_finished(executor.take_finished(), now_ms, more=True)
         capacity = executor.capacity()
         if capacity != self._capacity:
             self._capacity = capacity
-            effects += engine.capacity(capacity, now_ms, executor.ahead(), executor.waiting_count, more=True)
+            effects += engine.set_capacity(capacity, now_ms, executor.ahead(), executor.waiting_count, more=True)
         self._is_idle = True
-        begins = engine.has_more and self._carry_out(effects + engine.settle(now_ms))
+        begins = engine.has_more and self._carry_out(effects + engine.process_pending(now_ms))
         if looks:
             self._look_ahead()
         elif has_reports or not begins:  # the check was left to this step, and every later step may start a job too
@@ -474,7 +474,7 @@ class Driver:
         """Process due timeouts, set the alarm for the next deadline, and refresh the heartbeat snapshot."""
         engine, now_ms = self._engine, self.clock.now_ms()
         if engine.has_more:
-            self._carry_out(engine.settle(now_ms))
+            self._carry_out(engine.process_pending(now_ms))
         deadline_ms = engine.deadline_ms()
         if deadline_ms is not None and deadline_ms <= now_ms:
             if deadline_ms + LATE_MS <= now_ms:
@@ -497,18 +497,18 @@ class Driver:
         ahead_ms = self.clock.ahead_ms()
         if ahead_ms is not None and abs(ahead_ms - self._ahead_ms) >= WALL_STEP_MS:
             self._ahead_ms = ahead_ms
-            self._take_in(self._engine.time_of_day(ahead_ms, now_ms))
+            self._take_in(self._engine.set_wall_clock_offset(ahead_ms, now_ms))
 
     def _show(self) -> None:
         """Pass a new snapshot of this node's state to the heartbeat thread."""
         self._shown_at_ms = now_ms = self.clock.now_ms()
-        self._engine.dropped(self._network.dropped())
-        snapshot = self._engine.beat(now_ms)
+        self._engine.set_drop_counts(self._network.dropped())
+        snapshot = self._engine.make_heartbeat(now_ms)
         told = (
             snapshot.sender,
             [(it.join_number, it.tasks_hash) for it in snapshot.messages if isinstance(it, Heartbeat)],
         )
-        self._heart.show(snapshot, self._engine.beat_ms, news=told != self._shown)
+        self._heart.show(snapshot, self._engine.heartbeat_ms, news=told != self._shown)
         self._shown = told
 
     # --- network events -----------------------------------------------------------------------------------------------
@@ -542,17 +542,17 @@ class Driver:
     def peer_lost(self, life: Incarnation) -> None:
         """Handle the loss of an established connection to a peer."""
         if self._running:
-            self._take_in(self._engine.peer_lost(life, self.clock.now_ms()))
+            self._take_in(self._engine.handle_connection_lost(life, self.clock.now_ms()))
 
     def probed(self, life: Incarnation, found: ProbeResult) -> None:
         """Handle the result of a connection probe of a peer's endpoint."""
         if self._running:
-            self._take_in(self._engine.probed(life, found, self.clock.now_ms()))
+            self._take_in(self._engine.handle_probe_result(life, found, self.clock.now_ms()))
 
     def seeds(self, endpoints: list[str]) -> None:
         """Pass the current seed endpoints to the engine."""
         if self._running:
-            self._take_in(self._engine.seeds(endpoints, self.clock.now_ms()))
+            self._take_in(self._engine.set_seeds(endpoints, self.clock.now_ms()))
 
     def rejected(self, endpoint: str, why: str) -> None:
         """Log that the node at `endpoint` has rejected this node."""
@@ -625,7 +625,7 @@ class Driver:
                 case Stop():
                     stop = self._executor.interrupt if effect.requeue else self._executor.cancel
                     if not stop(effect.job):
-                        self._carry_out(self._engine.cannot_stop(effect.job, self.clock.now_ms()))
+                        self._carry_out(self._engine.handle_cannot_stop(effect.job, self.clock.now_ms()))
                 case _:
                     self._network.carry_out(effect)
         self._is_idle = was_idle and self._turn_handle is None

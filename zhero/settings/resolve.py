@@ -29,7 +29,7 @@ from ..cluster.project import PROJECT_FILES, TITLE_MAX_LENGTH, Project, find_pro
 from ..cluster.secrets import Secret, read_secret_file
 from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import HEIR_WAIT_MS, NAME_MAX_LENGTH, STUCK_AFTER_MS, Limits
+from ..core.limits import NAME_MAX_LENGTH, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Limits
 from ..errors import ConfigError
 from ..spelling import closest_match
 from ..views.redaction import without_keys
@@ -180,7 +180,7 @@ class Settings:
             accept_timeout_ms=math.ceil(self.accept_timeout * 1000),
             solo_after_ms=math.ceil(self.solo_after * 1000),
             journal_wait_ms=JOURNAL_WAIT_MS if self.is_journal_optional else 0,
-            heir_wait_ms=0 if is_test() else HEIR_WAIT_MS,
+            successor_wait_ms=0 if is_test() else SUCCESSOR_WAIT_MS,
             majority=self.partition == "majority",
             quorum=self.quorum,
         )

@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, Literal, cast
 
 from ..codec.values import encode
-from ..core.limits import SPAN_MAX_MS, Limits
+from ..core.limits import DURATION_MAX_MS, Limits
 from ..core.schema.requests import (
     Accepted,
     Answer,
@@ -229,7 +229,7 @@ class Options:
             )
         if seed % _PIECES_EVERY == _PIECES_REST:
             # Half of these seeds put each job in its own chunk, so that much can happen during a transfer.
-            limits = replace(limits, at_once_count=0, piece_bytes=100 if seed // _PIECES_EVERY % 2 else 5)
+            limits = replace(limits, at_once_count=0, chunk_bytes=100 if seed // _PIECES_EVERY % 2 else 5)
         return cls(
             load_ms=rng.randint(20_000, 40_000),
             pace_ms=rng.choice((100, 150, 250)),
@@ -453,7 +453,7 @@ class Workload:
                 replace(call, jobs=[]),
                 replace(call, jobs=[(ids.take(), b"\x80")] * (self._limits.batch_max_count + 1)),
                 replace(call, priority=101),
-                replace(call, delay_ms=SPAN_MAX_MS + 1),
+                replace(call, delay_ms=DURATION_MAX_MS + 1),
                 replace(call, delay_ms=-1),
                 StopTask("quick"),
                 StartTask("nobody_has_this"),

@@ -19,7 +19,7 @@ from typing import Any, Protocol, cast
 
 from ..codec.function_adapter import FunctionAdapter
 from ..codec.values import encode
-from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES, RUNNING_MAX_COUNT, SPAN_MAX_MS
+from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, PAUSE_PARAMS_MAX_BYTES, RUNNING_MAX_COUNT
 from ..core.schema.values import SCHEDULE_TASK, WORKFLOW_TASK, TaskSpec
 from ..core.schema.values import LimitSpec as CoreLimit
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
@@ -201,7 +201,7 @@ def read_rate(value: object) -> tuple[int, int]:
     if found is None or found[3] not in _UNITS_MS:
         raise ValueError("expected job starts per interval, such as '50/s', '100/min' or '10/5min'")
     starts, per_ms = int(found[1]), int(found[2] or 1) * _UNITS_MS[found[3]]
-    if not (1 <= starts <= RUNNING_MAX_COUNT and 1 <= per_ms <= SPAN_MAX_MS):
+    if not (1 <= starts <= RUNNING_MAX_COUNT and 1 <= per_ms <= DURATION_MAX_MS):
         raise ValueError(f"a rate must allow from 1 to {RUNNING_MAX_COUNT} starts, in an interval of up to ten years")
     return starts, per_ms
 

@@ -22,11 +22,11 @@ from typing import Any, Literal, TypeGuard, cast
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import (
     BACKUPS_MAX,
+    DURATION_MAX_MS,
     FREQUENCY_MIN_MS,
     NAME_MAX_LENGTH,
     PRIORITY_MAX,
     SENSITIVE_MAX_COUNT,
-    SPAN_MAX_MS,
     VERSION_MAX,
 )
 from ..core.schema.values import TaskSpec
@@ -97,7 +97,7 @@ def _whole_ms(milliseconds: float) -> int:
 
 
 def _bounded(span_ms: int | None) -> int:
-    if span_ms is None or not 0 <= span_ms <= SPAN_MAX_MS:
+    if span_ms is None or not 0 <= span_ms <= DURATION_MAX_MS:
         raise ValueError("must be between 0 and ten years")
     return span_ms
 
@@ -112,7 +112,7 @@ def span_ms(value: object) -> int:
         return _bounded(-(-value // timedelta(milliseconds=1)))
     if not _is_number(value):
         raise ValueError("expected a number of seconds or a timedelta")
-    return _bounded(_whole_ms(value * 1000) if abs(value) <= SPAN_MAX_MS else None)
+    return _bounded(_whole_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
 
 
 def frequency_ms(value: object) -> int:
@@ -124,7 +124,7 @@ def frequency_ms(value: object) -> int:
     if isinstance(value, timedelta):
         period_ms = _bounded(-(-value // timedelta(milliseconds=1)))
     elif _is_number(value):
-        period_ms = _bounded(_whole_ms(value) if abs(value) <= SPAN_MAX_MS else None)
+        period_ms = _bounded(_whole_ms(value) if abs(value) <= DURATION_MAX_MS else None)
     else:
         raise ValueError("expected a number of milliseconds or a timedelta; 0 means not periodic")
     is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
@@ -145,7 +145,7 @@ def wait_ms(value: object) -> int:
     try:
         return span_ms(value)
     except ValueError as error:
-        if isinstance(value, datetime) or (_is_number(value) and value * 1000 > SPAN_MAX_MS):
+        if isinstance(value, datetime) or (_is_number(value) and value * 1000 > DURATION_MAX_MS):
             raise ValueError(f"{error}; for a point in time, use run_at") from None
         raise
 
@@ -178,14 +178,14 @@ def until_ms(at_ms: int, now_ms: float) -> int:
         ValueError: `at_ms` is more than ten years away, or appears not to be in milliseconds.
     """
     span_ms = max(0, at_ms - math.floor(now_ms))
-    if span_ms > SPAN_MAX_MS:
+    if span_ms > DURATION_MAX_MS:
         for unit, of_a_ms in (("microseconds", 1000), ("nanoseconds", 1_000_000)):
-            if abs(at_ms // of_a_ms - now_ms) <= SPAN_MAX_MS:
+            if abs(at_ms // of_a_ms - now_ms) <= DURATION_MAX_MS:
                 raise ValueError(_in_other_unit(unit, at_ms // of_a_ms))
         raise ValueError("as milliseconds since 1970, this is more than ten years away")
     # A timestamp in seconds reads as January 1970, so the job would silently run at once. Such a date is never
     # intended.
-    if at_ms < now_ms / 100 and 0 < at_ms * 1000 - now_ms <= SPAN_MAX_MS:
+    if at_ms < now_ms / 100 and 0 < at_ms * 1000 - now_ms <= DURATION_MAX_MS:
         raise ValueError(_in_other_unit("seconds", at_ms * 1000))
     return span_ms
 
@@ -324,7 +324,7 @@ def _backoff(value: object) -> Backoff:
     if not isinstance(value, Backoff):
         first_ms = span_ms(value)
         return Backoff(first_ms, max_ms=max(first_ms, Backoff().max_ms))
-    if not (0 <= value.first_ms <= SPAN_MAX_MS and 0 <= value.max_ms <= SPAN_MAX_MS):
+    if not (0 <= value.first_ms <= DURATION_MAX_MS and 0 <= value.max_ms <= DURATION_MAX_MS):
         raise ValueError("first_ms and max_ms must be between 0 and ten years")
     if not (math.isfinite(value.factor) and value.factor >= 1 and 0 <= value.jitter <= 1):
         raise ValueError("factor must be at least 1, and jitter between 0 and 1")

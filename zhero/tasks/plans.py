@@ -19,7 +19,7 @@ from typing import Any
 
 from ..core.dispatch.calendar import Calendar
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import SPAN_MAX_MS
+from ..core.limits import DURATION_MAX_MS
 from ..core.schema.values import TaskSpec
 from ..runtime import cron
 
@@ -108,4 +108,4 @@ class Order:
 
     def delay_ms(self, now_ms: int) -> int:
         """Return the delay of the schedule's own job. A paused schedule uses the longest possible delay."""
-        return SPAN_MAX_MS if self.paused else max(1, min(SPAN_MAX_MS, self.at_ms - now_ms))
+        return DURATION_MAX_MS if self.paused else max(1, min(DURATION_MAX_MS, self.at_ms - now_ms))

@@ -31,7 +31,7 @@ def enqueue(peer, task="t", **fields):
 
 
 def set_slots(peer, count, waiting=0):
-    peer.do(partial(peer.engine.capacity, count, waiting=waiting))
+    peer.do(partial(peer.engine.set_capacity, count, waiting=waiting))
 
 
 def start_long_job(cluster, peer, task="t"):
@@ -114,7 +114,7 @@ def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
         cluster.run(2_000)
         assert worker.executing[job].tries == 1
         if is_thread:
-            worker._interrupt = lambda run, worker=worker: worker.do(partial(worker.engine.cannot_stop, run.job))
+            worker._interrupt = lambda run, worker=worker: worker.do(partial(worker.engine.handle_cannot_stop, run.job))
         assert worker.hear(Leave(100)) == LeaveResult(0)
         cluster.run(10)
         cluster.kill(worker.name)

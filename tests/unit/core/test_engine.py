@@ -9,7 +9,7 @@ import pytest
 
 from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
 from zhero.core.draining import STOP_MS
-from zhero.core.limits import CARRIED_MAX_BYTES, PRIORITY_MAX, SPAN_MAX_MS, Limits
+from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, Limits
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.facts import (
@@ -110,7 +110,7 @@ def test_local_jobs_send_no_messages() -> None:
         (mail(A, size=101), Refusal.TOO_LARGE),
         (replace(mail(A), carried=(("trace", "x" * (CARRIED_MAX_BYTES - 4)),)), Refusal.TOO_LARGE),
         (mail(A, delay_ms=-1), Refusal.PARAMS_INVALID),
-        (mail(A, delay_ms=SPAN_MAX_MS + 1), Refusal.PARAMS_INVALID),
+        (mail(A, delay_ms=DURATION_MAX_MS + 1), Refusal.PARAMS_INVALID),
         (mail(A, priority=PRIORITY_MAX + 1), Refusal.PARAMS_INVALID),
         (mail(A, priority=-PRIORITY_MAX - 1), Refusal.PARAMS_INVALID),
         (mail(NO_JOB), Refusal.PARAMS_INVALID),
@@ -127,7 +127,7 @@ def test_invalid_enqueue_is_refused_and_queues_nothing(call: Enqueue, why: Refus
     [
         mail(A, B, JobId(3)),
         mail(A, size=100),
-        mail(A, delay_ms=SPAN_MAX_MS),
+        mail(A, delay_ms=DURATION_MAX_MS),
         mail(A, priority=-PRIORITY_MAX),
         replace(mail(A), carried=(("trace", "x" * (CARRIED_MAX_BYTES - 5)),)),
     ],
@@ -321,10 +321,10 @@ def test_batch_of_reports_applies_each_disposition() -> None:
 def test_retry_delay_is_clamped_to_the_allowed_range() -> None:
     node = Node(MAIL, capacity=2)
     long, short = node.enqueue("mail", 2)
-    node.finished(long, Disposition.RETRY, delay_ms=10 * SPAN_MAX_MS)
+    node.finished(long, Disposition.RETRY, delay_ms=10 * DURATION_MAX_MS)
     node.finished(short, Disposition.RETRY, delay_ms=-5)
     runs_at = {info.job: info.run_at_ms - START_MS for info in node.jobs()}
-    assert runs_at == {long: SPAN_MAX_MS + 1, short: 2}
+    assert runs_at == {long: DURATION_MAX_MS + 1, short: 2}
 
 
 def test_evicted_dead_letter_emits_an_event() -> None:

@@ -53,7 +53,7 @@ STAGES = {
 def test_call_counts_stay_within_5_percent_of_the_baseline(kept_in, monkeypatch):
     cluster = formed("a", "b", slots=0, disks=kept_in == "journal")
     home, other = cluster.peers.values()
-    other.do(partial(other.engine.capacity, 4))
+    other.do(partial(other.engine.set_capacity, 4))
     home.engine.listening = other.engine.listening = False
     cluster.run(1_000)
     carry, tag = Cluster.carry, wire.cluster_tag("calls")

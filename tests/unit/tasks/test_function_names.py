@@ -79,7 +79,7 @@ def test_member_without_workers_does_not_block_fallback() -> None:
     """The only member with the function may be a web server that only enqueues."""
     cluster = two_programs("b", "c")
     a, b, _ = cluster.peers.values()
-    a.do(lambda now_ms: a.engine.capacity(0, now_ms))
+    a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))
     cluster.run(2_000)
     jobs = put(a, "shop:clean") + put(b, "shop:clean")
     cluster.run(10_000)

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from zhero.codec.values import decode, encode
-from zhero.core.limits import SPAN_MAX_MS, Limits
+from zhero.core.limits import DURATION_MAX_MS, Limits
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -121,7 +121,7 @@ NOW_MS = NOW_S * 1000
 def test_run_at_beyond_ten_years_is_rejected(hub: FakeHub) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(ParamsInvalid, match="ten years"):
-        build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=NOW_MS + SPAN_MAX_MS + 1))
+        build_enqueue(hub, "tick", [{}], NO_OPTIONS.given(run_at=NOW_MS + DURATION_MAX_MS + 1))
 
 
 @pytest.mark.parametrize(
@@ -170,7 +170,7 @@ def test_run_in_and_run_at_cannot_be_combined() -> None:
         ("run_in", -1),
         ("run_in", "5"),
         ("run_in", True),
-        ("run_in", SPAN_MAX_MS),
+        ("run_in", DURATION_MAX_MS),
         ("run_at", datetime(2030, 1, 1)),
         ("run_at", "tomorrow"),
         ("run_at", True),

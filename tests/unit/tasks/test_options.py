@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
-from zhero.core.limits import SPAN_MAX_MS
+from zhero.core.limits import DURATION_MAX_MS
 from zhero.core.schema.values import LimitSpec as CoreLimit
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import TaskInvalid
@@ -36,7 +36,7 @@ STRIPE = Limit("stripe", running=10)
         (0.1 + 0.2, 300),  # slightly above 0.3 in floating point
         (timedelta(seconds=2), 2000),
         (timedelta(microseconds=1), 1),
-        (SPAN_MAX_MS // 1000, SPAN_MAX_MS),
+        (DURATION_MAX_MS // 1000, DURATION_MAX_MS),
     ],
 )
 def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expected_ms: int) -> None:

@@ -283,7 +283,7 @@ def test_metrics_are_valid_prometheus_text_without_duplicates(hub: Engine) -> No
     hub.node.define(MAIL, TaskSpec('a"b\\c\n'))
     hub.node.enqueue('a"b\\c\n')
     hub.fail(hub.put({}))
-    hub.node.engine.counts_spans_in({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
+    hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
     got = ask(app(hub), "/metrics")
     assert got.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     lines = got.body.decode().splitlines()
@@ -348,7 +348,7 @@ def test_long_strings_lists_and_dicts_are_truncated() -> None:
 
 def test_each_screen_endpoint_returns_its_data(hub: Engine) -> None:
     it = app(hub)
-    hub.node.engine.counts_spans_in({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
+    hub.node.engine.set_duration_source({"mail": [0.75, 1, 0, 0, 0, 1, *[0] * 7]})
     assert ask(it, "/api/overview").json["queues"] == {"global": 0, "local": 0, "delayed": 1, "processing": 0}
     (mail, tick) = ask(it, "/api/tasks").json["tasks"]
     assert (mail["name"], mail["members"], mail["mean_ms"], mail["most_ms"]) == ("mail", 1, 375, 1000)
@@ -357,7 +357,7 @@ def test_each_screen_endpoint_returns_its_data(hub: Engine) -> None:
     assert [plan["name"] for plan in ask(it, "/api/schedules").json["tasks"]] == ["tick"]
     assert [member["name"] for member in ask(it, "/api/members").json["members"]] == ["n1"]
     assert ask(it, "/api/job", query="id=nothing").status == 404
-    hub.node.engine.sees_stacks_by(lambda job: f"line {job}")
+    hub.node.engine.set_stack_source(lambda job: f"line {job}")
     assert ask(it, "/api/stack", query=f"id={7:032x}").json["stack"] == "line 7"
     assert ask(it, "/api/nothing").status == 404
 

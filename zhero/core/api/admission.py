@@ -19,7 +19,7 @@ from operator import itemgetter
 from ..jobs.batches import in_parts
 from ..jobs.history import TOMB_MS
 from ..jobs.shard import Shard
-from ..limits import CARRIED_MAX_BYTES, FULL, KEY_MAX_LENGTH, PRIORITY_MAX, SPAN_MAX_MS, Limits
+from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
 from ..membership.majority import Majority
 from ..replication.log import ShardLog, Shards
 from ..schema.definitions import Definition, parse_definition
@@ -115,7 +115,7 @@ class Admission:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
         if not 0 < len(call.jobs) <= limits.batch_max_count:
             return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs in one call, limit {limits.batch_max_count}")
-        if not 0 <= call.delay_ms <= SPAN_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
+        if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
             return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
         most_bytes = limits.payload_max_bytes
         if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
@@ -235,7 +235,7 @@ class Admission:
             return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         backup = "" if is_steady or log is None else self._full_backup(log)
         if backup:
-            text = f"the backup {backup} is more than {FULL} % full and no other member can replace it"
+            text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
             return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
         return None
 
@@ -293,4 +293,4 @@ def _is_over(held: int, more: int, most: int) -> bool:
     The primary uses the same threshold as its backups. It thus refuses because of its own limit, before its replicas
     fill up other members.
     """
-    return held + more > most or 100 * held // most > FULL
+    return held + more > most or 100 * held // most > FULL_PERCENT

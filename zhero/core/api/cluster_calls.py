@@ -8,7 +8,7 @@ from typing import Any
 
 from ..dispatch.scheduler import Schedule
 from ..failover.owner import Ownership
-from ..limits import NAME_MAX_LENGTH, PAUSES_MAX_COUNT, SPAN_MAX_MS, Limits
+from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.membership import Membership
 from ..membership.roster import Roster
 from ..replication.home import Replication
@@ -119,7 +119,7 @@ class ClusterCalls:
         word = pauses.word(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
         if not is_known:
             self._replies.send(asker, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
-        elif not is_valid_pause(word) or not 0 <= call.for_ms <= SPAN_MAX_MS:
+        elif not is_valid_pause(word) or not 0 <= call.for_ms <= DURATION_MAX_MS:
             self._replies.send(
                 asker,
                 Refused(

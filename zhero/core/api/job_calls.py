@@ -8,7 +8,7 @@ from functools import partial
 from ..dispatch.flows import wake
 from ..dispatch.scheduler import Schedule
 from ..dispatch.waiters import Waiters
-from ..limits import SAVED_MAX_BYTES, Limits
+from ..limits import CHECKPOINT_MAX_BYTES, Limits
 from ..membership.roster import Roster
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
@@ -141,9 +141,10 @@ class JobCalls:
         log = self._shards.holding(call.job)
         record = None if log is None else log.shard.record(call.job)
         executor = self._roster.mine.life if isinstance(asker, int) else asker[0]
-        if len(call.state) > SAVED_MAX_BYTES:
+        if len(call.state) > CHECKPOINT_MAX_BYTES:
             self._replies.send(
-                asker, Refused(Refusal.TOO_LARGE, f"a checkpoint of {len(call.state)} bytes, limit {SAVED_MAX_BYTES}")
+                asker,
+                Refused(Refusal.TOO_LARGE, f"a checkpoint of {len(call.state)} bytes, limit {CHECKPOINT_MAX_BYTES}"),
             )
         elif log is None or record is None or record.worker != executor:
             self._replies.send(asker, ActionResult(False))

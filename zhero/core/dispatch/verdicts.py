@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from ..limits import SPAN_MAX_MS
+from ..limits import DURATION_MAX_MS
 from ..membership.roster import Roster
 from ..replication.log import ShardLog
 from ..schema.effects import Outbox
@@ -167,7 +167,7 @@ class Verdicts:
         if verdict is Disposition.CANCELLED or (again and record.cancel_requested):
             entry = Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms)
         elif again:
-            delay_ms = max(1, min(report.delay_ms, SPAN_MAX_MS))
+            delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
             due_at_ms = deadline_after(now_ms, delay_ms)
             paces = log.shard.rest(job, due_at_ms) if report.pauses_limits else []
             entry = RetryAt(job, outcome, due_at_ms, verdict is Disposition.RETRY, paces)

@@ -405,8 +405,8 @@ class Takeover:
             chunks = [*export_jobs(shard, first), *export_memory(shard, ended), export_plans(shard)]
             shard.leave_out(first)
             it.pieces = chain(
-                move_out(shard, PIECE_FACTOR * limits.piece_bytes),
-                export_memory(shard, shard.memory.jobs(), limits.piece_bytes),
+                move_out(shard, PIECE_FACTOR * limits.chunk_bytes),
+                export_memory(shard, shard.memory.jobs(), limits.chunk_bytes),
             )
         replica.is_still, self._imports[shard_id], it.until_ms = True, it, now_ms + 1
         if not replica.number:

@@ -131,14 +131,14 @@ class FailureDetector:
         Returns:
             The length of the pause in milliseconds, or 0 if there was none or this node has no other members.
         """
-        late_ms = now_ms - self._turned_at_ms - self._profile.beat_ms
+        late_ms = now_ms - self._turned_at_ms - self._profile.heartbeat_ms
         self._turned_at_ms = now_ms
-        if late_ms < self._profile.beat_ms or not self._roster.others:
+        if late_ms < self._profile.heartbeat_ms or not self._roster.others:
             return 0
         # A local pause must not count as the silence of other members, so extend every timeout by its length.
         for row in self._roster.others:
             row.heard_at_ms += late_ms
-        grace_ms = late_ms + self._profile.beat_ms + 2 * self._profile.ping_ms
+        grace_ms = late_ms + self._profile.heartbeat_ms + 2 * self._profile.ping_ms
         for check in self._checks.values():
             check.until_ms += grace_ms
             check.since_ms += late_ms
@@ -346,7 +346,7 @@ class FailureDetector:
     def tick(self, now_ms: int) -> None:
         """Start checks of silent members, and act on checks that have timed out."""
         if self._roster.others:
-            self._swim.turned(late=now_ms - self._ticked_at_ms > self._profile.beat_ms * 5 // 4)
+            self._swim.turned(late=now_ms - self._ticked_at_ms > self._profile.heartbeat_ms * 5 // 4)
         self._ticked_at_ms = now_ms
         for row in list(self._roster.others):
             check = self._checks.get(row.life)
@@ -431,7 +431,7 @@ class FailureDetector:
         """
         if not self._roster.others:
             return None
-        least = self._ticked_at_ms + self._profile.beat_ms
+        least = self._ticked_at_ms + self._profile.heartbeat_ms
         for check in self._checks.values():
             least = min(least, check.until_ms)
         for connect in self._connects.values():

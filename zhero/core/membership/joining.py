@@ -164,7 +164,7 @@ class Joining:
             self._asked.update(dict.fromkeys(tried))
             self._asked_count *= 2
             self._retry_at_ms = now_ms + self._retry_span_ms
-            self._retry_span_ms = min(4 * self._profile.beat_ms, 2 * self._retry_span_ms)
+            self._retry_span_ms = min(4 * self._profile.heartbeat_ms, 2 * self._retry_span_ms)
         for endpoint in tried:
             self._knock(endpoint, self._sync(wanted=True))
 
@@ -279,7 +279,9 @@ class Joining:
         if now_ms - since_ms >= self._profile.sync_ms and now_ms >= self._sync_again_ms:
             self._differs_since_ms[row.life] = now_ms
             members = len(self._roster.others) + 1
-            self._sync_again_ms = now_ms + max(self._profile.beat_ms // SYNC_PER_BEAT, members * SYNC_MS_PER_MEMBER)
+            self._sync_again_ms = now_ms + max(
+                self._profile.heartbeat_ms // SYNC_PER_BEAT, members * SYNC_MS_PER_MEMBER
+            )
             self._outbox.send(row.life, self._sync(wanted=True))
 
     # --- members that were declared dead ------------------------------------------------------------------------------
@@ -289,7 +291,7 @@ class Joining:
         life = gone.member.incarnation
         if gone.standing is MemberState.LEFT:
             return  # its last messages may arrive after its leave message
-        if now_ms - self._told_at_ms.get(life, -self._profile.beat_ms) >= self._profile.beat_ms:
+        if now_ms - self._told_at_ms.get(life, -self._profile.heartbeat_ms) >= self._profile.heartbeat_ms:
             self._told_at_ms[life] = now_ms
             self._knock(gone.member.endpoint, MemberUpdates([gone.rumour]))
 

@@ -65,7 +65,7 @@ class Majority:
         self._quorum = limits.quorum
         self._roster = roster
         self._outbox = outbox
-        self._beat_ms = profile.beat_ms
+        self._beat_ms = profile.heartbeat_ms
         self.fence_ms = profile.silence_ms + 2 * profile.ping_ms
         self._grace_ms = max(limits.solo_after_ms, self.fence_ms)
         self._vouched_ms: dict[Incarnation, int] = {}

@@ -106,7 +106,7 @@ class Swim:
     @property
     def beat_ms(self) -> int:
         """The interval between two heartbeats at the current cluster size."""
-        return self._profile.beat_ms * self._roster.beat_times
+        return self._profile.heartbeat_ms * self._roster.beat_times
 
     @property
     def silence_ms(self) -> int:
@@ -202,7 +202,7 @@ class Swim:
         This node does not adopt the suspicion. Otherwise each member list exchange would spread it again, without end
         when many slow nodes start together.
         """
-        if now_ms - self._passed_on_ms.get(row.life, -self._profile.beat_ms) >= self._profile.beat_ms:
+        if now_ms - self._passed_on_ms.get(row.life, -self._profile.heartbeat_ms) >= self._profile.heartbeat_ms:
             self._passed_on_ms[row.life] = now_ms
             self._outbox.send(row.life, MemberUpdates([self._roster.mine.rumour, told]))
 

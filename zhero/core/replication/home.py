@@ -19,7 +19,7 @@ from hashlib import blake2b
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_memory
-from ..limits import FULL, LINK_FRAME_BYTES, ROOMY, Limits
+from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, SPARE_CAPACITY_PERCENT, Limits
 from ..membership.majority import Majority
 from ..membership.roster import Roster, Row
 from ..schema.effects import Outbox
@@ -150,7 +150,7 @@ class Replication:
                 # iteration (seed 7200238).
                 if len(followers) > wanted or (len(followers) == wanted and (row.lagging or row.leaves)):
                     break
-                if row.life not in followers and not (full and row.full > ROOMY):
+                if row.life not in followers and not (full and row.full > SPARE_CAPACITY_PERCENT):
                     self._begin(log, row.life, now_ms)
                 if len(followers) >= wanted and not full and not self._is_slow(log, wanted, now_ms):
                     break
@@ -185,7 +185,8 @@ class Replication:
         if not 0 < len(log.followers) <= wanted or not self._followers_with(log, _is_full):
             return False
         return any(
-            row.life not in log.followers and row.full <= ROOMY and not row.leaves for row in self._candidates(log)
+            row.life not in log.followers and row.full <= SPARE_CAPACITY_PERCENT and not row.leaves
+            for row in self._candidates(log)
         )
 
     def _replace_leavers(self, log: ShardLog, now_ms: int) -> None:
@@ -262,13 +263,15 @@ class Replication:
         """
         rows = self._roster.peers
         if log.name == "delayed":
-            return sorted(rows, key=lambda row: (row.leaves, row.full > FULL, row.lagging, row.joined, row.life))
+            return sorted(
+                rows, key=lambda row: (row.leaves, row.full > FULL_PERCENT, row.lagging, row.joined, row.life)
+            )
         node, host = log.shard.home.node, _host(self._roster.mine)
 
         def rank(row: Row) -> tuple[bool, bool, bool, bool, bytes]:
             return (
                 row.leaves,
-                row.full > FULL,
+                row.full > FULL_PERCENT,
                 row.lagging,
                 _host(row) == host,
                 blake2b(node + row.life.node, digest_size=8).digest(),
@@ -280,7 +283,7 @@ class Replication:
         self.flush(log, now_ms)
         follower = log.followers[to] = Follower(waits_since_ms=now_ms)
         self._outbox.send_reliable(to, StartReplica(log.id, log.last, now_ms))
-        shard, piece_bytes = log.shard, self._limits.piece_bytes
+        shard, piece_bytes = log.shard, self._limits.chunk_bytes
         remembered = shard.memory.jobs()
         # New jobs wait until the snapshot is complete. If there are many stored results, leave them out of it and send
         # them later, between entries.
@@ -303,7 +306,7 @@ class Replication:
         log.snapshots = [it.loading.snapshot for it in log.followers.values() if it.loading is not None]
 
     def _load_one(self, log: ShardLog, life: Incarnation, follower: Follower, it: Loading, now_ms: int) -> None:
-        post, piece_bytes = self._outbox.send_reliable, PIECE_FACTOR * self._limits.piece_bytes
+        post, piece_bytes = self._outbox.send_reliable, PIECE_FACTOR * self._limits.chunk_bytes
         if not self._has_room(life):
             it.at_ms = now_ms + ROOM_MS
             return
@@ -326,7 +329,7 @@ class Replication:
                     follower.remembered, chunk = None, Chunk()
                 follower.owes_piece = follower.remembered is not None
                 self._outbox.send_reliable(
-                    life, SnapshotChunk(log.id, chunk, False, follower.owes_piece), self._limits.piece_bytes
+                    life, SnapshotChunk(log.id, chunk, False, follower.owes_piece), self._limits.chunk_bytes
                 )
 
     # --- sending entries ----------------------------------------------------------------------------------------------
@@ -448,7 +451,7 @@ class Replication:
 
 def _is_full(row: Row) -> bool:
     """Return whether a member has almost reached its limit of stored jobs."""
-    return row.full > FULL
+    return row.full > FULL_PERCENT
 
 
 def _leaves(row: Row) -> bool:

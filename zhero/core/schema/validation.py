@@ -16,7 +16,9 @@ from __future__ import annotations
 from ..limits import (
     BACKUPS_MAX,
     CARRIED_MAX_BYTES,
+    CHECKPOINT_MAX_BYTES,
     CRON_MAX_LENGTH,
+    DURATION_MAX_MS,
     FREQUENCY_MIN_MS,
     LIMITS_MAX_COUNT,
     MEMBER_TEXT_MAX_LENGTH,
@@ -26,9 +28,7 @@ from ..limits import (
     PRIORITY_MAX,
     PROGRESS_TEXT_MAX_LENGTH,
     RUNNING_MAX_COUNT,
-    SAVED_MAX_BYTES,
     SENSITIVE_MAX_COUNT,
-    SPAN_MAX_MS,
     STEPS_MAX_COUNT,
     UNIQUE_BY_MAX_COUNT,
     UNIQUE_DEFAULTS_MAX_BYTES,
@@ -139,7 +139,7 @@ def _is_name(name: str) -> bool:
 def is_valid_header(header: Header | TaskSpec) -> bool:
     """Return whether the options are within the bounds that `tasks/options.py` enforces when a task is defined."""
     return (
-        0 <= header.result_ttl_ms <= SPAN_MAX_MS
+        0 <= header.result_ttl_ms <= DURATION_MAX_MS
         and -PRIORITY_MAX <= header.priority <= PRIORITY_MAX
         and (header.backups is None or 0 <= header.backups <= BACKUPS_MAX)
         and (header.unique is None or is_valid_unique(header.unique))
@@ -166,7 +166,7 @@ def _is_valid_limit(limit: LimitSpec) -> bool:
         and len(limit.by) <= NAME_MAX_LENGTH
         and 0 <= limit.running <= RUNNING_MAX_COUNT
         and 0 <= limit.starts <= RUNNING_MAX_COUNT
-        and 0 <= limit.per_ms <= SPAN_MAX_MS
+        and 0 <= limit.per_ms <= DURATION_MAX_MS
         and 1 <= limit.burst <= RUNNING_MAX_COUNT
         and len(limit.default) <= PAUSE_PARAMS_MAX_BYTES
     )
@@ -183,21 +183,21 @@ def is_valid_step(step: StepSpec) -> bool:
         and all(item.steps or item.is_list for item in step.inputs)
         and all(needs.issuperset(item.steps) for item in step.inputs)
         and (not step.each or step.each in [item.name for item in step.inputs])
-        and 0 <= step.delay_ms <= SPAN_MAX_MS
+        and 0 <= step.delay_ms <= DURATION_MAX_MS
         and (step.retries is None or 0 <= step.retries <= NUMBER_MAX)
     )
 
 
 def is_valid_unique(unique: UniqueKey | UniqueRule) -> bool:
     """Return whether a deduplication rule or key is within its size and time bounds."""
-    if not 0 <= unique.per_ms <= SPAN_MAX_MS:
+    if not 0 <= unique.per_ms <= DURATION_MAX_MS:
         return False
     if isinstance(unique, UniqueKey):
         return len(unique.key) <= UNIQUE_KEY_MAX_BYTES
     return (
         len(unique.by) <= UNIQUE_BY_MAX_COUNT
         and sum(map(len, unique.by)) <= SENSITIVE_MAX_LENGTH
-        and 0 <= unique.max_wait_ms <= SPAN_MAX_MS
+        and 0 <= unique.max_wait_ms <= DURATION_MAX_MS
         and len(unique.defaults) <= UNIQUE_DEFAULTS_MAX_BYTES
     )
 
@@ -207,12 +207,12 @@ def is_valid_spec(spec: TaskSpec) -> bool:
     return (
         _is_name(spec.name)
         and is_valid_header(spec)
-        and (spec.frequency_ms == 0 or FREQUENCY_MIN_MS <= spec.frequency_ms <= SPAN_MAX_MS)
+        and (spec.frequency_ms == 0 or FREQUENCY_MIN_MS <= spec.frequency_ms <= DURATION_MAX_MS)
         and len(spec.cron) <= CRON_MAX_LENGTH
         and spec.cron.isprintable()
         and not (spec.cron and spec.frequency_ms)
-        and 0 <= spec.jitter_ms <= SPAN_MAX_MS
-        and 0 <= spec.max_late_ms <= SPAN_MAX_MS
+        and 0 <= spec.jitter_ms <= DURATION_MAX_MS
+        and 0 <= spec.max_late_ms <= DURATION_MAX_MS
         and 0 <= spec.version <= VERSION_MAX
     )
 
@@ -244,7 +244,7 @@ def is_valid_entry(entry: Entry) -> bool:
         case Done() | DeadLettered() | BroadcastStarted():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
-            return len(entry.state) <= SAVED_MAX_BYTES
+            return len(entry.state) <= CHECKPOINT_MAX_BYTES
         case Replaced():
             return 0 <= entry.due_at_ms <= NUMBER_MAX
         case RetryAt():
@@ -281,7 +281,7 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(map(_is_valid_schedule, chunk.schedules))
         and _are_valid_limiter_states(chunk.limiter_states)
         and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
-        and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= SPAN_MAX_MS for item in chunk.results)
+        and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= DURATION_MAX_MS for item in chunk.results)
         and all(_is_timestamp(at_ms) for table in (chunk.keyed_ids, chunk.tombstones) for _, at_ms in table)
     )
 
@@ -295,7 +295,7 @@ def _are_valid_limiter_states(states: list[RateLimiterState]) -> bool:
 def _is_valid_schedule(schedule: ScheduleState | ScheduleSet) -> bool:
     return (
         are_valid_numbers(schedule.number, schedule.due_at_ms)
-        and 0 < schedule.frequency_ms <= SPAN_MAX_MS
+        and 0 < schedule.frequency_ms <= DURATION_MAX_MS
         and len(schedule.cron) <= CRON_MAX_LENGTH
     )
 

@@ -21,7 +21,7 @@ from typing import Any, Literal
 from ...codec.adapter import ParamsUnfit
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH, SAVED_MAX_BYTES, SPAN_MAX_MS
+from ...core.limits import CHECKPOINT_MAX_BYTES, DURATION_MAX_MS, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.values import (
     SUCCEEDED,
     Disposition,
@@ -356,9 +356,9 @@ class Context:
 
     def _to_keep(self, state: object) -> concurrent.futures.Future[str]:
         data = encode(state, "state")
-        if len(data) > SAVED_MAX_BYTES:
+        if len(data) > CHECKPOINT_MAX_BYTES:
             raise ParamsInvalid(
-                f"state has {len(data)} bytes, more than {SAVED_MAX_BYTES}: store it elsewhere and save its key"
+                f"state has {len(data)} bytes, more than {CHECKPOINT_MAX_BYTES}: store it elsewhere and save its key"
             )
         if self._keep is None:
             raise NotRunning("cannot save a checkpoint: this job is not running on a node")
@@ -552,8 +552,8 @@ def span_ms(span: float | timedelta) -> int:
         raise ValueError(f"run_in={span!r} is not a duration: give seconds as a number, or a timedelta")
     else:
         # Round to six digits first, so that floating-point error does not add a millisecond.
-        span_ms = math.ceil(round(min(max(span, -1), SPAN_MAX_MS) * 1000, 6))
-    if not 0 <= span_ms <= SPAN_MAX_MS:
+        span_ms = math.ceil(round(min(max(span, -1), DURATION_MAX_MS) * 1000, 6))
+    if not 0 <= span_ms <= DURATION_MAX_MS:
         raise ValueError(f"run_in={span!r} must be between 0 and ten years")
     return span_ms
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
-from ...core.recovery import rebuilt
+from ...core.recovery import rebuild_shard
 from ...core.schema.values import NodeId
 from .data_dir import AWAY, DATABASE, sync_directory
 from .tables import VERSION, Tables
@@ -68,7 +68,7 @@ def leftover(folder: Path) -> Leftover:
         found = tables.read(db, tables.read_meta(db), version)
         jobs, copies, is_remembered = 0, set[NodeId](), False
         for shelf in found.segments:
-            shard = rebuilt(shelf, Limits())
+            shard = rebuild_shard(shelf, Limits())
             count = len(shard) + len(shard.dead)
             if not shelf.is_replica:
                 jobs += count

@@ -61,7 +61,7 @@ def _circle(living: list[Node]) -> list[str]:
     places = {node.life.node: node.place for node in living}
     waits: dict[NodeId, list[NodeId]] = {}
     for node in living:
-        for one, other in node.engine.held_up():
+        for one, other in node.engine.wait_edges():
             if one in places and other in places and one != other:
                 waits.setdefault(one, []).append(other)
     for first in waits:

@@ -215,7 +215,7 @@ class Members:
             return  # one of two processes with the same id must go, and peers may pick either
         heard_us = view.heard_us.get(life)
         silent_us = None if heard_us is None else step.own_us - heard_us
-        silence_us = 1000 * self._profile.silence_ms * node.engine.beat_ms // self._profile.beat_ms
+        silence_us = 1000 * self._profile.silence_ms * node.engine.heartbeat_ms // self._profile.heartbeat_ms
         if silent_us is not None and silent_us <= silence_us:
             raise BrokenPromise(
                 f"{node.place} declared {subject.place} dead despite a heartbeat {silent_us // 1000} ms ago", text(life)
@@ -387,7 +387,7 @@ def disagreement(nodes: Iterable[Node]) -> str:
     numbers: dict[Incarnation, int] = {}
     tasks: dict[Incarnation, list[str]] = {}
     for node in living:
-        if not node.engine.joined:
+        if not node.engine.has_joined:
             return f"{node.place} has not joined"
         if node.notes.doubtful:
             return f"{node.place} has not confirmed that it is still a member"

@@ -118,7 +118,8 @@ class Troubles:
         # exist elsewhere.
         death.open -= not (node.was_killed or node.notes.abandoned or node.notes.hurried)
         death.others = sum(
-            other.engine.joined and at_us - max(other.began_us, self.met_us(node, other)) > MENDS_US for other in others
+            other.engine.has_joined and at_us - max(other.began_us, self.met_us(node, other)) > MENDS_US
+            for other in others
         )
         death.else_wrong = (
             twins
@@ -137,7 +138,7 @@ class Troubles:
             self.remains.everywhere
             and self.two_owners_us < since_us
             and self.owners_count() == 1
-            and all(node.engine.joined and node.began_us < since_us and not node.notes.leaving for node in living)
+            and all(node.engine.has_joined and node.began_us < since_us and not node.notes.leaving for node in living)
             and not self.any(since_us)
             and not self.remains.lost_since(since_us)
             and not any(self._degraded.get(node) or node.notes.late_us for node in living)

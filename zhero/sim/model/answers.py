@@ -12,7 +12,7 @@ from typing import Any
 
 from ...core.api.gather import ASKED_OF_ALL
 from ...core.engine import Engine
-from ...core.limits import FULL, PRIORITY_MAX, SPAN_MAX_MS, Limits
+from ...core.limits import DURATION_MAX_MS, FULL_PERCENT, PRIORITY_MAX, Limits
 from ...core.schema.effects import Caller, Stop
 from ...core.schema.entries import Put
 from ...core.schema.requests import (
@@ -238,7 +238,7 @@ class Answers:
         return (
             0 < len(call.jobs) <= self._limits.batch_max_count
             and all(job != NO_JOB and len(params) <= self._limits.payload_max_bytes for job, params in call.jobs)
-            and 0 <= call.delay_ms <= SPAN_MAX_MS
+            and 0 <= call.delay_ms <= DURATION_MAX_MS
             and abs(call.priority or 0) <= PRIORITY_MAX
         )
 
@@ -358,4 +358,4 @@ def _job_of(answer: Answer) -> list[str]:
 
 def _is_over(held: int, more: int, most: int) -> bool:
     """Return whether a node may refuse more work: the addition would exceed the limit, or the node is nearly full."""
-    return held + more > most or held >= most * (FULL + 1) / 100
+    return held + more > most or held >= most * (FULL_PERCENT + 1) / 100

@@ -117,7 +117,7 @@ class Phases:
         if step.more:
             return
         try:
-            self._page.look(self._engine.phases(), self._engine.moved, step.now_ms)
+            self._page.look(self._engine.phases(), self._engine.moved_shards, step.now_ms)
         except Bug as bug:
             raise BrokenPromise(f"invalid shard phase: {bug}") from bug
 

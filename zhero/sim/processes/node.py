@@ -162,8 +162,8 @@ class Node:
             clock.ms(),
             own_rng,
             profile=self.profile,
-            seeds=seeds,
-            has_elder=has_elder,
+            set_seeds=seeds,
+            has_older_local_node=has_elder,
             journal=has_journal,
             calendar=following,
             matches=matches,
@@ -173,7 +173,7 @@ class Node:
         )
         self._ahead_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._drive = self._open(disk)
-        self.joined_us = world.now_us if self.engine.joined else -1
+        self.joined_us = world.now_us if self.engine.has_joined else -1
         by_name = {kind.spec.name: kind for kind in kinds}
         self.executor = Executor(rng, by_name, world.later, self._wake, workers, options.window, self._ran)
         self.notes = Notes(world.seen)
@@ -236,7 +236,7 @@ class Node:
             *(disk, world.disk_rng, world.later, lambda: world.now_us),
             self._written,
             lambda fault, why: self.loop.do(lambda: self._disk_fault(fault, why)),
-            lambda: self._take("disk_has_room", None, self.engine.disk_has_room),
+            lambda: self._take("disk_has_room", None, self.engine.handle_disk_space),
         )
 
     @property
@@ -247,11 +247,13 @@ class Node:
     def _written(self, persists: list[Persist]) -> None:
         ticket = persists[-1].ticket
         self._world.witness.written(self, persists)
-        self._take("persisted", ticket, lambda now_ms: self.engine.persisted(ticket, now_ms, more=self._turn_is_due))
+        self._take(
+            "persisted", ticket, lambda now_ms: self.engine.handle_persisted(ticket, now_ms, more=self._turn_is_due)
+        )
 
     def _disk_fault(self, fault: DiskFault, why: str) -> None:
         self._world.seen[f"disk {fault.value}"] += 1
-        self._input("persist_failed", fault, lambda now_ms: self.engine.persist_failed(fault, why, now_ms))
+        self._input("persist_failed", fault, lambda now_ms: self.engine.handle_persist_failed(fault, why, now_ms))
 
     # --- inputs -------------------------------------------------------------------------------------------------------
 
@@ -260,7 +262,7 @@ class Node:
         self._heart.start()
         if self.disk is not None:
             found = self.disk.take_found()
-            self._input("recovered", found, lambda now_ms: self.engine.recovered(found, now_ms))
+            self._input("recovered", found, lambda now_ms: self.engine.restore(found, now_ms))
         self._follow_wall()
         self.define(specs)
         self._wake()
@@ -275,11 +277,11 @@ class Node:
         wall_ms = self._world.time_of_day_ms(self.place)
         if wall_ms is not None and abs(wall_ms - self.clock.ms() - self._ahead_ms) >= STEP_MS:
             self._ahead_ms = ahead_ms = wall_ms - self.clock.ms()
-            self._input("time_of_day", ahead_ms, lambda now_ms: self.engine.time_of_day(ahead_ms, now_ms))
+            self._input("time_of_day", ahead_ms, lambda now_ms: self.engine.set_wall_clock_offset(ahead_ms, now_ms))
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's task definitions."""
-        self._take("define", specs, lambda now_ms: self.engine.define(specs, now_ms))
+        self._take("define", specs, lambda now_ms: self.engine.set_tasks(specs, now_ms))
 
     def call(self, ref: int, call: Call) -> None:
         """Submit a call from code in the node's own process."""
@@ -289,7 +291,7 @@ class Node:
     def _call(self, ref: int, call: Call, now_ms: int) -> list[Effect]:
         if isinstance(call, Leave) or self._world.rng.random() < 0.5:
             return self.engine.call(ref, call, now_ms)
-        return self.engine.call(ref, call, now_ms, more=True) + self.engine.settle(now_ms)
+        return self.engine.call(ref, call, now_ms, more=True) + self.engine.process_pending(now_ms)
 
     def give_up(self, ref: int) -> None:
         """Notify the engine that a local caller no longer waits for the reply to a call."""
@@ -318,14 +320,14 @@ class Node:
 
     def peer_lost(self, life: Incarnation) -> None:
         """Report to the engine that the connection to a peer appears to be broken."""
-        self._take("peer_lost", life, lambda now_ms: self.engine.peer_lost(life, now_ms))
+        self._take("peer_lost", life, lambda now_ms: self.engine.handle_connection_lost(life, now_ms))
 
     def seeds(self, endpoints: list[str]) -> None:
         """Pass newly discovered endpoints to the engine."""
-        self._take("seeds", endpoints, lambda now_ms: self.engine.seeds(endpoints, now_ms))
+        self._take("seeds", endpoints, lambda now_ms: self.engine.set_seeds(endpoints, now_ms))
 
     def _probed(self, life: Incarnation, found: ProbeResult) -> None:
-        self._take("probed", (life, found), lambda now_ms: self.engine.probed(life, found, now_ms))
+        self._take("probed", (life, found), lambda now_ms: self.engine.handle_probe_result(life, found, now_ms))
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -362,12 +364,12 @@ class Node:
     @property
     def beat_us(self) -> int:
         """The interval between heartbeats, in true time."""
-        return self.engine.beat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
+        return self.engine.heartbeat_ms * 1_000_000_000 // (1_000_000 + self.clock.drift_ppm)
 
     def snapshot(self) -> tuple[Frame, int]:
         """Return the heartbeat frame to publish, and the milliseconds since the last loop iteration."""
         age_us = self.loop.age_us()
-        return self.engine.beat(self.clock.ms() - age_us // 1000), age_us // 1000
+        return self.engine.make_heartbeat(self.clock.ms() - age_us // 1000), age_us // 1000
 
     def publish(self, frame: Frame) -> None:
         """Send a heartbeat to all subscribers."""
@@ -386,18 +388,18 @@ class Node:
         """Run the engine's pending work, then report the executor's starts, ends and capacity to it."""
         self._turn_is_due = False
         if self.engine.has_more:
-            self._input("settle", None, self.engine.settle)
+            self._input("settle", None, self.engine.process_pending)
         started = self.executor.take_started()
         if started:
-            self._input("started", started, lambda now_ms: self.engine.started(started, now_ms))
+            self._input("started", started, lambda now_ms: self.engine.handle_started(started, now_ms))
         finished = self.executor.take_finished()
         if finished:
-            self._input("finished", finished, lambda now_ms: self.engine.finished(finished, now_ms))
+            self._input("finished", finished, lambda now_ms: self.engine.handle_finished(finished, now_ms))
         capacity = self.executor.capacity
         if capacity != self._capacity:
             self._capacity = capacity
             ahead = min(capacity, self._ahead)
-            self._input("capacity", capacity, lambda now_ms: self.engine.capacity(capacity, now_ms, ahead))
+            self._input("capacity", capacity, lambda now_ms: self.engine.set_capacity(capacity, now_ms, ahead))
 
     def _tick(self) -> None:
         """Tick the engine, and tick again while its next deadline is already due.
@@ -442,7 +444,7 @@ class Node:
         now_ms = self.clock.ms()
         calls = calls or (self._calls_of(given) if isinstance(given, Frame) else [])
         step = Step(world.now_us, self.clock.us(), now_ms, self.place, what, given, calls, [], [])
-        joined = self.engine.joined
+        joined = self.engine.has_joined
         world.story.append(step)
         self._step = step
         try:
@@ -453,7 +455,7 @@ class Node:
             raise BrokenPromise(f"the engine raised {type(error).__name__}: {error}") from error
         self._step = None
         step.more = self.engine.has_more
-        step.joined = self.engine.joined
+        step.joined = self.engine.has_joined
         step.joins = step.joined and not joined
         if step.joins:
             self.joined_us = world.now_us
@@ -550,7 +552,7 @@ class Node:
             self._drive.append(effect)
         elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
-            self._input("cannot_stop", job, lambda now_ms: self.engine.cannot_stop(job, now_ms))
+            self._input("cannot_stop", job, lambda now_ms: self.engine.handle_cannot_stop(job, now_ms))
 
 
 def _nobody_asked(ref: int, answer: Answer) -> None:

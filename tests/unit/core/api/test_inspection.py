@@ -403,7 +403,7 @@ def test_statistics_are_counted_per_task() -> None:
 
 def test_member_statistics_are_returned_on_request() -> None:
     node = node_with_jobs_in_every_state()
-    node.engine.counts_spans_in({"mail": [1.5, 2, 1]})
+    node.engine.set_duration_source({"mail": [1.5, 2, 1]})
     assert node.ask(GetStats()).members == []
     (mine,) = node.ask(GetStats(per_member=True)).members
     assert mine.member.incarnation == ME.incarnation
@@ -421,7 +421,7 @@ def test_finished_jobs_are_counted_per_minute() -> None:
     good, bad = node.enqueue("mail", 2)
     node.finished(good)
     node.now_ms += 60_000
-    node.engine.beat(node.now_ms)
+    node.engine.make_heartbeat(node.now_ms)
     node.finished(bad, Disposition.DEAD)
     node.finished(*node.enqueue("sms"))
     assert (minutes("mail"), minutes("sms"), minutes("")) == ([0, 1, 1, 0], [1, 0, 0, 0], [1, 1, 1, 0])

@@ -194,7 +194,7 @@ def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
     cluster, _, b, _ = three(works_ms=5_000)
     if state == "ready":
         for it in cluster.peers.values():
-            it.do(partial(it.engine.capacity, 0))
+            it.do(partial(it.engine.set_capacity, 0))
         cluster.run(1_000)
     (job,) = b.put("t", delay_ms=60_000 if state == "delayed" else 0)
     cluster.run(100)
@@ -210,12 +210,12 @@ def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
 def test_any_node_can_retry_or_discard_a_dead_letter(name: str) -> None:
     cluster, a, b, c = three(works_ms=None)
     for it in (a, c):
-        it.do(partial(it.engine.capacity, 0))
+        it.do(partial(it.engine.set_capacity, 0))
     cluster.run(1_000)
     one, other = b.put("t", 2)
     cluster.run(20)
     failed = Outcome(Status.FAILED)
-    b.do(partial(b.engine.finished, [RunReport(job, 1, Disposition.DEAD, failed) for job in (one, other)]))
+    b.do(partial(b.engine.handle_finished, [RunReport(job, 1, Disposition.DEAD, failed) for job in (one, other)]))
     peer = cluster.peers[name]
     assert peer.outcomes([one, other]) == {"failed": 2}
     assert peer.hear(RetryDeadLetter(one)) == ActionResult(True)
@@ -382,10 +382,10 @@ def test_job_of_a_new_member_is_not_reported_unknown() -> None:
     cluster, _, _, _ = three()
     asker, late = cluster.start("d", "a"), cluster.start("e", "b")
     late.define(T)
-    cluster.until(lambda: asker.engine.joined)
+    cluster.until(lambda: asker.engine.has_joined)
     for told_by in ("a", "b", "c", "e"):
         cluster.cut(told_by, "d", both=False)  # Delay the gossip about the other new member.
-    cluster.until(lambda: late.engine.joined)
+    cluster.until(lambda: late.engine.has_joined)
     (job,) = late.put("t")
     assert "e" not in asker.view
     cluster.heal()

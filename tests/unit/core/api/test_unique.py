@@ -452,7 +452,7 @@ def test_replacement_is_replicated() -> None:
 def test_follow_up_still_waits_after_the_owner_dies() -> None:
     cluster = formed("a", "b", "c", works_ms=20_000, specs=(AGAIN,))
     owner = owner_of(cluster)
-    owner.do(lambda now_ms: owner.engine.capacity(0, now_ms))  # Make the job run on another member.
+    owner.do(lambda now_ms: owner.engine.set_capacity(0, now_ms))  # Make the job run on another member.
     cluster.run(1_000)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
     first = became(one, enqueue(one, "again", customer=7, number=0))

@@ -44,7 +44,7 @@ def test_load_is_proportional_to_slots(home: str, works_ms: int) -> None:
     cluster = formed("a", "b", "c", works_ms=works_ms)
     for name, slots in (("a", 1), ("b", 2), ("c", 4)):
         peer = cluster.peers[name]
-        peer.do(partial(peer.engine.capacity, slots))
+        peer.do(partial(peer.engine.set_capacity, slots))
     cluster.run(1_000)
     jobs = cluster.peers[home].put("t", 350)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 350, 60_000)
@@ -57,7 +57,7 @@ def test_load_is_proportional_to_slots(home: str, works_ms: int) -> None:
 def test_node_without_slots_assigns_all_jobs_to_others() -> None:
     cluster = formed("a", "b", "c")
     a = cluster.peers["a"]
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     jobs = a.put("t", 50)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 50)
@@ -96,16 +96,16 @@ def test_job_returned_for_lack_of_slots_uses_no_attempt() -> None:
 def test_job_returned_during_handoff_uses_no_attempt(heir: str) -> None:
     cluster = formed(*sorted("abc", key=lambda name: (name != "a", name != heir)))
     a, b, c = (cluster.peers[name] for name in "abc")
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     c.define()
     cluster.run(1_100)
-    b.do(partial(b.engine.capacity, 0))
+    b.do(partial(b.engine.set_capacity, 0))
     (job,) = a.put("t")
     cluster.run(3)
     assert cluster.said(ReturnJobs)
     a.ask(Leave(5_000))  # the returned job arrives while the shard is frozen
     cluster.run(20)
-    b.do(partial(b.engine.capacity, 4))
+    b.do(partial(b.engine.set_capacity, 4))
     cluster.until(lambda: bool(cluster.runs_of([job])), 2 * CHECK_MS + 1_000)
     (begun,) = cluster.runs_of([job])
     assert (begun.peer, begun.run.attempt) == ("b", 1)
@@ -114,7 +114,7 @@ def test_job_returned_during_handoff_uses_no_attempt(heir: str) -> None:
 def test_single_job_gets_a_slot_during_another_primarys_flood() -> None:
     cluster = formed("a", "b", "c", works_ms=100)
     a, b = cluster.peers["a"], cluster.peers["b"]
-    b.do(partial(b.engine.capacity, 0))  # so that its job must run on another node
+    b.do(partial(b.engine.set_capacity, 0))  # so that its job must run on another node
     cluster.run(1_000)
     a.put("t", 1_000)
     cluster.run(500)
@@ -216,7 +216,7 @@ def test_cancelling_a_job_stops_its_remote_run() -> None:
 def test_enqueues_in_one_loop_iteration_share_one_frame() -> None:
     cluster = formed("a", "b")
     a, b = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 0))  # so that its jobs must run on another node
+    a.do(partial(a.engine.set_capacity, 0))  # so that its jobs must run on another node
     cluster.run(1_000)
     said = [len(cluster.frames)]
     jobs = [cluster.new_id() for _ in range(100)]
@@ -236,7 +236,7 @@ def test_offered_slot_is_kept_while_assignment_is_being_committed() -> None:
     cluster = formed("a", "b", "c", works_ms=5)
     for name, slots in (("a", 0), ("b", 0), ("c", 1)):
         peer = cluster.peers[name]
-        peer.do(partial(peer.engine.capacity, slots))
+        peer.do(partial(peer.engine.set_capacity, slots))
     cluster.run(1_000)
     cluster.frames.clear()
     jobs = cluster.peers["a"].put("once", 20) + cluster.peers["b"].put("once", 20)
@@ -256,13 +256,13 @@ def test_unsent_assignment_is_not_checked_as_lost(monkeypatch: pytest.MonkeyPatc
     unwritten: list[Persist] = []
     with monkeypatch.context() as disk:
         disk.setattr(home, "_persist", unwritten.append)
-        runs_it.do(partial(runs_it.engine.capacity, 4))
+        runs_it.do(partial(runs_it.engine.set_capacity, 4))
         cluster.run(3 * CHECK_MS)
     assert unwritten
     with monkeypatch.context() as view:
         if doubts:
             view.setattr(Membership, "is_doubtful", property(lambda it: it is home.engine._membership))
-            home.engine._agenda.cluster = True  # as a real process pause would do
+            home.engine._pending_work.cluster = True  # as a real process pause would do
             home.do(home.engine.tick)
         for persist in unwritten:
             home._persist(persist)
@@ -280,10 +280,10 @@ def test_unsent_assignment_is_not_checked_as_lost(monkeypatch: pytest.MonkeyPatc
 def test_assignments_from_a_fenced_shard_are_returned() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a, b, c = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     shard_id = a.engine.shards.own.id
-    b.engine._loans.answer_loans(c.life, 1, shard_id, None, kept=False)  # pyright: ignore[reportPrivateUsage]
+    b.engine._assignments.answer_loans(c.life, 1, shard_id, None, kept=False)  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
     assert cluster.said(ReturnJobs)

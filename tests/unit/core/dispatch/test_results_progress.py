@@ -21,10 +21,10 @@ def progress_of(peer: Peer, job: JobId) -> Progress | None:
 def test_progress_reaches_the_primary_and_is_cleared_when_worker_dies() -> None:
     cluster = formed("a", "b", works_ms=60_000)
     a, b = cluster.peers.values()
-    a.do(lambda now_ms: a.engine.capacity(0, now_ms))  # so that its jobs run elsewhere
+    a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))  # so that its jobs run elsewhere
     (job,) = a.put("t")
     cluster.until(lambda: job in b.executing)
-    b.do(partial(b.engine.progressed, {job: HALF, JobId(1): HALF}))
+    b.do(partial(b.engine.handle_progress, {job: HALF, JobId(1): HALF}))
     cluster.run(100)
     assert progress_of(a, job) == progress_of(b, job) == HALF
     cluster.kill("b")
@@ -35,11 +35,11 @@ def test_progress_reaches_the_primary_and_is_cleared_when_worker_dies() -> None:
 def test_invalid_progress_is_ignored() -> None:
     cluster = formed("a", "b", works_ms=60_000)
     a, b = cluster.peers.values()
-    a.do(lambda now_ms: a.engine.capacity(0, now_ms))
+    a.do(lambda now_ms: a.engine.set_capacity(0, now_ms))
     (job,) = a.put("t")
     cluster.until(lambda: job in b.executing)
     for progress in (Progress(-1), Progress(1, 2, "x" * 201)):
-        b.do(partial(b.engine.progressed, {job: progress}))
+        b.do(partial(b.engine.handle_progress, {job: progress}))
     cluster.run(100)
     assert progress_of(a, job) is None
 
@@ -48,7 +48,7 @@ def test_progress_is_cleared_for_a_retry() -> None:
     node = Node(T, capacity=1)
     (job,) = node.enqueue("t")
     node.started(job)
-    node.engine.progressed({job: HALF}, node.now_ms)
+    node.engine.handle_progress({job: HALF}, node.now_ms)
     found = node.ask(FindJob(job))
     assert isinstance(found, JobList)
     assert found.jobs[0].progress == HALF

@@ -275,8 +275,10 @@ def test_schedule_stopped_by_failure_notifies_waiting_callers() -> None:
     (following,) = [info.job for info in node.jobs() if info.state is JobState.DELAYED]
     assert node.ask(AwaitResult(following)) is None
     failed = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED))
-    node.engine.finished([failed], node.now_ms, more=True)
-    assert Reply(node.last_ref, JobResult(following, Outcome(Status.CANCELLED))) in node.engine.settle(node.now_ms)
+    node.engine.handle_finished([failed], node.now_ms, more=True)
+    assert Reply(node.last_ref, JobResult(following, Outcome(Status.CANCELLED))) in node.engine.process_pending(
+        node.now_ms
+    )
 
 
 def test_cancel_and_retry_do_not_stop_the_schedule() -> None:

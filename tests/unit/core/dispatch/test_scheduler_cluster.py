@@ -44,7 +44,7 @@ def test_other_workers_run_a_periodic_task_that_the_owner_cannot(knows: bool) ->
     cluster = formed("a", "b", "c", specs=(TICK,))
     first = owner(cluster)
     if knows:
-        first.do(partial(first.engine.capacity, 0))  # the owner has the task but no slots
+        first.do(partial(first.engine.set_capacity, 0))  # the owner has the task but no slots
     else:
         first.define(T)
     cluster.run(2_000)

@@ -43,7 +43,7 @@ def test_ack_is_sent_before_the_job_starts() -> None:
     b.writes = False
     a.put("t")
     cluster.run(10)
-    said, started = b.engine.persisted(1 << 40, b.clock_ms)
+    said, started = b.engine.handle_persisted(1 << 40, b.clock_ms)
     assert isinstance(said, Send)
     assert [type(it) for it in said.frame.reliable] == [ReplicaAck]
     assert isinstance(started, Start)
@@ -103,7 +103,7 @@ def test_waiting_run_starts_when_the_disk_is_full() -> None:
     b.writes = False
     jobs = a.put("t")
     cluster.run(10)
-    b.do(partial(b.engine.persist_failed, DiskFault.FULL, "full"))
+    b.do(partial(b.engine.handle_persist_failed, DiskFault.FULL, "full"))
     assert held(b) == jobs
 
 
@@ -133,10 +133,10 @@ def test_waiting_run_does_not_start_after_worker_is_declared_dead() -> None:
     jobs = a.put("t")
     cluster.run(1)
     b.stopped = True
-    a.do(partial(a.engine.capacity, 1))
+    a.do(partial(a.engine.set_capacity, 1))
     cluster.until(lambda: bool(cluster.runs_of(jobs)), 30_000)
     b.stopped = False
-    b.do(partial(b.engine.persisted, 1 << 40))
+    b.do(partial(b.engine.handle_persisted, 1 << 40))
     assert held(b) == []
     cluster.run(5_000)
     assert not b.executing
@@ -149,7 +149,7 @@ def test_waiting_run_does_not_start_after_worker_has_left() -> None:
     jobs = a.put("t")
     cluster.run(1)
     assert isinstance(b.hear(Leave(0)), LeaveResult)
-    a.do(partial(a.engine.capacity, 1))
+    a.do(partial(a.engine.set_capacity, 1))
     cluster.run(3 * SLOW_MS)
     assert cluster.shares(jobs) == {"a": 1}
 

@@ -254,7 +254,7 @@ def test_nodes_leaving_in_sequence_lose_and_repeat_nothing() -> None:
 def test_at_most_once_job_with_unsent_assignment_survives_leave(after_ms: int) -> None:
     cluster = formed("a", "b", "c")
     a, b, _ = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_100)
     jobs = a.put("once", 3)
     cluster.run(after_ms)
@@ -331,7 +331,7 @@ def test_leaving_backup_does_not_wait_for_impossible_replacement() -> None:
     jobs = a.put("t", 3)
     cluster.run(4_000)
     later = a.put("t", 40)
-    b.do(partial(b.engine.capacity, 0))
+    b.do(partial(b.engine.set_capacity, 0))
     ref = b.ask(Leave(30_000))
     cluster.until(lambda: ref in b.replies, 4_000)
     cluster.kill("b")
@@ -478,7 +478,7 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
     """A job that kept running on the node while it was away does not run again, unless it has started elsewhere."""
     cluster = formed("a", "b", works_ms=None)
     a, b = cluster.peers.values()
-    b.do(partial(b.engine.capacity, 0))
+    b.do(partial(b.engine.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("t")
     cluster.run(10)
@@ -494,7 +494,7 @@ def test_results_from_rejoined_worker_are_accepted() -> None:
 
 
 def _end(peer: Peer, job: JobId, attempt: int) -> None:
-    peer.do(partial(peer.engine.finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
+    peer.do(partial(peer.engine.handle_finished, [RunReport(job, attempt, Disposition.DONE, SUCCEEDED)]))
 
 
 def test_enqueue_during_shard_verification_waits_and_runs_once() -> None:
@@ -589,18 +589,18 @@ def test_cluster_merge_drops_outdated_scheduled_run(ahead_ms: int) -> None:
         peer.works_ms = 30
         peer.define(T, TICK)
     behind, ahead = (a, b) if ahead_ms > 0 else (b, a)
-    behind.do(partial(behind.engine.capacity, 0))
+    behind.do(partial(behind.engine.set_capacity, 0))
     cluster.run(10_000)
     assert behind.engine.shards.delayed is not None
     (job,) = behind.engine.shards.delayed.shard.ready
     ref = behind.ask(AwaitResult(job))
     cluster.run(10)
     before = len(cluster.begun)
-    ahead.do(partial(ahead.engine.capacity, 0))  # or it could start that run before the schedules are merged
+    ahead.do(partial(ahead.engine.set_capacity, 0))  # or it could start that run before the schedules are merged
     cluster.heal()
     cluster.until(lambda: behind.engine.owner == ahead.engine.owner, 40_000)
     cluster.run(1_000)
-    ahead.do(partial(ahead.engine.capacity, 4))
+    ahead.do(partial(ahead.engine.set_capacity, 4))
     cluster.run(15_000)
     numbers = [it.run.number for it in cluster.begun[before:]]
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
@@ -785,7 +785,7 @@ def test_child_job_retried_for_dead_member_finishes_as_lost() -> None:
     cluster.run(50)
     part = child_job_id(whole, c.life.node)
     dead = RunReport(part, 1, Disposition.DEAD, Outcome(Status.FAILED, b"", Failure("ValueError", "no")))
-    c.do(partial(c.engine.finished, [dead]))
+    c.do(partial(c.engine.handle_finished, [dead]))
     cluster.run(50)
     assert part in a.engine.shards.own.shard.dead
     a.stopped = True
@@ -805,7 +805,7 @@ def test_old_primary_does_not_revive_jobs_finished_long_ago(task: str) -> None:
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
     cluster = formed("a", "b", "c", works_ms=20, specs=specs)
     a, b, c = cluster.peers.values()
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     b.age_from_ms = c.age_from_ms = cluster.now_ms  # they do not start their assignments yet
     jobs = a.put(task, 5)
     cluster.run(300)
@@ -831,7 +831,9 @@ def test_duplicate_import_ends_with_one_primary_per_job(
     split_ms: int, heir_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A primary leaves while its successor is paused. The backup takes over, then the successor accepts the handoff."""
-    monkeypatch.setattr(Draining, "_backup", lambda self, log: None)  # choose the successor as an earlier release does
+    monkeypatch.setattr(
+        Draining, "_caught_up_backup", lambda self, log: None
+    )  # choose the successor as an earlier release does
     cluster = _heir_and_copy(heir_is_lower=heir_is_lower)
     a, c, b = cluster.peers.values()
     busy = a.put("t", 8)
@@ -933,7 +935,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_survivor(slots: int, way_ms: 
     cluster.way_ms = way_ms
     jobs = [job for peer in leave for job in peer.put("t", 12)]
     cluster.run(500)
-    stays.do(partial(stays.engine.capacity, slots))
+    stays.do(partial(stays.engine.set_capacity, slots))
     cluster.run(20)
     for peer in leave:
         peer.ask(Leave(10_000))
@@ -954,7 +956,7 @@ def test_successor_serves_large_delayed_shard_only_when_complete(
     killed: str, has_copy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES", 2_000)
-    cluster = formed("a", "b", "c", "d", limits=Limits(at_once_count=5, piece_bytes=100))
+    cluster = formed("a", "b", "c", "d", limits=Limits(at_once_count=5, chunk_bytes=100))
     giver = owner(cluster)
     jobs = giver.put("t", 1_000, delay_ms=20_000)
     cluster.run(500)

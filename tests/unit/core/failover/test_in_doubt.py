@@ -25,13 +25,13 @@ def busy(cluster: Cluster, *names: str) -> None:
     """Set the capacity of the given nodes to zero."""
     for name in names:
         peer = cluster.peers[name]
-        peer.do(partial(peer.engine.capacity, 0))
+        peer.do(partial(peer.engine.set_capacity, 0))
     cluster.run(1_000)
 
 
 def free(cluster: Cluster) -> None:
     for peer in cluster.peers.values():
-        peer.do(partial(peer.engine.capacity, 4))
+        peer.do(partial(peer.engine.set_capacity, 4))
 
 
 def taken_over(cluster: Cluster, count: int) -> tuple[Peer, list[JobId]]:
@@ -130,7 +130,7 @@ def test_rejoin_does_not_count_as_confirmed_crash() -> None:
     a.do(lambda now_ms: a.engine.receive(Frame(b.life, before, [MemberUpdates([dead])]), now_ms))
     cluster.run(2_000)
     assert a.life != before
-    roster = b.engine._roster  # pyright: ignore[reportPrivateUsage]
+    roster = b.engine._member_list  # pyright: ignore[reportPrivateUsage]
     assert before in roster.gone
     assert not roster.ended_in_sight(before)
     last = a.life

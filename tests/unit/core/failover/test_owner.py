@@ -132,7 +132,7 @@ def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster.run(5_000)
     assert len(owners(cluster)) == 2
     a, c = cluster.peers["a"], cluster.peers["c"]
-    a.do(lambda now_ms: a.engine.seeds(["tcp://c:1"], now_ms))
+    a.do(lambda now_ms: a.engine.set_seeds(["tcp://c:1"], now_ms))
     cluster.run(40_000)
     assert a.view == c.view
     assert len(owners(cluster)) == 1
@@ -149,7 +149,7 @@ def test_joining_node_hands_its_delayed_jobs_to_owner() -> None:
     late.define(T)
     assert late.owns
     (job,) = late.put("t", delay_ms=40_000)
-    late.do(lambda now_ms: late.engine.seeds(["tcp://a:1"], now_ms))
+    late.do(lambda now_ms: late.engine.set_seeds(["tcp://a:1"], now_ms))
     cluster.run(35_000)
     assert owners(cluster) == {"a"}
     log = cluster.peers["a"].engine.shards.delayed
@@ -166,7 +166,7 @@ def test_new_member_learns_which_delayed_shards_were_merged() -> None:
     (yields,) = (peer for peer in (a, b) if peer.life == max(a.life, b.life))
     queue = yields.engine.shards.delayed
     assert queue is not None
-    b.do(partial(b.engine.seeds, [a.engine.me.endpoint]))
+    b.do(partial(b.engine.set_seeds, [a.engine.me.endpoint]))
     cluster.until(lambda: yields.engine.shards.delayed is None)
     cluster.run(100)
     cluster.frames.clear()

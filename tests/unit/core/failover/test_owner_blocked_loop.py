@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.cluster import TICK, Cluster, Peer, formed
-from zhero.core.draining import ASK_MS
+from zhero.core.draining import DEADLINE_EXTENSION_MS
 from zhero.core.failover.owner import DOUBTS_MS, SUPERSEDED_MS
 from zhero.core.failover.takeover import Takeover
 from zhero.core.schema.entries import Done
@@ -62,7 +62,7 @@ def test_unverified_owner_records_results_before_immediate_leave() -> None:
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
     assert a.engine.shards.delayed.frozen
-    a.hear(Leave(0), ASK_MS)
+    a.hear(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     cluster.run(30_000)
     assert cluster.repeats(jobs) == set()
@@ -95,7 +95,7 @@ def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
     block(cluster, 500, a)
     wake(a)
     a.do(a.engine.tick)
-    a.hear(Leave(0), ASK_MS)
+    a.hear(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     wake(c)
     cluster.run(30_000)

@@ -159,7 +159,7 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
     poison = TaskSpec("poison")
     cluster = formed("a", "b", "c", "d", "e", specs=(poison,), works_ms=60_000)
     a = cluster.peers["a"]
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("poison")
     for count in (1, 2, 3):
@@ -197,10 +197,10 @@ def test_at_most_once_job_is_lost_with_its_worker(victim: str) -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     if victim == "worker":
-        a.do(partial(a.engine.capacity, 0))
+        a.do(partial(a.engine.set_capacity, 0))
     else:
         for peer in (b, cluster.peers["c"]):
-            peer.do(partial(peer.engine.capacity, 0))
+            peer.do(partial(peer.engine.set_capacity, 0))
     cluster.run(1_000)
     (job,) = a.put("once")
     cluster.until(lambda: bool(cluster.runs_of([job])))
@@ -375,7 +375,7 @@ def test_result_missed_by_dead_primary_reaches_new_primary() -> None:
     """A worker keeps each result until a primary has acknowledged it."""
     cluster = formed("a", "b", "c", works_ms=400)
     a = cluster.peers["a"]
-    a.do(partial(a.engine.capacity, 0))
+    a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     jobs = a.put("t", 8)
     cluster.run(380)
@@ -393,7 +393,7 @@ def test_retry_delay_and_dead_letter_survive_takeover() -> None:
     cluster = formed("a", "b", "c", works_ms=None)
     a = cluster.peers["a"]
     for peer in (cluster.peers["b"], cluster.peers["c"]):
-        peer.do(partial(peer.engine.capacity, 0))
+        peer.do(partial(peer.engine.set_capacity, 0))
     cluster.run(1_000)
     waits, dies = a.put("t", 2)
     cluster.run(10)
@@ -410,7 +410,7 @@ def test_retry_delay_and_dead_letter_survive_takeover() -> None:
     assert isinstance(listed, JobList)
     assert [info.state for info in listed.jobs] == [JobState.DEAD]
     for peer in (one, other):
-        peer.do(partial(peer.engine.capacity, 4))
+        peer.do(partial(peer.engine.set_capacity, 4))
     cluster.run(3_000)
     runs = [run for peer in (one, other) for run in peer.runs]
     assert [(run.job, run.attempt, run.tries) for run in runs] == [(waits, 2, 2)]
@@ -419,7 +419,7 @@ def test_retry_delay_and_dead_letter_survive_takeover() -> None:
 def _finish(peer: Peer, job: JobId, retry_in_ms: int = 0) -> None:
     verdict = Disposition.RETRY if retry_in_ms else Disposition.DEAD
     report = RunReport(job, 1, verdict, Outcome(Status.FAILED), retry_in_ms)
-    peer.do(partial(peer.engine.finished, [report]))
+    peer.do(partial(peer.engine.handle_finished, [report]))
 
 
 def test_jobs_survive_two_primaries_killed_together() -> None:
@@ -487,7 +487,7 @@ def test_clock_skew_does_not_shift_due_times_in_failover(skew_ms: int, leaves: b
     assert all(1_000 <= later - sooner < 4_000 for sooner, later in pairwise(times))
 
 
-TINY = Limits(at_once_count=5, piece_bytes=300)
+TINY = Limits(at_once_count=5, chunk_bytes=300)
 """Limits under which a few jobs count as a large shard."""
 
 
@@ -626,7 +626,7 @@ def test_delayed_jobs_survive_successor_death_during_import(back: bool) -> None:
 @pytest.mark.parametrize("count", [3, 200])
 def test_old_replicas_remain_until_import_is_replicated(count: int) -> None:
     """The successor has a large shard, and a new backup that is still receiving its snapshot."""
-    cluster = formed("a", "b", "c", slots=0, limits=replace(TINY, piece_bytes=20))
+    cluster = formed("a", "b", "c", slots=0, limits=replace(TINY, chunk_bytes=20))
     a = cluster.peers["a"]
     (life,) = a.engine.shards.own.followers
     (heir,) = (peer for peer in cluster.peers.values() if peer.life == life)
@@ -637,7 +637,7 @@ def test_old_replicas_remain_until_import_is_replicated(count: int) -> None:
     heir.engine.shards.own.followers.pop(last.life, None)  # force a new snapshot
     cluster.until(lambda: bool(heir.told(TakeoverCompleted)))
     cluster.kill(heir.name)
-    last.do(partial(last.engine.capacity, 4))
+    last.do(partial(last.engine.set_capacity, 4))
     cluster.run(30_000)
     assert {it.run.job for it in cluster.runs_of(jobs)} == set(jobs)
 

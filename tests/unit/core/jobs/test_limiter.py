@@ -335,7 +335,7 @@ def test_blocked_limit_survives_failover() -> None:
     runner = cluster.peers[cluster.runs_of([job])[0].peer]
     report = RunReport(job, 1, Disposition.SNOOZE, Outcome(Status.FAILED), 20_000, pauses_limits=True)
     del runner.executing[job]
-    runner.do(partial(runner.engine.finished, [report]))
+    runner.do(partial(runner.engine.handle_finished, [report]))
     since_ms = cluster.now_ms
     cluster.run(100)
     cluster.kill(owner.name)

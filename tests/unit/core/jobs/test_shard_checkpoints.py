@@ -6,7 +6,7 @@ import pytest
 
 from tests.conversations.harness import BAD, Node
 from tests.unit.cluster import Cluster, Peer, T, formed
-from zhero.core.limits import SAVED_MAX_BYTES
+from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.membership import membership
 from zhero.core.schema.entries import CheckpointSaved
 from zhero.core.schema.messages import AppendEntries
@@ -19,7 +19,7 @@ PAGE = b"\x28"
 def lent_elsewhere(cluster: Cluster) -> tuple[Peer, Peer, Peer, JobId]:
     """Start a job on a remote worker, and return its primary, that worker, a third node and the job."""
     home, *others = cluster.peers.values()
-    home.do(lambda now_ms: home.engine.capacity(0, now_ms))
+    home.do(lambda now_ms: home.engine.set_capacity(0, now_ms))
     (job,) = home.put("t")
     cluster.until(lambda: any(job in peer.executing for peer in others))
     others.sort(key=lambda peer: job not in peer.executing)
@@ -41,7 +41,7 @@ def test_only_the_assigned_worker_can_save_a_checkpoint() -> None:
     cluster = formed("a", "b", "c", works_ms=60_000)
     home, executor, other, job = lent_elsewhere(cluster)
     assert [peer.hear(SaveCheckpoint(job, PAGE)) for peer in (home, other)] == [ActionResult(False)] * 2
-    answer = executor.hear(SaveCheckpoint(job, bytes(SAVED_MAX_BYTES + 1)))
+    answer = executor.hear(SaveCheckpoint(job, bytes(CHECKPOINT_MAX_BYTES + 1)))
     assert isinstance(answer, Refused)
     assert isinstance(executor.hear(SaveCheckpoint(JobId(5), PAGE)), Refused)
 

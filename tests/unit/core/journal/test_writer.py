@@ -10,7 +10,7 @@ from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
 from tests.unit.journals import HEADER, A, slice_of
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
-from zhero.core.recovery import rebuilt
+from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Assigned, Done, Put
 from zhero.core.schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
 from zhero.core.schema.journal import DiskFault
@@ -69,12 +69,12 @@ def test_full_disk_refuses_nothing_and_the_journal_catches_up() -> None:
     cluster, node = alone()
     before = node.put("t", 20, delay_ms=60_000)
     cluster.run(20)
-    node.do(lambda now_ms: node.engine.persist_failed(DiskFault.FULL, "full", now_ms))
+    node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "full", now_ms))
     assert accepted_in(cluster, node) <= AT_ONCE_MS
     meanwhile = node.put("t", 30, delay_ms=60_000)
     ended = node.put("t", 10)
     assert node.outcomes(ended, 100) == {"succeeded": 10}
-    node.do(node.engine.disk_has_room)
+    node.do(node.engine.handle_disk_space)
     cluster.run(20)
     assert [it.is_over for it in node.told(JournalLate)] == [False, True]
     assert node.told(DiskFull) == []
@@ -88,7 +88,7 @@ def test_node_continues_without_a_failed_journal() -> None:
     waiting = node.put("t", 3, delay_ms=1_000)
     node.writes = False
     jobs = node.put("t", 3)
-    node.do(lambda now_ms: node.engine.persist_failed(DiskFault.FAILED, "no good", now_ms))
+    node.do(lambda now_ms: node.engine.handle_persist_failed(DiskFault.FAILED, "no good", now_ms))
     assert isinstance(node.answer, Accepted)
     assert accepted_in(cluster, node) == 0
     assert node.outcomes([*waiting, *jobs]) == {"succeeded": 6}
@@ -132,17 +132,17 @@ def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
         cluster.run(rng.choice([1, 20, 700, 2_500]))
         if rng.random() < 0.1:
             is_full = not is_full
-            fault = (lambda now_ms: node.engine.persist_failed(DiskFault.FULL, "", now_ms)) if is_full else None
-            node.do(fault or node.engine.disk_has_room)
+            fault = (lambda now_ms: node.engine.handle_persist_failed(DiskFault.FULL, "", now_ms)) if is_full else None
+            node.do(fault or node.engine.handle_disk_space)
     node.writes_ms = 2
     if is_full:
-        node.do(node.engine.disk_has_room)
+        node.do(node.engine.handle_disk_space)
     cluster.run(20_000)
     told = [it.is_over for it in node.told(JournalLate)]
     assert told == [False, True] * (len(told) // 2)
     assert node.disk is not None
     (own,) = [shelf for shelf in node.disk.found().segments if shelf.shard_id.name == "own"]
-    assert len(rebuilt(own, LIMITS)) == len(node.engine.shards.own.shard)
+    assert len(rebuild_shard(own, LIMITS)) == len(node.engine.shards.own.shard)
     node = restarted(cluster)
     assert node.outcomes(jobs, 200_000) == {"succeeded": len(jobs)}
     assert cluster.repeats(jobs) == set()

@@ -43,7 +43,7 @@ def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 30)]
     cluster.run(50)
     split(cluster, "a", "b")
-    cluster.run(FENCE_MS + LAN.beat_ms)
+    cluster.run(FENCE_MS + LAN.heartbeat_ms)
     stopped_ms = cluster.now_ms
     cluster.run(30_000)
     assert not begun_at(cluster, "ab", stopped_ms)
@@ -104,7 +104,7 @@ def test_isolated_node_finds_peers_that_restarted_meanwhile() -> None:
     """Without a majority the node declares no member dead, and the restarted peers do not know it."""
     cluster = formed("a", "b", "c", limits=MAJORITY)
     split(cluster, "c")
-    cluster.run(FENCE_MS + LAN.beat_ms)
+    cluster.run(FENCE_MS + LAN.heartbeat_ms)
     cluster.kill("a")
     cluster.kill("b")
     cluster.run(100)

@@ -76,7 +76,7 @@ def three() -> tuple[Cluster, Peer, Peer, Peer]:
 def test_node_without_seeds_starts_at_once() -> None:
     cluster = Cluster()
     alone = cluster.start("a")
-    assert alone.engine.joined
+    assert alone.engine.has_joined
     assert alone.engine.deadline_ms() is None
 
 
@@ -123,10 +123,10 @@ def test_node_with_silent_seeds_starts_alone_and_merges_later() -> None:
     early.define(HELLO)
     ref = early.ask(Enqueue("hello", [(JobId(7), NO_PARAMS)]))
     cluster.run(SOLO_AFTER_MS - 10)
-    assert not early.engine.joined
+    assert not early.engine.has_joined
     assert ref not in early.replies  # another member may already have a job with this id
     cluster.run(20)
-    assert early.engine.joined
+    assert early.engine.has_joined
     assert early.replies[ref] == Accepted([JobId(7)])
     late = cluster.start("b", "a")
     cluster.run(1_000)
@@ -192,7 +192,7 @@ def test_refused_probe_decides_when_no_confirmation_arrives() -> None:
 def test_successful_probe_by_another_member_overrules_refusal() -> None:
     cluster, a, _, c = three()
     a.hear_lost(c.life)
-    a.do(lambda now_ms: a.engine.probed(c.life, ProbeResult.GONE, now_ms))
+    a.do(lambda now_ms: a.engine.handle_probe_result(c.life, ProbeResult.GONE, now_ms))
     assert any(isinstance(message, IndirectProbe) for frame in cluster.frames[-3:] for message in frame.messages)
     cluster.run(1_000)
     assert a.told(PeerDied) == []
@@ -303,19 +303,19 @@ def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int
     a.do(lambda now_ms: a.engine.receive(Frame(told.member.incarnation, None, [SyncMembers([told], False)]), now_ms))
     assert a.view == ["a", "b"]
     assert len(a.told(PeerMisbehaved)) == 3
-    assert a.engine.beat(cluster.now_ms).messages
+    assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
 @pytest.mark.parametrize("field", ["joined", "slots", "held", "age_ms", "at_ms", "full"])
 def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     cluster, a, b, _ = three()
     cluster.mad.add("b")
-    beat = b.engine.beat(cluster.now_ms).messages[0]
+    beat = b.engine.make_heartbeat(cluster.now_ms).messages[0]
     for number in (-1, 2**64 - 1):
         frame = Frame(b.life, None, [replace(beat, **{field: number})])
         a.do(lambda now_ms, frame=frame: a.engine.receive(frame, now_ms))
     assert len(a.told(PeerMisbehaved)) == 2
-    assert a.engine.beat(cluster.now_ms).messages
+    assert a.engine.make_heartbeat(cluster.now_ms).messages
 
 
 def test_node_can_join_after_highest_possible_join_number() -> None:
@@ -328,7 +328,7 @@ def test_node_can_join_after_highest_possible_join_number() -> None:
     c = cluster.start("c", "a")
     cluster.run(1_000)
     assert "c" in a.view
-    assert c.engine.joined
+    assert c.engine.has_joined
 
 
 def _frame_of_join(peer: Peer) -> Frame:
@@ -342,7 +342,7 @@ def _rumour_of(peer: Peer) -> MemberUpdate:
 def test_stopped_node_is_suspected_then_declared_dead() -> None:
     cluster, a, b, c = three()
     c.stopped = True
-    cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.beat_ms)
+    cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
     assert [status.state for status in a.engine.members(cluster.now_ms)][2] is MemberState.SUSPECT
     cluster.run(LAN.suspicion_ms + 1_500)
     assert a.view == b.view == ["a", "b"]
@@ -416,7 +416,7 @@ def test_rejoined_node_keeps_its_running_job() -> None:
     assert len(cluster.frames) - said < 10
     ref = b.ask(AwaitResult(JobId(7)))
     cluster.run(10)
-    c.do(partial(c.engine.finished, [RunReport(JobId(7), 1, Disposition.DONE, SUCCEEDED)]))
+    c.do(partial(c.engine.handle_finished, [RunReport(JobId(7), 1, Disposition.DONE, SUCCEEDED)]))
     cluster.run(10)
     assert b.replies[ref] == JobResult(JobId(7), SUCCEEDED)
 
@@ -507,7 +507,7 @@ def test_suspicion_from_unknown_node_triggers_introduction() -> None:
 def test_suspicion_sent_to_suspect_identifies_the_sender() -> None:
     cluster, a, _, c = three()
     c.stopped = True
-    cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.beat_ms)
+    cluster.run(LAN.silence_ms + 3 * LAN.ping_ms + LAN.heartbeat_ms)
     said = [
         [(told.member.name, told.state) for told in message.updates]
         for frame in cluster.frames
@@ -607,7 +607,7 @@ def test_duplicate_that_started_alone_loses_despite_earlier_boot_time() -> None:
     cluster.peers["again"] = copy
     cluster.run(100)
     assert copy.view == ["again"]
-    copy.do(partial(copy.engine.seeds, [c.engine.me.endpoint]))
+    copy.do(partial(copy.engine.set_seeds, [c.engine.me.endpoint]))
     cluster.until(lambda: bool(copy.told(IdentityTaken)))
     cluster.run(1_000)
     assert a.view == b.view == c.view == ["a", "b", "c"]
@@ -709,9 +709,9 @@ def test_delay_before_starting_alone_is_configurable() -> None:
     cluster = Cluster(Limits(solo_after_ms=1_000))
     alone = cluster.start("a", "absent")
     cluster.run(900)
-    assert not alone.engine.joined
+    assert not alone.engine.has_joined
     cluster.run(200)
-    assert alone.engine.joined
+    assert alone.engine.has_joined
 
 
 def test_blocked_node_reads_replies_before_starting_alone() -> None:
@@ -724,7 +724,7 @@ def test_blocked_node_reads_replies_before_starting_alone() -> None:
     cluster.run(3_000)
     late.age_from_ms = None
     late.do(late.engine.tick)  # before it reads the reply
-    assert not late.engine.joined
+    assert not late.engine.has_joined
     cluster.run(500)
     assert late.view == ["a", "b"]
 

@@ -38,7 +38,7 @@ def test_heartbeats_received_per_interval_are_bounded(members: int, times: int) 
 def test_large_cluster_slows_heartbeats_but_detects_kills_quickly() -> None:
     cluster, peers = crowd(30)
     assert {len(peer.view) for peer in peers} == {30}
-    assert {peer.engine.beat_ms for peer in peers} == {2 * LAN.beat_ms}
+    assert {peer.engine.heartbeat_ms for peer in peers} == {2 * LAN.heartbeat_ms}
     for peer in peers:
         peer.facts.clear()
     cluster.run(20_000)
@@ -75,7 +75,7 @@ def test_join_attempts_double_the_number_of_seeds() -> None:
         cluster.until(lambda said=said: len(cluster.said(SyncMembers)) > said)
         counts.append(len(cluster.said(SyncMembers)) - said)
     assert counts == [2, 4, 8, 16, 20]
-    assert not newcomer.engine.joined
+    assert not newcomer.engine.has_joined
 
 
 def test_node_with_older_local_node_delays_bootstrapping() -> None:
@@ -86,8 +86,8 @@ def test_node_with_older_local_node_delays_bootstrapping() -> None:
     cluster.cut("eldest", "busy")
     younger = cluster.start("younger", "busy", has_elder=True)
     cluster.run(3 * FOUND_AFTER_MS)
-    assert not busy.engine.joined
-    assert not younger.engine.joined
+    assert not busy.engine.has_joined
+    assert not younger.engine.has_joined
     cluster.heal()
     cluster.run(4_000)
     assert busy.told(Joined)[0].join_number > 1

@@ -69,7 +69,7 @@ def test_broadcast_reaches_every_version_that_accepts_it():
 def test_job_waits_for_new_workers_while_only_the_web_node_is_new():
     cluster = cluster_of(a=NEW, b=OLD)
     web = cluster.peers["a"]
-    web.do(lambda now_ms: web.engine.capacity(0, now_ms))
+    web.do(lambda now_ms: web.engine.set_capacity(0, now_ms))
     cluster.run(2_000)
     assert runners(cluster, NEW, to="ann", colour="red") == set()
     cluster.peers["b"].define(TaskSpec("send", definition=NEW.text))

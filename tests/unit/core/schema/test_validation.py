@@ -12,9 +12,9 @@ from zhero.core.failover.reconcile import adopt
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import (
     BACKUPS_MAX,
+    DURATION_MAX_MS,
     NAME_MAX_LENGTH,
     PRIORITY_MAX,
-    SPAN_MAX_MS,
     TASKS_MAX_COUNT,
     VERSION_MAX,
     Limits,
@@ -38,7 +38,7 @@ UNSOUND = [
     replace(SPEC, name="n" * (NAME_MAX_LENGTH + 1)),
     replace(SPEC, frequency_ms=-1),
     replace(SPEC, frequency_ms=1),
-    replace(SPEC, frequency_ms=SPAN_MAX_MS + 1),
+    replace(SPEC, frequency_ms=DURATION_MAX_MS + 1),
     replace(SPEC, result_ttl_ms=-1),
     replace(SPEC, result_ttl_ms=2**63),
     replace(SPEC, priority=PRIORITY_MAX + 1),
