@@ -244,19 +244,23 @@ LINES: dict[str, Line] = {
     ),
     # --- P7: replies are true ---
     "a replication timeout gets no reply": Line(
-        "P7", "api.calls", 'self.reply(asker, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
+        "P7", "api.calls", 'self.reply(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
     ),
     "a member that died during a query is not named": Line(
-        "P7", "api.gather", "question.silent.append(question.open.pop(life))", "question.open.pop(life)", "deaths"
+        "P7",
+        "api.gather",
+        "query.unreachable.append(query.awaiting.pop(incarnation))",
+        "query.awaiting.pop(incarnation)",
+        "deaths",
     ),
     "an unknown job is reported as cancelled": Line(
         "P7",
         "api.routing",
-        "self._answer(errand.asker, ActionResult(False))",
-        "self._answer(errand.asker, ActionResult(True))",
+        "self._reply(request.caller, ActionResult(False))",
+        "self._reply(request.caller, ActionResult(True))",
     ),
     "waiters are dropped when a job moves": Line(
-        "P7", "api.calls", "self._ask_home(asker, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
+        "P7", "api.calls", "self._ask_home(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
     ),
     # --- limits ---
     "an assignment needs no free permit": Line(

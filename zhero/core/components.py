@@ -70,7 +70,7 @@ class Components:
             now_ms,
             self._handle_joined,
             self._reset_after_rejoin,
-            lambda now_ms: self.task_tables.on_changed(now_ms),
+            lambda now_ms: self.task_tables.refresh(now_ms),
             lambda: self.assignments.held_count,
             limits,
         )
@@ -138,7 +138,7 @@ class Components:
             limits,
             outbox,
             placement.transfer.knows,
-            self.task_tables.on_changed,
+            self.task_tables.refresh,
             self.starts.stop,
         )
         self.flows = Flows(
@@ -204,12 +204,12 @@ class Components:
     def _handle_joined(self, now_ms: int) -> None:
         """Resume the work that waited for the node to join a cluster or to form one."""
         self.placement.on_joined(now_ms)
-        self.calls.go_on(now_ms)
+        self.calls.resume_deferred(now_ms)
 
     def _reset_after_rejoin(self, old_incarnation: Incarnation, now_ms: int) -> None:
         """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
         self.placement.be_reborn(old_incarnation, now_ms)
-        self.calls.be_reborn(now_ms)
+        self.calls.reset_after_rejoin(now_ms)
         for member in self.member_list.others:
             self.membership.show_tasks(member.life)
         self.placement.rejoin.begin(now_ms)
@@ -223,7 +223,7 @@ class Components:
             departed, member_list.departed = member_list.departed, []
             for member in arrived:
                 self._handle_member_added(member)
-                self.calls.routing.on_arrived(now_ms)
+                self.calls.routing.handle_member_added(now_ms)
             for departure in departed:
                 self._handle_member_removed(departure, now_ms)
 
@@ -238,23 +238,23 @@ class Components:
     def _handle_member_removed(self, departure: Gone, now_ms: int) -> None:
         incarnation = departure.member.incarnation
         self.placement.on_gone(departure, now_ms)
-        self.calls.on_gone(incarnation, now_ms)
+        self.calls.handle_member_removed(incarnation, now_ms)
         self.draining.handle_member_removed(incarnation)
-        self.task_tables.on_changed(now_ms)
+        self.task_tables.refresh(now_ms)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
     def _handle_owner_changed(self, now_ms: int) -> None:
         if self.ownership.is_mine and self.ownership.owner == self.member_list.mine.member.incarnation:
             self.scheduler.on_tasks({}, now_ms)
-        self.calls.routing.ask_owner_again(now_ms)
+        self.calls.routing.resend_to_new_owner(now_ms)
 
     def _handle_shard_moved(self, log: ShardLog, now_ms: int) -> None:
         """Clean up after a local shard has moved to another primary, and forward the calls that waited for its jobs."""
         self.recovery.handle_shard_moved(log)
         waiters = self.waiters.take_waiters(log)
         if log.name == "own":
-            self.admission.on_given(log.shard, now_ms)
+            self.admission.handle_shard_moved(log.shard, now_ms)
             term = log.term + 1 if log.home == self.member_list.mine.member.incarnation else 1
             self.shards.begin(
                 ShardLog(Shard("own", self.member_list.mine.member.incarnation, log.shard.epoch, self._limits), term)
@@ -264,12 +264,12 @@ class Components:
             self.ownership.lose(now_ms)
         log.let_go()
         for caller, job, cancel in waiters:
-            self.calls.put_again(caller, job, cancel, now_ms)
+            self.calls.reroute(caller, job, cancel, now_ms)
         if not self.shards.own.frozen:
-            self.calls.go_on(now_ms)
+            self.calls.resume_deferred(now_ms)
 
     def _handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:
         if log.name == "delayed":
             self.ownership.renew(now_ms)
         else:
-            self.calls.go_on(now_ms)
+            self.calls.resume_deferred(now_ms)

@@ -126,11 +126,11 @@ class Draining:
                 self._member_list.others or self._member_list.gone
             ):  # A node that has always been alone expects no successor.
                 self._expects_successor_until_ms = now_ms + self._shards.own.shard.limits.successor_wait_ms
-        self._admission.draining = True
+        self._admission.is_draining = True
         if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.
-            self._admission.closed = True
+            self._admission.is_closed = True
         self._takeover.rests = self._journal.keeps
-        self._calls.go_on(now_ms)
+        self._calls.resume_deferred(now_ms)
         self._replicas.leave()
         for incarnation, active_at_ms in self._clients.items():
             if now_ms - active_at_ms < CLIENT_IDLE_MS:
@@ -238,9 +238,9 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Send the leave message and reply to the callers that wait for it."""
-        self._admission.closed = self._replication.closed = self._transfer.closed = True
-        self._calls.go_on(now_ms)
-        lost = 0 if self._journal.keeps else self._inspection.orphaned()
+        self._admission.is_closed = self._replication.closed = self._transfer.closed = True
+        self._calls.resume_deferred(now_ms)
+        lost = 0 if self._journal.keeps else self._inspection.count_lost_on_leave()
         for log in self._shards:
             if self._journal.keeps and not log.frozen:
                 self._requeue_own_runs(log)

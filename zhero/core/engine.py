@@ -35,7 +35,7 @@ from random import Random
 
 from ..errors import Bug
 from .api.unique import KeyOf
-from .api.unique import none as key_of_bytes
+from .api.unique import key_of_bytes as key_of_bytes
 from .components import Components
 from .dispatch.calendar import Following, never
 from .dispatch.flows import NO_VALUES, Values
@@ -181,7 +181,7 @@ class Engine:
 
     def make_heartbeat(self, now_ms: int) -> Frame:
         """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
-        self._inspection.minutes.notice(now_ms)
+        self._inspection.minutes.advance(now_ms)
         slots = 0 if self._assignments.closed else self._member_list.mine.slots
         return self._membership.beat(now_ms, slots, self._replicas.full())
 
@@ -237,7 +237,7 @@ class Engine:
 
     def set_duration_source(self, durations: Mapping[str, Sequence[float]]) -> None:
         """Set where the runtime keeps its histograms of run durations: as in `MemberStats`, but in seconds."""
-        self._inspection.spans = durations
+        self._inspection.durations = durations
 
     @property
     def listening(self) -> bool:
@@ -251,7 +251,7 @@ class Engine:
     def set_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> list[Effect]:
         """Set the tasks of this node, at startup or after a reload. Periodic tasks are scheduled."""
         self._detect_pause(now_ms)
-        self._task_tables.define(specs, now_ms)
+        self._task_tables.set_local_tasks(specs, now_ms)
         for member in self._member_list.others:
             self._membership.show_tasks(member.life)
         return self._process_all(now_ms)
@@ -263,7 +263,7 @@ class Engine:
             self._draining.begin(ref, call, now_ms)
             self._pending_work.cluster = True
         else:
-            self._calls.take(ref, call, now_ms)
+            self._calls.handle_call(ref, call, now_ms)
         # Two changes cannot wait for the end of the batch. Callers that wait for a skipped occurrence must be answered
         # before the next call can schedule it again. A change to one step of a workflow must reach the other steps
         # before the next call can query them.
@@ -272,7 +272,7 @@ class Engine:
 
     def give_up(self, ref: int) -> None:
         """Record that the caller no longer waits for the reply to `ref`. The requested work continues."""
-        self._calls.give_up(ref)
+        self._calls.abandon(ref)
 
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle a frame from another process. Invalid content never raises."""
@@ -326,7 +326,7 @@ class Engine:
         """Restore the contents of the journal. This must be the first input, even if the journal is empty."""
         self._recovery.restore(contents)
         self._member_list.pauses.learn(contents.metadata.pauses, now_ms)
-        self._task_tables.on_changed(now_ms)
+        self._task_tables.refresh(now_ms)
         self._membership.start(self._seeds, self._has_older_local_node, now_ms)
         return self._process_all(now_ms)
 
@@ -420,16 +420,16 @@ class Engine:
         self._components.apply_member_changes(now_ms)
         for log in self._shards:
             log.shard.memory.forget(now_ms)
-        self._admission.forget(now_ms)
+        self._admission.expire(now_ms)
         self._task_tables.tick(now_ms)
         self._scheduler.tick(now_ms, rounds=self._runs_schedules)
         self._calls.tick(now_ms)
-        self._task_tables.may_lack = True
+        self._task_tables.may_have_missing_tasks = True
         return self._process_all(now_ms)
 
     @property
     def _runs_schedules(self) -> bool:
-        return not self._admission.draining and self._majority.holds
+        return not self._admission.is_draining and self._majority.holds
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
@@ -519,7 +519,7 @@ class Engine:
         self._membership.settle(now_ms)
         self._components.apply_member_changes(now_ms)
         if self._majority.take_end_of_wait():
-            self._calls.go_on(now_ms)
+            self._calls.resume_deferred(now_ms)
         self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.process_pending(now_ms)
         self._placement.settle(now_ms)
@@ -527,7 +527,7 @@ class Engine:
             self._dispositions.on_back(log, self.me.incarnation, refused, now_ms)
         self._reports.hear_early(now_ms)
         self._ownership.open(now_ms)
-        self._calls.routing.settle(now_ms)
+        self._calls.routing.process_pending(now_ms)
         self._dispatcher.doubtful = self._membership.is_doubtful
         pending_work.dispatch = pending_work.assignments = True
 
@@ -578,10 +578,10 @@ class Engine:
     def _process_queries(self, now_ms: int) -> None:
         """Emit warnings, answer queries and advance a shutdown. This runs last, as it depends on the state of jobs."""
         self._replication.warn(now_ms)
-        if self._task_tables.may_lack:
-            self._task_tables.warn_of_missing()
+        if self._task_tables.may_have_missing_tasks:
+            self._task_tables.report_missing()
         self._draining.process_pending(now_ms)
-        self._calls.settle(now_ms)
+        self._calls.process_pending(now_ms)
         self._pending_work.journal = True
 
     def _has_stable_primaries(self) -> bool:
@@ -633,4 +633,4 @@ class Engine:
             self._pending_work.cluster = True
             self._draining.handle_process_pause(paused_ms, now_ms)
             if self._placement.on_slept(paused_ms, now_ms):
-                self._calls.routing.doubt(now_ms)
+                self._calls.routing.expect_returning_member(now_ms)

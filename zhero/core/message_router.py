@@ -70,9 +70,9 @@ class MessageRouter:
             AssignmentsMissing: components.reports.on_not_held,
         }
         return {
-            PeerRequest: calls.on_ask,
-            PeerResponse: calls.on_answered,
-            AbandonRequest: lambda sender, message, now_ms: calls.give_up(PeerCaller(sender, message.ref)),
+            PeerRequest: calls.handle_peer_request,
+            PeerResponse: calls.handle_peer_response,
+            AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.on_entries,
             ReplicaAck: components.replication.on_received,
             AssignJobs: lambda sender, message, now_ms: assignments.on_grant(sender, message),
@@ -101,11 +101,11 @@ class MessageRouter:
                 self._outbox.emit(PeerMisbehaved(sender, "sent Leave, which clients are not allowed to send"))
             else:
                 self._draining.handle_client_activity(sender, now_ms)
-                self._calls.take((sender, message.ref), message.call, now_ms)
+                self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
             self._outbox.send(sender, Welcome(self._member_list.mine.member, self._limits.payload_max_bytes, now_ms))
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
-            self._calls.give_up((sender, message.ref))
+            self._calls.abandon((sender, message.ref))
         elif sender not in self._member_list.gone:  # Late messages from a departed member are expected.
             self.handle_unexpected(sender, message, now_ms)

@@ -135,7 +135,7 @@ class Recovery:
             return
         if not self._member_list.mine.joined:
             return
-        self._routing.doubt(now_ms)
+        self._routing.expect_returning_member(now_ms)
         if self._until_ms is None:
             self._until_ms = now_ms + self._limits.solo_after_ms
         nodes = {member.life.node for member in self._member_list.others}

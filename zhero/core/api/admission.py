@@ -39,10 +39,10 @@ from ..schema.values import (
     deadline_after,
     params_bytes,
 )
-from .flows import puts_of_flow, size_of_params, why_no_flow
-from .unique import KeyOf, merge, none
+from .flows import flow_entries, total_params_bytes, validate_flow
+from .unique import KeyOf, deduplicate, key_of_bytes
 
-GIVEN_MAX_COUNT = 4
+HANDED_OFF_MAX_COUNT = 4
 _ID = itemgetter(0)
 
 
@@ -59,8 +59,8 @@ class Admission:
         outbox: Outbox,
         disk_is_full: Callable[[], bool],
         full_backup: Callable[[ShardLog], str],
-        coming: Callable[[], list[Shard]] = list,
-        key_of: KeyOf = none,
+        incoming_shards: Callable[[], list[Shard]] = list,
+        key_of: KeyOf = key_of_bytes,
         may_replace: Callable[[ShardLog], bool] = lambda log: True,
         signatures: Mapping[str, Definition] | None = None,
     ) -> None:
@@ -75,7 +75,7 @@ class Admission:
         self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
         self._key_of = key_of
         self._may_replace = may_replace
-        self._coming = coming
+        self._incoming_shards = incoming_shards
         self._disk_is_full = disk_is_full
         self._full_backup = full_backup
         self._majority = majority
@@ -86,30 +86,30 @@ class Admission:
         self._outbox = outbox
         # Shared headers, one for each combination of task, priority, announce, function and definition.
         self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
-        self._given: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
-        self.draining = False  # The node is stopping, but still accepts jobs from its own process and from members.
-        self.closed = False  # The node accepts no more jobs.
+        self._handed_off: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
+        self.is_draining = False  # The node is stopping, but still accepts jobs from its own process and from members.
+        self.is_closed = False  # The node accepts no more jobs.
 
-    def on_given(self, shard: Shard, now_ms: int) -> None:
+    def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
         """Remember a shard that was handed off, so that repeated enqueues of its jobs are still recognized."""
-        self._given.append((now_ms + TOMB_MS, shard))
-        if len(self._given) > GIVEN_MAX_COUNT:
-            self._given.popleft()
+        self._handed_off.append((now_ms + TOMB_MS, shard))
+        if len(self._handed_off) > HANDED_OFF_MAX_COUNT:
+            self._handed_off.popleft()
 
-    def forget(self, now_ms: int) -> None:
+    def expire(self, now_ms: int) -> None:
         """Forget the handed-off shards for which callers can no longer be repeating an enqueue."""
-        while self._given and self._given[0][0] <= now_ms:
-            self._given.popleft()
+        while self._handed_off and self._handed_off[0][0] <= now_ms:
+            self._handed_off.popleft()
 
-    def on_tasks(self) -> None:
+    def clear_header_cache(self) -> None:
         """Clear the cached headers after the task definitions have changed."""
         self._headers.clear()
 
-    def refusal(self, call: Enqueue) -> Refused | None:
+    def validate(self, call: Enqueue) -> Refused | None:
         """Validate an enqueue call, regardless of free capacity. Return the refusal, or None if the call is valid."""
         limits = self._limits
         fenced = not self._majority.holds
-        if (fenced or call.task not in self._specs) and self._unknown(call.jobs):
+        if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
@@ -117,7 +117,7 @@ class Admission:
             return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs in one call, limit {limits.batch_max_count}")
         if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
             return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
-        most_bytes = limits.payload_max_bytes
+        max_bytes = limits.payload_max_bytes
         if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
             text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
             return Refused(Refusal.PARAMS_INVALID, text)
@@ -128,26 +128,26 @@ class Admission:
         for job, params in call.jobs:
             if job == NO_JOB:
                 return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
-            if len(params) > most_bytes:
-                return Refused(Refusal.TOO_LARGE, f"arguments of {len(params)} bytes, limit {most_bytes}")
+            if len(params) > max_bytes:
+                return Refused(Refusal.TOO_LARGE, f"arguments of {len(params)} bytes, limit {max_bytes}")
         return None
 
-    def client_refusal(self, call: Enqueue) -> Refused | None:
+    def check_client(self, call: Enqueue) -> Refused | None:
         """Refuse a client's new jobs while the node drains. The client then tries another node."""
-        return self._stopping() if self.draining and self._unknown(call.jobs) else None
+        return self._stopping_refusal() if self.is_draining and self._new_jobs(call.jobs) else None
 
     def is_new(self, call: Enqueue) -> bool:
         """Return whether this node has seen none of the call's job ids."""
-        return not self._known(dict(call.jobs))
+        return not self._known_ids(dict(call.jobs))
 
-    def _stopping(self) -> Refused:
+    def _stopping_refusal(self) -> Refused:
         return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
 
-    def flow_refusal(self, call: Enqueue) -> Refused | None:
+    def validate_flow_steps(self, call: Enqueue) -> Refused | None:
         """Validate the steps of a workflow. Return None if they are valid, or if the call enqueues no new workflow."""
-        if not (call.steps or call.task == WORKFLOW_TASK) or not self._unknown(call.jobs):
+        if not (call.steps or call.task == WORKFLOW_TASK) or not self._new_jobs(call.jobs):
             return None
-        return why_no_flow(call, self._specs, self._limits.payload_max_bytes)
+        return validate_flow(call, self._specs, self._limits.payload_max_bytes)
 
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append the jobs of a validated call to the log: either all of them or none.
@@ -155,7 +155,7 @@ class Admission:
         Returns:
             The answer, which the caller must receive only after replication, and the number of new jobs.
         """
-        new = self._unknown(call.jobs)
+        new = self._new_jobs(call.jobs)
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0
         if call.steps:
@@ -165,16 +165,16 @@ class Admission:
         if rule is not None and not (call.keyed or call.replaces):
             return self._put_unique(log, call, rule, dict(new), now_ms)
         count, size = len(new), params_bytes(new)
-        refused = self.no_room(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
+        refused = self.check_capacity(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
         if refused is not None:
             return refused, 0
         header = self._header(call)
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         # A returning primary may bring an at-most-once job back much later, so remember its id.
         keyed = call.keyed or header.once
-        parts = [new] if count == 1 else in_parts(new, size)
-        for part in parts:
-            log.append(Put(header, part, now_ms, due_at_ms, keyed, part is not parts[-1]))
+        batches = [new] if count == 1 else in_parts(new, size)
+        for batch in batches:
+            log.append(Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]))
         if self._outbox.listening:
             for job, _ in new:
                 self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms, header.key))
@@ -182,10 +182,10 @@ class Admission:
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append a workflow and all its steps as one batch, so that a replica has either all of it or none."""
-        refused = self.no_room(len(call.steps) + 1, size_of_params(call), log)
+        refused = self.check_capacity(len(call.steps) + 1, total_params_bytes(call), log)
         if refused is not None:
             return refused, 0
-        entries = list(puts_of_flow(call, self._header, now_ms))
+        entries = list(flow_entries(call, self._header, now_ms))
         for entry in entries:
             log.append(entry)
         if self._outbox.listening:
@@ -198,14 +198,14 @@ class Admission:
         self, log: ShardLog, call: Enqueue, rule: UniqueRule, new: dict[JobId, bytes], now_ms: int
     ) -> tuple[Accepted | Refused, int]:
         header = self._header(call)
-        merged = merge(
+        merged = deduplicate(
             *(log.shard, header, rule, call.jobs, new, self._key_of, now_ms, call.delay_ms),
             may_replace=self._may_replace(log),
         )
         if isinstance(merged, Refused):
             return merged, 0
         size = sum([len(params) + carried_size(call.carried) for _, _, params in merged.puts])
-        refused = self.no_room(len(merged.puts), size, log)
+        refused = self.check_capacity(len(merged.puts), size, log)
         if refused is not None and (merged.puts or merged.replaced):
             return refused, 0
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
@@ -214,24 +214,24 @@ class Admission:
         if self._outbox.listening:
             for _, job, _ in merged.puts:
                 self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
-            for job, (asked, _) in zip(merged.jobs, call.jobs, strict=True):
-                if job != asked:
+            for job, (requested, _) in zip(merged.jobs, call.jobs, strict=True):
+                if job != requested:
                     self._outbox.emit(JobMerged(job, call.task, header.announce, replaced=rule.then != "keep"))
         return merged.answer(call.jobs), len(merged.puts)
 
-    def no_room(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
+    def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
         """Return a refusal if `count` new jobs of `size` bytes cannot be accepted into the shard now, or else None."""
         limits = self._limits
         if not self._majority.holds:
             return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
-        if self.closed:
-            return self._stopping()
+        if self.is_closed:
+            return self._stopping_refusal()
         is_steady = not self._outbox.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
         if not is_steady and self._disk_is_full():
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
-        if _is_over(self._shards.jobs_count, count, limits.jobs_max):
+        if _exceeds(self._shards.jobs_count, count, limits.jobs_max):
             return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max} jobs (max_jobs)")
-        if _is_over(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
+        if _exceeds(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
             return Refused(Refusal.QUEUE_FULL, f"{limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         backup = "" if is_steady or log is None else self._full_backup(log)
         if backup:
@@ -239,9 +239,11 @@ class Admission:
             return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
         return None
 
-    def _unknown(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
+    def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
         """Return a new list of the jobs whose ids this node has not seen. If an id repeats, keep its first job."""
-        if len(jobs) == 1 and not (self._given or self._outbox.pending_work.cluster):  # Fast path: no shard is moving.
+        if len(jobs) == 1 and not (
+            self._handed_off or self._outbox.pending_work.cluster
+        ):  # Fast path: no shard is moving.
             for log in self._shards.logs:
                 if jobs[0][0] in log.shard or jobs[0][0] in log.shard.memory:
                     return []
@@ -250,30 +252,34 @@ class Admission:
         if len(new) < len(jobs):
             for job, params in reversed(jobs):
                 new[job] = params
-        for job in self._known(new):
+        for job in self._known_ids(new):
             new.pop(job, None)
         return jobs[:] if len(new) == len(jobs) else list(new.items())
 
-    def _known(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
+    def _known_ids(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
         """Return the ids that are live or recently finished in a local, handed-off or incoming shard."""
-        shards = [*[log.shard for log in self._shards], *[shard for _, shard in self._given], *self._coming()]
+        shards = [
+            *[log.shard for log in self._shards],
+            *[shard for _, shard in self._handed_off],
+            *self._incoming_shards(),
+        ]
         return [job for shard in shards for job in shard.known(jobs)]
 
     def _header(self, call: Enqueue) -> Header:
         definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition
-        alike = (call.task, call.priority, call.announce, call.function, definition)
-        header = self._headers.get(alike)
+        cache_key = (call.task, call.priority, call.announce, call.function, definition)
+        header = self._headers.get(cache_key)
         if header is None:
             spec = self._specs[call.task]
-            needs = parse_definition(definition)
+            required = parse_definition(definition)
             if spec.scope == "all":  # A broadcast goes to every member that can run it, whatever its version.
-                needs = needs._replace(version=0)
-            header = self._headers[alike] = replace(
+                required = required._replace(version=0)
+            header = self._headers[cache_key] = replace(
                 spec.header(),
                 priority=spec.priority if call.priority is None else call.priority,
                 announce=spec.announce if call.announce is None else call.announce,
                 function=call.function,
-                definition=needs.text if definition else "",
+                definition=required.text if definition else "",
             )
         return replace(header, key=call.key, carried=call.carried) if call.key or call.carried else header
 
@@ -287,10 +293,10 @@ class Admission:
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
 
 
-def _is_over(held: int, more: int, most: int) -> bool:
+def _exceeds(used: int, extra: int, limit: int) -> bool:
     """Return whether adding `extra` would exceed the limit, or the usage is already above `FULL_PERCENT`.
 
     The primary uses the same threshold as its backups. It thus refuses because of its own limit, before its replicas
     fill up other members.
     """
-    return held + more > most or 100 * held // most > FULL_PERCENT
+    return used + extra > limit or 100 * used // limit > FULL_PERCENT

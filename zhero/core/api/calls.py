@@ -39,16 +39,16 @@ from ..schema.values import Incarnation, JobId, earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
-from .gather import ASKED_OF_ALL, Gather
+from .gather import CLUSTER_QUERIES, Gather
 from .inspection import Inspection
 from .job_calls import JobCalls
-from .listing import PartByPart
+from .listing import PagedAnswers
 from .replies import Replies
 from .routing import Routing
 from .schedule_calls import ScheduleCalls
 
-_OF_OWNER = (Enqueue, StopTask, StartTask)
-_PLAIN = (Enqueue, AwaitResult)
+_OWNER_CALLS = (Enqueue, StopTask, StartTask)
+_FAST_PATH_CALLS = (Enqueue, AwaitResult)
 """The calls on the fast path of a job. Any other call makes the engine run all components."""
 
 
@@ -57,12 +57,12 @@ class Calls:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         membership: Membership,
         ownership: Ownership,
         replication: Replication,
-        schedule: Schedule,
+        scheduler: Schedule,
         admission: Admission,
         waiters: Waiters,
         inspection: Inspection,
@@ -76,44 +76,46 @@ class Calls:
         self._shards = shards
         self._membership = membership
         self._ownership = ownership
-        self._schedule = schedule
+        self._scheduler = scheduler
         self._admission = admission
         self._replication = replication
         self._waiters = waiters
         self._limits = limits
         self._outbox = outbox
         self._is_moving = is_moving
-        self._waiting: list[tuple[Caller, Call]] = []
-        self._waiting_count = self._waiting_bytes = 0  # The number of deferred jobs, and the size of their arguments.
-        self._gather = Gather(roster, profile, outbox)
-        self._lists = PartByPart()
+        self._deferred: list[tuple[Caller, Call]] = []
+        self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
+        self._gather = Gather(member_list, profile, outbox)
+        self._pages = PagedAnswers()
         replies = self._replies = Replies(
-            roster, limits, outbox, lambda asker, answer: self.routing.honest(asker, answer)
+            member_list, limits, outbox, lambda caller, answer: self.routing.correct_refusal(caller, answer)
         )
         routing = self.routing = Routing(
-            roster, limits, outbox, lambda: ownership.owner, self._here, self._is_here, replies.send
+            member_list, limits, outbox, lambda: ownership.owner, self._try_locally, self._has_job, replies.send
         )
         jobs = self.jobs = JobCalls(
-            roster, shards, replication, schedule, waiters, routing, replies, limits, outbox, stop
+            member_list, shards, replication, scheduler, waiters, routing, replies, limits, outbox, stop
         )
-        enqueues = EnqueueCalls(roster, shards, ownership, schedule, admission, waiters, jobs, routing, replies, limits)
-        schedules = ScheduleCalls(roster, shards, schedule, routing, replies)
+        enqueues = EnqueueCalls(
+            member_list, shards, ownership, scheduler, admission, waiters, jobs, routing, replies, limits
+        )
+        schedules = ScheduleCalls(member_list, shards, scheduler, routing, replies)
         cluster = self._cluster = ClusterCalls(
-            roster,
+            member_list,
             membership,
             ownership,
             replication,
-            schedule,
+            scheduler,
             inspection,
             self._gather,
-            self._lists,
+            self._pages,
             replies,
             limits,
             outbox,
             on_paused,
         )
         # The first step for a call from this process or a client. It may forward the call to other members.
-        self._take: dict[type[Any], Callable[[Caller, Any, int], None]] = {
+        self._entry_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue,
             CancelJob: jobs.route,
             RetryDeadLetter: jobs.route,
@@ -123,10 +125,10 @@ class Calls:
             StopTask: schedules.route,
             StartTask: schedules.route,
             PauseJobs: cluster.pause,
-            **dict.fromkeys(ASKED_OF_ALL, cluster.query),
+            **dict.fromkeys(CLUSTER_QUERIES, cluster.query),
         }
         # The second step, on the member that is the owner or the job's primary.
-        self._do: dict[type[Any], Callable[[Caller, Any, int], None]] = {
+        self._local_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue_at_owner,
             CancelJob: jobs.cancel,
             RetryDeadLetter: jobs.retry,
@@ -137,69 +139,71 @@ class Calls:
             StartTask: schedules.start_task,
         }
 
-    def take(self, asker: Caller, call: Call, now_ms: int) -> None:
+    def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Handle a call from this process or a client, or defer it. The engine handles `Leave` itself."""
-        agenda = self._outbox.pending_work
-        if type(call) not in _PLAIN:
-            agenda.cluster = True
-        if agenda.cluster and self._has_to_wait(call):
-            self._put_off(asker, call)
+        pending_work = self._outbox.pending_work
+        if type(call) not in _FAST_PATH_CALLS:
+            pending_work.cluster = True
+        if pending_work.cluster and self._must_defer(call):
+            self._defer(caller, call)
         else:
-            self._take[type(call)](asker, call, now_ms)
+            self._entry_handlers[type(call)](caller, call, now_ms)
 
-    def _has_to_wait(self, call: Call) -> bool:
+    def _must_defer(self, call: Call) -> bool:
         """Return whether the call must wait until this node has joined and knows which shards it has."""
         majority = self._membership.majority
-        if self._admission.draining:  # Only an enqueue waits, for the handoff of this node's shard.
-            may_accept = majority.holds and not self._admission.closed
+        if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
+            may_accept = majority.holds and not self._admission.is_closed
             return isinstance(call, Enqueue) and may_accept and self._shards.own.frozen
-        refuses = not majority.holds and isinstance(call, Enqueue)
-        unsure = not self._membership.is_member or majority.is_awaited or (self._shards.own.frozen and not refuses)
-        return unsure and not isinstance(call, ASKED_OF_ALL)
+        will_refuse = not majority.holds and isinstance(call, Enqueue)
+        is_not_ready = (
+            not self._membership.is_member or majority.is_awaited or (self._shards.own.frozen and not will_refuse)
+        )
+        return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
 
-    def _put_off(self, asker: Caller, call: Call) -> None:
+    def _defer(self, caller: Caller, call: Call) -> None:
         """Store a call until the node is ready, which can take long. Refuse it if too many calls are deferred."""
-        limits, count, size = self._limits, self._waiting_count, self._waiting_bytes
+        limits, count, size = self._limits, self._deferred_count, self._deferred_bytes
         if isinstance(call, Enqueue):
             count += len(call.jobs)
             size += sum([len(params) for _, params in call.jobs])
         if len(getattr(call, "task", "")) > NAME_MAX_LENGTH:
-            self._replies.send(asker, Refused(Refusal.UNKNOWN_TASK, getattr(call, "task", "")[:NAME_MAX_LENGTH]))
-        elif count > limits.jobs_max or size > limits.jobs_max_bytes or len(self._waiting) >= limits.waiters_max_count:
+            self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, getattr(call, "task", "")[:NAME_MAX_LENGTH]))
+        elif count > limits.jobs_max or size > limits.jobs_max_bytes or len(self._deferred) >= limits.waiters_max_count:
             self._replies.send(
-                asker, Refused(Refusal.QUEUE_FULL, "too many calls are waiting for this node to join the cluster")
+                caller, Refused(Refusal.QUEUE_FULL, "too many calls are waiting for this node to join the cluster")
             )
         else:
-            self._waiting.append((asker, call))
-            self._waiting_count, self._waiting_bytes = count, size
+            self._deferred.append((caller, call))
+            self._deferred_count, self._deferred_bytes = count, size
 
-    def on_ask(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
+    def handle_peer_request(self, sender: Incarnation, message: PeerRequest, now_ms: int) -> None:
         """Answer a call from another member. Such a call is never forwarded again."""
-        if type(message.call) not in _PLAIN:
+        if type(message.call) not in _FAST_PATH_CALLS:
             self._outbox.pending_work.cluster = True
-        if isinstance(message.call, ASKED_OF_ALL):
+        if isinstance(message.call, CLUSTER_QUERIES):
             self._cluster.answer_member(sender, message, now_ms)
         else:
-            self._take_from_member(PeerCaller(sender, message.ref), message.call, now_ms)
+            self._handle_forwarded(PeerCaller(sender, message.ref), message.call, now_ms)
 
-    def on_answered(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
+    def handle_peer_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
         """Pass a member's answer to the forwarded call or the cluster-wide query that waits for it."""
-        if not self.routing.on_answered(sender, message, now_ms):
-            self._gather.on_answered(sender, message, now_ms)
+        if not self.routing.handle_response(sender, message, now_ms):
+            self._gather.handle_response(sender, message, now_ms)
             self._outbox.pending_work.cluster = True
 
-    def _take_from_member(self, asker: PeerCaller, call: Call, now_ms: int) -> None:
-        to_owner = isinstance(call, _OF_OWNER)
-        if type(call) not in self._do:
+    def _handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
+        to_owner = isinstance(call, _OWNER_CALLS)
+        if type(call) not in self._local_handlers:
             self._outbox.reply(
-                asker, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
+                caller, Refused(Refusal.PARAMS_INVALID, "this type of call cannot be forwarded to a member")
             )
-        elif not self._here(asker, call, to_owner, now_ms):
+        elif not self._try_locally(caller, call, to_owner, now_ms):
             job = JobId(getattr(call, "job", 0))
-            moving = to_owner or self._is_here(job)
-            self._outbox.reply(asker, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            moving = to_owner or self._has_job(job)
+            self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
-    def _here(self, asker: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
+    def _try_locally(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is the owner (`to_owner`) or the job's primary. Return whether it did."""
         if to_owner:
             if not self._ownership.is_mine:
@@ -207,65 +211,65 @@ class Calls:
         else:
             job = JobId(getattr(call, "job", 0))
             log = self._shards.holding(job)
-            knows = log is not None or any(it.shard.memory.outcome(job) is not None for it in self._shards)
-            if (log is not None and log.frozen) or not (knows or self._schedule.next_round(job) is not None):
+            is_known = log is not None or any(item.shard.memory.outcome(job) is not None for item in self._shards)
+            if (log is not None and log.frozen) or not (is_known or self._scheduler.next_round(job) is not None):
                 return False
             if isinstance(call, SaveCheckpoint) and log is not None and self._replication.has_unknown_backup(log):
                 return False  # The checkpoint could not be replicated now. The call is repeated shortly.
-        self._do[type(call)](asker, call, now_ms)
+        self._local_handlers[type(call)](caller, call, now_ms)
         return True
 
-    def _is_here(self, job: JobId) -> bool:
+    def _has_job(self, job: JobId) -> bool:
         """Return whether the job is in a local shard, or is part of a handoff."""
         return self._shards.holding(job) is not None or self._is_moving(job)
 
-    def give_up(self, asker: Caller) -> None:
+    def abandon(self, caller: Caller) -> None:
         """Drop the state of a caller that no longer waits. A deferred enqueue is still carried out."""
-        self._waiting = [it for it in self._waiting if it[0] != asker or isinstance(it[1], Enqueue)]
-        self._waiters.give_up(asker)
-        self.routing.give_up(asker)
-        self._replies.forget_caller(asker)
-        self._cluster.forget_caller(asker)
+        self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], Enqueue)]
+        self._waiters.give_up(caller)
+        self.routing.abandon(caller)
+        self._replies.forget_caller(caller)
+        self._cluster.forget_caller(caller)
 
-    def go_on(self, now_ms: int) -> None:
+    def resume_deferred(self, now_ms: int) -> None:
         """Handle the deferred calls again, because the node has become ready or is leaving."""
-        waited, self._waiting = self._waiting, []
-        self._waiting_count = self._waiting_bytes = 0
-        for asker, call in waited:
-            self.take(asker, call, now_ms)
+        deferred, self._deferred = self._deferred, []
+        self._deferred_count = self._deferred_bytes = 0
+        for caller, call in deferred:
+            self.handle_call(caller, call, now_ms)
 
-    def put_again(self, asker: Caller, job: JobId, cancel: bool, now_ms: int) -> None:
+    def reroute(self, caller: Caller, job: JobId, cancel: bool, now_ms: int) -> None:
         """Forward the call of a caller that was waiting here for a job that now has another primary."""
-        if isinstance(asker, PeerCaller):
-            self._outbox.reply(asker, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
+        if isinstance(caller, PeerCaller):
+            self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
-            self.jobs.route(asker, CancelJob(job) if cancel else AwaitResult(job), now_ms)
+            self.jobs.route(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
-        self._cluster.settle(now_ms)
+        self._cluster.process_pending(now_ms)
 
     def tick(self, now_ms: int) -> None:
         """Time out enqueues that wait for replication, and send the next pages of listings."""
-        self._lists.tick(now_ms)
+        self._pages.tick(now_ms)
         self._replies.tick(now_ms)
 
     def deadline_ms(self) -> int | None:
         accepting = self._replies.deadlines_ms()
-        return earliest(self.routing.deadline_ms(), self._gather.deadline_ms(), self._lists.deadline_ms(), *accepting)
+        return earliest(self.routing.deadline_ms(), self._gather.deadline_ms(), self._pages.deadline_ms(), *accepting)
 
     @property
     def owes_answers(self) -> bool:
         """Whether a call that changes state is still unanswered."""
-        return self._replies.has_pending or bool(self._waiting) or self.routing.is_changing
+        return self._replies.has_pending or bool(self._deferred) or self.routing.has_pending_changes
 
-    def on_gone(self, life: Incarnation, now_ms: int) -> None:
+    def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Drop the calls of a departed member, and stop waiting for its answers."""
-        self._replies.forget_member(life)
-        self._waiters.forget_member(life)
-        self.routing.on_gone(life, now_ms)
+        self._replies.forget_member(incarnation)
+        self._waiters.forget_member(incarnation)
+        self.routing.handle_member_removed(incarnation, now_ms)
 
-    def be_reborn(self, now_ms: int) -> None:
+    def reset_after_rejoin(self, now_ms: int) -> None:
         """Repeat the forwarded calls, and complete the open queries without the missing answers."""
-        self.routing.be_reborn(now_ms)
-        self._gather.be_reborn()
+        self.routing.reset_after_rejoin(now_ms)
+        self._gather.reset_after_rejoin()

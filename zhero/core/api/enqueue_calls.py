@@ -18,13 +18,15 @@ from ..schema.entries import CancelRequested
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.values import NO_PARAMS, WORKFLOW_TASK, JobState
 from .admission import Admission
-from .flows import size_of_params
+from .flows import total_params_bytes
 from .job_calls import JobCalls
 from .replies import Replies
 from .routing import Routing
 
-_EARLIER = "the owner of the delayed queue runs zhero 0.1.0, which cannot store runtime schedules: upgrade it first"
-_NO_FLOWS = "a node in the cluster runs zhero 0.1.0, which does not support workflows: upgrade it first"
+_OLD_OWNER_MESSAGE = (
+    "the owner of the delayed queue runs zhero 0.1.0, which cannot store runtime schedules: upgrade it first"
+)
+_OLD_MEMBER_MESSAGE = "a node in the cluster runs zhero 0.1.0, which does not support workflows: upgrade it first"
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of a call that is forwarded to another member. The call must fit into a frame."""
 
@@ -34,10 +36,10 @@ class EnqueueCalls:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         ownership: Ownership,
-        schedule: Schedule,
+        scheduler: Schedule,
         admission: Admission,
         waiters: Waiters,
         job_calls: JobCalls,
@@ -45,10 +47,10 @@ class EnqueueCalls:
         replies: Replies,
         limits: Limits,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._ownership = ownership
-        self._schedule = schedule
+        self._scheduler = scheduler
         self._admission = admission
         self._waiters = waiters
         self._job_calls = job_calls
@@ -56,18 +58,18 @@ class EnqueueCalls:
         self._replies = replies
         self._limits = limits
 
-    def enqueue(self, asker: Caller, call: Enqueue, now_ms: int) -> None:
+    def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and append its jobs to the local shard or forward it to the owner."""
-        refused = self._admission.refusal(call)
-        if refused is None and type(asker) is tuple:
-            refused = self._admission.client_refusal(call)
-        spec = self._roster.specs.get(call.task)
+        refused = self._admission.validate(call)
+        if refused is None and type(caller) is tuple:
+            refused = self._admission.check_client(call)
+        spec = self._member_list.specs.get(call.task)
         if refused is not None:
-            self._replies.send(asker, refused)
-        elif call.replaces and self._is_owner_earlier():
-            self._replies.send(asker, Refused(Refusal.PARAMS_INVALID, _EARLIER))
-        elif call.steps and any(row.protocol == 0 for row in self._roster):
-            self._replies.send(asker, Refused(Refusal.PARAMS_INVALID, _NO_FLOWS))
+            self._replies.send(caller, refused)
+        elif call.replaces and self._is_owner_outdated():
+            self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, _OLD_OWNER_MESSAGE))
+        elif call.steps and any(member.protocol == 0 for member in self._member_list):
+            self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, _OLD_MEMBER_MESSAGE))
         elif (
             call.delay_ms
             or call.keyed
@@ -78,80 +80,80 @@ class EnqueueCalls:
             or (spec is not None and (spec.is_periodic or spec.limits or spec.unique is not None))
         ):
             size = _relayed_bytes(call)
-            several = len(call.jobs) > 1 or len(call.steps) > 1
-            if not self._ownership.is_mine and size > RELAYED_MAX_BYTES and several:
+            is_batch = len(call.jobs) > 1 or len(call.steps) > 1
+            if not self._ownership.is_mine and size > RELAYED_MAX_BYTES and is_batch:
                 text = f"{size} bytes of arguments in one call for the delayed queue, limit {RELAYED_MAX_BYTES}"
-                self._replies.send(asker, Refused(Refusal.TOO_LARGE, text))
+                self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
             else:
-                self._routing.ask(asker, call, now_ms, to_owner=True)
-        elif self._admission.draining and self._can_relay(call):
-            self._routing.ask(
-                asker, call, now_ms, to_owner=True
+                self._routing.route(caller, call, now_ms, to_owner=True)
+        elif self._admission.is_draining and self._can_relay(call):
+            self._routing.route(
+                caller, call, now_ms, to_owner=True
             )  # In this node's shard, each job would need a handoff of its own.
         else:
-            self._put(self._shards.own, asker, call, now_ms)
+            self._put(self._shards.own, caller, call, now_ms)
 
     def _can_relay(self, call: Enqueue) -> bool:
         """Return whether the owner is another member that is not stopping, and the call fits into a frame."""
         owner = self._ownership.owner
-        row = None if owner is None else self._roster.get(owner)
-        if row is None or row is self._roster.mine or row.leaves or row.lagging:
+        member = None if owner is None else self._member_list.get(owner)
+        if member is None or member is self._member_list.mine or member.leaves or member.lagging:
             return False
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
-    def enqueue_at_owner(self, asker: Caller, call: Enqueue, now_ms: int) -> None:
+    def enqueue_at_owner(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Append the jobs of an enqueue call to the delayed shard. This node must be the owner."""
         log = self._shards.delayed
         assert log is not None
-        refused = self._admission.refusal(call) or self._admission.flow_refusal(call)
-        spec = self._roster.specs.get(call.task)
+        refused = self._admission.validate(call) or self._admission.validate_flow_steps(call)
+        spec = self._member_list.specs.get(call.task)
         if refused is not None:
-            self._replies.send(asker, refused)
+            self._replies.send(caller, refused)
         elif spec is not None and spec.is_periodic:
             answer = self._enqueue_periodic(call, now_ms)
             if isinstance(answer, Accepted):
-                self._replies.accept(log, asker, answer, self._limits.backups, now_ms)
+                self._replies.accept(log, caller, answer, self._limits.backups, now_ms)
             else:
-                self._replies.send(asker, answer)
+                self._replies.send(caller, answer)
         elif call.replaces:
-            self._put_only(log, asker, call, now_ms)
+            self._replace_schedule_job(log, caller, call, now_ms)
         else:
-            self._put(log, asker, call, now_ms)
+            self._put(log, caller, call, now_ms)
 
-    def _is_owner_earlier(self) -> bool:
+    def _is_owner_outdated(self) -> bool:
         """Return whether the owner runs zhero 0.1.0, which does not understand `Enqueue.replaces`."""
         owner = self._ownership.owner
-        row = None if owner is None else self._roster.get(owner)
-        return row is not None and row.protocol == 0
+        member = None if owner is None else self._member_list.get(owner)
+        return member is not None and member.protocol == 0
 
-    def _put_only(self, log: ShardLog, asker: Caller, call: Enqueue, now_ms: int) -> None:
+    def _replace_schedule_job(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Enqueue the job of a runtime schedule, and cancel the previous job of the same name.
 
         A job that enqueues its successor is refused if it was replaced or cancelled in the meantime.
         """
-        before, (job, _) = log.shard.named(call.key), call.jobs[0]
-        if (call.follows and before not in (call.follows, job)) or (
-            before is not None and before == call.follows and log.shard.records[before].cancel_requested
+        previous, (job, _) = log.shard.named(call.key), call.jobs[0]
+        if (call.follows and previous not in (call.follows, job)) or (
+            previous is not None and previous == call.follows and log.shard.records[previous].cancel_requested
         ):
-            self._replies.send(asker, Refused(Refusal.ALREADY_QUEUED, call.key))
-        elif self._put(log, asker, call, now_ms) and before is not None:
-            if call.follows and log.shard.state(before) in (JobState.ASSIGNED, JobState.RUNNING):
-                log.append(CancelRequested(before))  # The job is about to finish, and must not start again.
+            self._replies.send(caller, Refused(Refusal.ALREADY_QUEUED, call.key))
+        elif self._put(log, caller, call, now_ms) and previous is not None:
+            if call.follows and log.shard.state(previous) in (JobState.ASSIGNED, JobState.RUNNING):
+                log.append(CancelRequested(previous))  # The job is about to finish, and must not start again.
             else:
-                self._job_calls.cancel_now(log, before, now_ms)
+                self._job_calls.cancel_now(log, previous, now_ms)
 
-    def _put(self, log: ShardLog, asker: Caller, call: Enqueue, now_ms: int) -> bool:
+    def _put(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> bool:
         """Append the jobs to the log and answer the caller. Return whether any job is new."""
         answer, count = self._admission.put(log, call, now_ms)
         self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
             self._waiters.by_task[step.task]["enqueued"] += 1
         if type(answer) is Accepted:
-            spec = self._roster.specs.get(call.task)
-            copies = self._limits.backups if spec is None or spec.backups is None else spec.backups
-            self._replies.accept(log, asker, answer, copies, now_ms)
+            spec = self._member_list.specs.get(call.task)
+            backups = self._limits.backups if spec is None or spec.backups is None else spec.backups
+            self._replies.accept(log, caller, answer, backups, now_ms)
         else:
-            self._replies.send(asker, answer)
+            self._replies.send(caller, answer)
         return count > 0
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
@@ -160,13 +162,13 @@ class EnqueueCalls:
             return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: it can be enqueued only once")
         if call.jobs[0][1] != NO_PARAMS:
             return Refused(Refusal.PARAMS_INVALID, f"{call.task} is periodic: its runs take no arguments")
-        refused = self._admission.no_room(0, 0)
+        refused = self._admission.check_capacity(0, 0)
         if refused is not None:
             return refused
-        job = self._schedule.start(self._roster.specs[call.task], call.delay_ms, now_ms)
+        job = self._scheduler.start(self._member_list.specs[call.task], call.delay_ms, now_ms)
         return Refused(Refusal.ALREADY_QUEUED, call.task) if job is None else Accepted([job])
 
 
 def _relayed_bytes(call: Enqueue) -> int:
     """Estimate the size of the call in a frame."""
-    return size_of_params(call) + 25 * len(call.jobs) + 100 * len(call.steps)
+    return total_params_bytes(call) + 25 * len(call.jobs) + 100 * len(call.steps)

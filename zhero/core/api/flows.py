@@ -13,7 +13,7 @@ from ..schema.validation import is_valid_step
 from ..schema.values import FAR_FUTURE_MS, WORKFLOW_TASK, Header, StepInput, StepSpec, TaskSpec, deadline_after, step_id
 
 
-def why_no_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
+def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
     """Validate the steps of a workflow. Return the refusal for the first problem, or None if there is none."""
     if not call.steps or call.task != WORKFLOW_TASK or len(call.jobs) != 1:
         text = f"the task {WORKFLOW_TASK} is reserved for workflows: create a workflow with zhero.Flow"
@@ -23,54 +23,61 @@ def why_no_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes:
         return Refused(Refusal.PARAMS_INVALID, text)
     if len(call.steps) > STEPS_MAX_COUNT:
         return Refused(Refusal.TOO_LARGE, f"a workflow of {len(call.steps)} steps, limit {STEPS_MAX_COUNT}")
-    for number, new in enumerate(call.steps, 1):
-        spec, step = specs.get(new.task), new.step
+    for number, new_step in enumerate(call.steps, 1):
+        spec, step = specs.get(new_step.task), new_step.step
         if spec is None:
-            return Refused(Refusal.UNKNOWN_TASK, new.task)
-        if spec.is_periodic or spec.scope == "all" or new.task == WORKFLOW_TASK:
-            what = "is periodic" if spec.is_periodic else "has no single result"
-            return Refused(Refusal.PARAMS_INVALID, f"{new.task} cannot be a workflow step: it {what}")
-        if step.number != number or step.is_element or not is_valid_step(step) or abs(new.priority or 0) > PRIORITY_MAX:
-            return Refused(Refusal.PARAMS_INVALID, f"step {number} ({new.task}) has invalid dependencies or options")
-        if len(new.params) > payload_max_bytes:
-            text = f"arguments of {len(new.params)} bytes for {new.task}, limit {payload_max_bytes}"
+            return Refused(Refusal.UNKNOWN_TASK, new_step.task)
+        if spec.is_periodic or spec.scope == "all" or new_step.task == WORKFLOW_TASK:
+            reason = "is periodic" if spec.is_periodic else "has no single result"
+            return Refused(Refusal.PARAMS_INVALID, f"{new_step.task} cannot be a workflow step: it {reason}")
+        if (
+            step.number != number
+            or step.is_element
+            or not is_valid_step(step)
+            or abs(new_step.priority or 0) > PRIORITY_MAX
+        ):
+            return Refused(
+                Refusal.PARAMS_INVALID, f"step {number} ({new_step.task}) has invalid dependencies or options"
+            )
+        if len(new_step.params) > payload_max_bytes:
+            text = f"arguments of {len(new_step.params)} bytes for {new_step.task}, limit {payload_max_bytes}"
             return Refused(Refusal.TOO_LARGE, text)
     return None
 
 
-def size_of_params(call: Enqueue) -> int:
+def total_params_bytes(call: Enqueue) -> int:
     """Return the total size of the encoded arguments of the call's jobs and steps, in bytes."""
-    return sum([len(params) for _, params in call.jobs]) + sum([len(it.params) for it in call.steps])
+    return sum([len(params) for _, params in call.jobs]) + sum([len(item.params) for item in call.steps])
 
 
-def puts_of_flow(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
+def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
     """Yield one atomic batch of entries: the job that represents the workflow, followed by its steps.
 
     Steps without dependencies can start. All other jobs are parked.
     """
     ((flow, params),) = call.jobs
     last = len(call.steps)
-    whole = StepSpec(flow, 0, tuple(range(1, last + 1)), (StepInput("result", (call.result_step or last,)),))
+    root = StepSpec(flow, 0, tuple(range(1, last + 1)), (StepInput("result", (call.result_step or last,)),))
     yield Put(
-        replace(header_of(call), step=whole), [(flow, params)], now_ms, now_ms + FAR_FUTURE_MS, call.keyed, more=True
+        replace(header_of(call), step=root), [(flow, params)], now_ms, now_ms + FAR_FUTURE_MS, call.keyed, more=True
     )
-    for new in call.steps:
-        step = replace(new.step, flow=flow)
+    for new_step in call.steps:
+        step = replace(new_step.step, flow=flow)
         job = step_id(flow, step.number)
-        definition = parse_definition(new.definition)
+        definition = parse_definition(new_step.definition)
         # Arguments that come from other steps are not in `params` yet, but the job will have them.
-        results = tuple([it.name for it in step.inputs if it.name in definition.optional])
+        results = tuple([item.name for item in step.inputs if item.name in definition.optional])
         definition = definition._replace(required=definition.required + results)
         header = header_of(
             Enqueue(
-                *(new.task, [(job, new.params)], new.priority, new.announce),
-                function=new.function,
+                *(new_step.task, [(job, new_step.params)], new_step.priority, new_step.announce),
+                function=new_step.function,
                 carried=call.carried,
-                definition=definition.text if new.definition else "",
+                definition=definition.text if new_step.definition else "",
             )
         )
         due_at_ms = (
             now_ms + FAR_FUTURE_MS if step.needs else deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
         )
         header = replace(header, step=step, limits=() if step.each else header.limits)
-        yield Put(header, [(job, new.params)], now_ms, due_at_ms, header.once, more=step.number < last)
+        yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, header.once, more=step.number < last)

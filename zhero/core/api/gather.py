@@ -33,21 +33,21 @@ from ..schema.requests import (
     Stats,
 )
 from ..schema.values import Incarnation, JobId, JobInfo, JobState, earliest
-from .listing import is_wanted
+from .listing import matches_filters
 
-ASKED_OF_ALL = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)
+CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)
 """The types of calls that every member answers."""
-QUESTIONS_MAX_COUNT = 10_000
+QUERIES_MAX_COUNT = 10_000
 
 
 @dataclass(slots=True)
-class _Question:
-    asker: Caller
+class _Query:
+    caller: Caller
     call: Call
     until_ms: int
-    open: dict[Incarnation, str]  # The names of the members that have not answered yet.
+    awaiting: dict[Incarnation, str]  # The names of the members that have not answered yet.
     answers: list[Answer]  # All answers except job listings, which are merged into `jobs`.
-    silent: list[str] = field(default_factory=list[str])
+    unreachable: list[str] = field(default_factory=list[str])
     jobs: dict[JobId, JobInfo] = field(default_factory=dict[JobId, JobInfo])
     total: int = 0
 
@@ -63,28 +63,28 @@ class _Question:
         if not more:
             self.total += answer.total
 
-    def listed(self, call: ListJobs) -> JobList:
+    def merged_list(self, call: ListJobs) -> JobList:
         """Return the merged listing of all members."""
         jobs = list(self.jobs.values())
         if call.limit:
             after = call.after  # Members of zhero 0.1.0 apply neither this cursor nor the filters.
-            jobs = [it for it in jobs if (after is None or it.sort_key > after) and is_wanted(it, call)]
-            jobs.sort(key=lambda it: it.sort_key)
-        return JobList(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.silent))
+            jobs = [item for item in jobs if (after is None or item.sort_key > after) and matches_filters(item, call)]
+            jobs.sort(key=lambda item: item.sort_key)
+        return JobList(jobs[: call.limit] if call.limit else jobs, self.total, sorted(self.unreachable))
 
 
 class Gather:
     """The open cluster-wide queries of this node."""
 
-    def __init__(self, roster: Roster, profile: Profile, outbox: Outbox) -> None:
-        self._roster = roster
+    def __init__(self, member_list: Roster, profile: Profile, outbox: Outbox) -> None:
+        self._member_list = member_list
         self._profile = profile
         self._outbox = outbox
         self._ref = 0
-        self._questions: dict[int, _Question] = {}
+        self._queries: dict[int, _Query] = {}
         self._complete: list[tuple[Caller, Answer]] = []
 
-    def ask(self, asker: Caller, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
+    def start(self, caller: Caller, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
         """Send a query to every other member.
 
         Args:
@@ -94,60 +94,60 @@ class Gather:
         Returns:
             The ref of the query, or 0 if it is already complete.
         """
-        others = {row.life: row.member.name for row in self._roster.others}
-        question = _Question(asker, call, now_ms + self._profile.answer_ms, others.copy(), [])
-        question.add(own, more)
+        others = {member.life: member.member.name for member in self._member_list.others}
+        query = _Query(caller, call, now_ms + self._profile.answer_ms, others.copy(), [])
+        query.add(own, more)
         if more:
-            mine = self._roster.mine
-            question.open[mine.life] = mine.member.name
-        for ref in [ref for ref, it in self._questions.items() if it.asker == asker]:
+            local = self._member_list.mine
+            query.awaiting[local.life] = local.member.name
+        for ref in [ref for ref, item in self._queries.items() if item.caller == caller]:
             # A repeated query replaces the earlier one, but keeps its deadline. In seed 7000368, answers from before a
             # job was accepted were returned for a query made after it.
-            question.until_ms = min(question.until_ms, self._questions.pop(ref).until_ms)
-        if not question.open or len(self._questions) >= QUESTIONS_MAX_COUNT:
-            question.silent += question.open.values()
-            self._end(question)
+            query.until_ms = min(query.until_ms, self._queries.pop(ref).until_ms)
+        if not query.awaiting or len(self._queries) >= QUERIES_MAX_COUNT:
+            query.unreachable += query.awaiting.values()
+            self._finish(query)
             return 0
         self._ref += 1
-        self._questions[self._ref] = question
-        for life in others:
-            self._outbox.send_reliable(life, PeerRequest(self._ref, call))
+        self._queries[self._ref] = query
+        for incarnation in others:
+            self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call))
         return self._ref
 
-    def is_listing(self, asker: Caller) -> bool:
+    def is_listing(self, caller: Caller) -> bool:
         """Return whether this node is still scanning its own jobs for a query of this caller."""
-        mine = self._roster.mine.life
-        return any(it.asker == asker and mine in it.open for it in self._questions.values())
+        local = self._member_list.mine.life
+        return any(item.caller == caller and local in item.awaiting for item in self._queries.values())
 
-    def on_answered(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
-        question = self._questions.get(message.ref)
-        if question is None or sender not in question.open:
+    def handle_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
+        query = self._queries.get(message.ref)
+        if query is None or sender not in query.awaiting:
             return
-        question.add(message.answer, message.more)
+        query.add(message.answer, message.more)
         if message.more:
             # The member is making progress.
-            question.until_ms = max(question.until_ms, now_ms + self._profile.answer_ms)
+            query.until_ms = max(query.until_ms, now_ms + self._profile.answer_ms)
         else:
-            del question.open[sender]
+            del query.awaiting[sender]
 
-    def be_reborn(self) -> None:
+    def reset_after_rejoin(self) -> None:
         """Stop waiting for answers, because the links to all members were reset."""
-        for question in self._questions.values():
-            question.silent += question.open.values()
-            question.open.clear()
+        for query in self._queries.values():
+            query.unreachable += query.awaiting.values()
+            query.awaiting.clear()
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Complete the queries that have all their answers, or have timed out."""
-        for ref, question in list(self._questions.items()):
-            for life in [life for life in question.open if life not in self._roster]:
-                question.silent.append(question.open.pop(life))
-            if not question.open or now_ms >= question.until_ms:
-                del self._questions[ref]
-                question.silent += question.open.values()
-                self._end(question)
+        for ref, query in list(self._queries.items()):
+            for incarnation in [incarnation for incarnation in query.awaiting if incarnation not in self._member_list]:
+                query.unreachable.append(query.awaiting.pop(incarnation))
+            if not query.awaiting or now_ms >= query.until_ms:
+                del self._queries[ref]
+                query.unreachable += query.awaiting.values()
+                self._finish(query)
 
-    def _end(self, question: _Question) -> None:
-        self._complete.append((question.asker, _merged(question)))
+    def _finish(self, query: _Query) -> None:
+        self._complete.append((query.caller, _merge_answers(query)))
 
     def take_complete(self) -> list[tuple[Caller, Answer]]:
         """Remove and return the merged answers of completed queries, each with its caller."""
@@ -155,37 +155,39 @@ class Gather:
         return complete
 
     def deadline_ms(self) -> int | None:
-        return earliest(*[question.until_ms for question in self._questions.values()])
+        return earliest(*[query.until_ms for query in self._queries.values()])
 
 
-def _merged(question: _Question) -> Answer:
-    answers, silent = question.answers, sorted(question.silent)
-    if isinstance(question.call, ListJobs):
-        return question.listed(question.call)
-    if isinstance(question.call, FindJob):
-        listed = [answer for answer in answers if isinstance(answer, JobList)]
-        if listed and question.call.key:
-            return _merge_found(listed, silent)
-        if listed:
-            found = next((it for it in listed if it.jobs), listed[0])
-            return replace(found, unreachable=silent, stack=next((it.stack for it in listed if it.stack), ""))
+def _merge_answers(query: _Query) -> Answer:
+    answers, unreachable = query.answers, sorted(query.unreachable)
+    if isinstance(query.call, ListJobs):
+        return query.merged_list(query.call)
+    if isinstance(query.call, FindJob):
+        listing = [answer for answer in answers if isinstance(answer, JobList)]
+        if listing and query.call.key:
+            return _merge_found(listing, unreachable)
+        if listing:
+            found = next((item for item in listing if item.jobs), listing[0])
+            return replace(
+                found, unreachable=unreachable, stack=next((item.stack for item in listing if item.stack), "")
+            )
         refused = next(answer for answer in answers if isinstance(answer, Refused))
-        unasked = f" ({', '.join(silent)} did not answer)" if silent else ""
-        return Refused(refused.reason, refused.detail + unasked)
-    if isinstance(question.call, CountJobs):
-        return JobCounts(_sum([it.queues for it in answers if isinstance(it, JobCounts)]), silent)
-    if isinstance(question.call, GetStats):
-        return _merge_stats([it for it in answers if isinstance(it, Stats)], silent)
-    return _merge_status([it for it in answers if isinstance(it, ClusterStatus)], silent)
+        note = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
+        return Refused(refused.reason, refused.detail + note)
+    if isinstance(query.call, CountJobs):
+        return JobCounts(_sum([item.queues for item in answers if isinstance(item, JobCounts)]), unreachable)
+    if isinstance(query.call, GetStats):
+        return _merge_stats([item for item in answers if isinstance(item, Stats)], unreachable)
+    return _merge_status([item for item in answers if isinstance(item, ClusterStatus)], unreachable)
 
 
-def _merge_found(lists: list[JobList], silent: list[str]) -> JobList:
+def _merge_found(lists: list[JobList], unreachable: list[str]) -> JobList:
     """Merge the jobs that members found. A live job takes precedence over the stored result of the same id."""
     found: dict[JobId, JobInfo] = {}
-    for info in [info for listed in lists for info in listed.jobs]:
+    for info in [info for listing in lists for info in listing.jobs]:
         if info.job not in found or info.state is not JobState.ABSENT:
             found[info.job] = info
-    return JobList(list(found.values()), len(found), silent)
+    return JobList(list(found.values()), len(found), unreachable)
 
 
 def _sum(tables: list[dict[str, int]]) -> dict[str, int]:
@@ -196,41 +198,55 @@ def _sum(tables: list[dict[str, int]]) -> dict[str, int]:
     return summed
 
 
-def _merge_stats(stats: list[Stats], silent: list[str]) -> Stats:
+def _merge_stats(stats: list[Stats], unreachable: list[str]) -> Stats:
     tasks: dict[str, dict[str, int]] = {}
-    for it in stats:
-        for task, counters in it.tasks.items():
+    for item in stats:
+        for task, counters in item.tasks.items():
             tasks[task] = _sum([tasks.get(task, {}), counters])
-    members = [member for it in stats for member in it.members]
-    minutes = [sum(counts) for counts in zip_longest(*[it.minutes for it in stats], fillvalue=0)]
-    return Stats(_sum([it.totals for it in stats]), tasks, silent, _sum([it.dropped for it in stats]), members, minutes)
+    members = [member for item in stats for member in item.members]
+    minutes = [sum(counts) for counts in zip_longest(*[item.minutes for item in stats], fillvalue=0)]
+    return Stats(
+        _sum([item.totals for item in stats]),
+        tasks,
+        unreachable,
+        _sum([item.dropped for item in stats]),
+        members,
+        minutes,
+    )
 
 
-def _merge_status(statuses: list[ClusterStatus], silent: list[str]) -> ClusterStatus:
+def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> ClusterStatus:
     """Merge status answers. The first is this node's own and lists the members; each member's own figures win."""
     own = statuses[0]
-    of_itself = {it.member.incarnation: it for status in statuses for it in status.members if it.is_self}
-    plans: dict[str, ScheduleInfo] = {}
+    self_reports = {item.member.incarnation: item for status in statuses for item in status.members if item.is_self}
+    schedules: dict[str, ScheduleInfo] = {}
     for status in reversed(statuses):
-        plans.update((plan.task, plan) for plan in status.schedules)
+        schedules.update((schedule.task, schedule) for schedule in status.schedules)
     members = [
-        replace(it, slots=told.slots, busy=told.busy, tasks=told.tasks, degraded=told.degraded, fenced=told.fenced)
-        if (told := of_itself.get(it.member.incarnation)) is not None
-        else it
-        for it in own.members
+        replace(
+            item,
+            slots=report.slots,
+            busy=report.busy,
+            tasks=report.tasks,
+            degraded=report.degraded,
+            fenced=report.fenced,
+        )
+        if (report := self_reports.get(item.member.incarnation)) is not None
+        else item
+        for item in own.members
     ]
-    known = {task for it in members for task in it.tasks}
+    known = {task for item in members for task in item.tasks}
     missing = {task for status in statuses for task in status.missing} - known
     return ClusterStatus(
         members=members,
-        queues=_sum([it.queues for it in statuses]),
-        dead=sum(it.dead for it in statuses),
-        schedules=sorted(plans.values(), key=lambda plan: plan.task),
+        queues=_sum([item.queues for item in statuses]),
+        dead=sum(item.dead for item in statuses),
+        schedules=sorted(schedules.values(), key=lambda schedule: schedule.task),
         missing=sorted(missing),
         uptime_ms=own.uptime_ms,
-        unreachable=silent,
+        unreachable=unreachable,
         mixed=own.mixed,
         pauses=own.pauses,
-        waits_ms=max(it.waits_ms for it in statuses),
-        limited=_sum([it.limited for it in statuses]),
+        waits_ms=max(item.waits_ms for item in statuses),
+        limited=_sum([item.limited for item in statuses]),
     )

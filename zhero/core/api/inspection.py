@@ -39,8 +39,8 @@ from ..schema.values import (
     Queue,
     keyed_id,
 )
-from .listing import Parts, listed
-from .minutes import Minutes
+from .listing import Pages, list_pages
+from .minutes import MinuteHistory
 
 
 class Inspection:
@@ -55,11 +55,11 @@ class Inspection:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         counters: Mapping[str, Mapping[str, int]],
         now_ms: int,
-        homeless: Callable[[], Iterable[Shard]] = tuple,
+        orphaned_shards: Callable[[], Iterable[Shard]] = tuple,
     ) -> None:
         """Initialize the view.
 
@@ -67,23 +67,23 @@ class Inspection:
             counters: The counts of each task by counter name, starting at `now_ms`.
             orphaned_shards: Returns the shards without a primary for which this node answers.
         """
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._counters = counters
         self._since_ms = now_ms
-        self._homeless = homeless
+        self._orphaned_shards = orphaned_shards
         self.dropped: dict[str, int] = {}
         self.stack_of: Callable[[JobId], str] = lambda job: ""
         self.waits: Mapping[str, Sequence[int]] = {}
         self.loop_lags_ms: Sequence[int] = ()
-        self.minutes = Minutes(counters, now_ms)
-        self.spans: Mapping[str, Sequence[float]] = {}
+        self.minutes = MinuteHistory(counters, now_ms)
+        self.durations: Mapping[str, Sequence[float]] = {}
 
     # --- lists ----------------------------------------------------------------------------------------------------
 
-    def find(self, call: FindJob, planned: JobInfo | None) -> JobList | Refused:
+    def find(self, call: FindJob, upcoming: JobInfo | None) -> JobList | Refused:
         """Look up one job. `upcoming` is the next occurrence of a schedule, if that is the requested job."""
-        info = planned or self._find(call.job)
+        info = upcoming or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
             return Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}")
@@ -95,116 +95,120 @@ class Inspection:
             info = None if job in log.shard.steps.kept else log.shard.info(job)
             if info is not None:
                 return info
-        return next((info for shard in self._homeless() if (info := shard.info(job)) is not None), None)
+        return next((info for shard in self._orphaned_shards() if (info := shard.info(job)) is not None), None)
 
-    def find_own(self, key: str) -> JobList | Refused:
+    def find_by_key(self, key: str) -> JobList | Refused:
         """Find the jobs with this custom id, at most one per task. Finished jobs have the state `JobState.ABSENT`."""
         found: dict[JobId, JobInfo] = {}
         shards = [log.shard for log in self._shards]
         for task in {
-            *self._roster.specs,
+            *self._member_list.specs,
             *[header.task for shard in shards for header in shard.headers.from_number(0)],
         }:
             job = keyed_id(task, key)
             info = self._find(job)
-            ended = next((shard for shard in shards if job in shard.memory), None) if info is None else None
-            if ended is not None:
-                info = _ended(job, task, key, ended)
+            finished_in = next((shard for shard in shards if job in shard.memory), None) if info is None else None
+            if finished_in is not None:
+                info = _finished_info(job, task, key, finished_in)
             if info is not None:
                 found[job] = info
         for shard in shards:
-            plan = shard.named(key)
-            if plan is not None and (info := shard.info(plan)) is not None:
-                found[plan] = info
+            schedule_job = shard.named(key)
+            if schedule_job is not None and (info := shard.info(schedule_job)) is not None:
+                found[schedule_job] = info
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
-    def listed(self, call: ListJobs, planned: list[JobInfo], part_bytes: int) -> Parts:
+    def list_pages(self, call: ListJobs, upcoming: list[JobInfo], page_bytes: int) -> Pages:
         """Return the pages of a listing of live jobs or dead letters; see `listing.py`."""
         # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
-        return listed(call, [*self._homeless(), *[log.shard for log in self._shards]], planned, part_bytes)
+        return list_pages(call, [*self._orphaned_shards(), *[log.shard for log in self._shards]], upcoming, page_bytes)
 
-    def _all(self) -> list[Shard]:
+    def _all_shards(self) -> list[Shard]:
         """Return the local shards and the orphaned shards for which this node answers."""
-        return [*[log.shard for log in self._shards], *self._homeless()]
+        return [*[log.shard for log in self._shards], *self._orphaned_shards()]
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
-    def count(self, planned_count: int) -> JobCounts:
+    def count(self, upcoming_count: int) -> JobCounts:
         """Count the jobs in each queue. `upcoming_count` next occurrences of schedules are counted as delayed."""
         queues = {queue.value: 0 for queue in Queue}
-        for shard in self._all():
+        for shard in self._all_shards():
             for state, queue in QUEUE_BY_STATE.items():
                 queues[queue.value] += shard.count(state)
             queues[Queue.DELAYED.value] -= len(shard.steps.kept)  # Completed workflow steps count as finished.
-        queues[Queue.DELAYED.value] += planned_count
+        queues[Queue.DELAYED.value] += upcoming_count
         return JobCounts(queues)
 
     def stats(self, call: GetStats, now_ms: int) -> Stats:
-        counters, spans = self._counters, self.spans
+        counters, durations = self._counters, self.durations
         totals = {name: sum(counts[name] for counts in counters.values()) for name in COUNTERS}
         if call.task is not None:
             counters = {task: counts for task, counts in counters.items() if task == call.task}
-            spans = {task: counts for task, counts in spans.items() if task == call.task}
+            durations = {task: counts for task, counts in durations.items() if task == call.task}
         tasks = {task: dict(counts) for task, counts in counters.items()}
         members: list[MemberStats] = []
         if call.per_member:
-            taken = {task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in spans.items()}
+            durations_ms = {
+                task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in durations.items()
+            }
             backlog = self._backlog(now_ms) if call.task is None else None
             waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
-            members.append(MemberStats(self._roster.mine.member, tasks, taken, backlog, waits, lag_ms))
-        minutes = [] if call.task is None else self.minutes.listed(call.task, now_ms)
+            members.append(MemberStats(self._member_list.mine.member, tasks, durations_ms, backlog, waits, lag_ms))
+        minutes = [] if call.task is None else self.minutes.counts_for(call.task, now_ms)
         return Stats(totals, tasks, [], dict(self.dropped), members, minutes)
 
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
         for log in self._shards:
-            for task, (ready, paused, limited, age_ms) in log.shard.backlog(self._roster.pauses.tasks, now_ms):
-                row = backlog.setdefault(task, [0, 0, 0, 0])
-                row[:] = row[0] + ready, row[1] + paused, row[2] + limited, max(row[3], age_ms)
+            for task, (ready, paused, limited, age_ms) in log.shard.backlog(self._member_list.pauses.tasks, now_ms):
+                totals = backlog.setdefault(task, [0, 0, 0, 0])
+                totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
         return backlog
 
     def status(
-        self, members: list[MemberStatus], plans: list[ScheduleInfo], planned_count: int, now_ms: int
+        self, members: list[MemberStatus], schedules: list[ScheduleInfo], upcoming_count: int, now_ms: int
     ) -> ClusterStatus:
         return ClusterStatus(
             members=members,
-            queues=self.count(planned_count).queues,
-            dead=sum(shard.count(JobState.DEAD) for shard in self._all()),
-            schedules=plans,
+            queues=self.count(upcoming_count).queues,
+            dead=sum(shard.count(JobState.DEAD) for shard in self._all_shards()),
+            schedules=schedules,
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
-            mixed=sorted(self._roster.mixed),
-            pauses=self._roster.pauses.active,
-            waits_ms=max((shard.waits_ms(now_ms) for shard in self._all()), default=0),
+            mixed=sorted(self._member_list.mixed),
+            pauses=self._member_list.pauses.active,
+            waits_ms=max((shard.waits_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in log.shard.waiting_for().items()},
         )
 
-    def orphaned(self) -> int:
+    def count_lost_on_leave(self) -> int:
         """Count the unfinished jobs that would be lost if this node left. A broadcast counts as one job."""
-        alone = [log.shard for log in self._shards if not any(map(self._keeps, log.followers.items()))]
+        unreplicated = [log.shard for log in self._shards if not any(map(self._is_safe_backup, log.followers.items()))]
         return sum(
-            len(shard) - sum(len(parts.pending) for parts in shard.parts.values()) - shard.over_count()
-            for shard in alone
+            len(shard) - sum(len(broadcast.pending) for broadcast in shard.parts.values()) - shard.over_count()
+            for shard in unreplicated
         )
 
-    def _keeps(self, follower: tuple[Incarnation, Follower]) -> bool:
+    def _is_safe_backup(self, backup: tuple[Incarnation, Follower]) -> bool:
         """Return whether the backup has an in-sync replica, and either stays or leaves after this node."""
-        row, mine = self._roster.get(follower[0]), self._roster.mine
-        is_later = row is not None and (not row.leaves or (row.joined, row.life) < (mine.joined, mine.life))
-        return is_later and follower[1].receipt >= 0
+        member, local = self._member_list.get(backup[0]), self._member_list.mine
+        stays_longer = member is not None and (
+            not member.leaves or (member.joined, member.life) < (local.joined, local.life)
+        )
+        return stays_longer and backup[1].receipt >= 0
 
     def missing(self) -> dict[str, int]:
         """Return an upper bound of the number of ready jobs for each task that no member has."""
         missing: dict[str, int] = {}
         for log in self._shards:
             for (task, _), count in log.shard.waiting_tasks().items():
-                if count and task not in self._roster.specs:
+                if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
         return missing
 
 
-def _ended(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
+def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
     """Describe a finished job, of which only the id and the outcome remain."""
     outcome = shard.memory.outcome(job)
     return JobInfo(

@@ -41,10 +41,10 @@ class JobCalls:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         replication: Replication,
-        schedule: Schedule,
+        scheduler: Schedule,
         waiters: Waiters,
         routing: Routing,
         replies: Replies,
@@ -52,10 +52,10 @@ class JobCalls:
         outbox: Outbox,
         stop: Callable[[JobId], None],
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._replication = replication
-        self._schedule = schedule
+        self._scheduler = scheduler
         self._waiters = waiters
         self._routing = routing
         self._replies = replies
@@ -65,40 +65,40 @@ class JobCalls:
 
     def route(
         self,
-        asker: Caller,
+        caller: Caller,
         call: CancelJob | RetryDeadLetter | DiscardDeadLetter | AwaitResult | SaveCheckpoint,
         now_ms: int,
     ) -> None:
         """Have the call answered by the job's primary, which may be this node."""
-        self._routing.ask(asker, call, now_ms, to_owner=False)
+        self._routing.route(caller, call, now_ms, to_owner=False)
 
-    def route_await_result(self, asker: Caller, call: AwaitResult, now_ms: int) -> None:
+    def route_await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
         """Wait for a job's result. In the common case the job was just enqueued here, and needs no routing."""
         job, own = call.job, self._shards.own
         shard = own.shard
         is_fresh = (job in shard.ready or job in shard.claims) and job not in shard.memory
-        if is_fresh and type(asker) is int and not own.frozen:
-            self._waiters.wait(asker, job, cancel=False)
+        if is_fresh and type(caller) is int and not own.frozen:
+            self._waiters.wait(caller, job, cancel=False)
         else:
-            self.route(asker, call, now_ms)
+            self.route(caller, call, now_ms)
 
-    def cancel(self, asker: Caller, call: CancelJob, now_ms: int) -> None:
+    def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
         """Cancel a job of this node, or skip the next occurrence of a schedule."""
         job = call.job
         log = self._shards.holding(job)
         if log is None:
-            skipped = self._schedule.skip(job, now_ms)
+            skipped = self._scheduler.skip(job, now_ms)
             delayed = self._shards.delayed
             if skipped and delayed is not None:
-                self._replies.send_when_replicated(delayed, asker, ActionResult(True))
+                self._replies.send_when_replicated(delayed, caller, ActionResult(True))
             else:
-                self._replies.send(asker, ActionResult(False))
+                self._replies.send(caller, ActionResult(False))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.kept:
-            self._replies.send(asker, ActionResult(False))
+            self._replies.send(caller, ActionResult(False))
         elif self.cancel_now(log, job, now_ms):
-            self._replies.send_when_replicated(log, asker, ActionResult(True))
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
         else:
-            self._waiters.wait(asker, job, cancel=True)
+            self._waiters.wait(caller, job, cancel=True)
 
     def cancel_now(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         """Cancel a live job. Return False if it is assigned or a broadcast: then the run reports decide."""
@@ -109,70 +109,70 @@ class JobCalls:
             return True
         log.append(CancelRequested(job))
         if state is JobState.BROADCAST:
-            for part in list(shard.parts[job].pending):
-                self.cancel_now(log, part, now_ms)
+            for child in list(shard.parts[job].pending):
+                self.cancel_now(log, child, now_ms)
             return False
-        executor = shard.records[job].worker
-        if executor == self._roster.mine.life:
+        worker = shard.records[job].worker
+        if worker == self._member_list.mine.life:
             self._stop(job)
-        elif executor is not None:
-            self._outbox.send_reliable(executor, RecallJobs(log.id, [job]))
+        elif worker is not None:
+            self._outbox.send_reliable(worker, RecallJobs(log.id, [job]))
         return False
 
-    def await_result(self, asker: Caller, call: AwaitResult, now_ms: int) -> None:
+    def await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
         """Answer with the job's result, now or when the job finishes."""
         for log in self._shards.logs:
             if log.shard.steps.jobs and log.shard.step_outcome(call.job) is not None:
                 break
             if log.shard.is_live(call.job) and call.job not in log.shard.memory:  # The common case.
-                self._waiters.wait(asker, call.job, cancel=False)
+                self._waiters.wait(caller, call.job, cancel=False)
                 return
-        planned = self._schedule.next_round(call.job) is not None
+        is_next_occurrence = self._scheduler.next_round(call.job) is not None
         for log in self._shards:
             if call.job in log.shard.memory:
                 log.when_committed(
-                    self._limits.backups, partial(self._waiters.on_await, asker, call.job, planned=planned)
+                    self._limits.backups, partial(self._waiters.on_await, caller, call.job, planned=is_next_occurrence)
                 )
                 return
-        self._waiters.on_await(asker, call.job, planned=planned)
+        self._waiters.on_await(caller, call.job, planned=is_next_occurrence)
 
-    def save(self, asker: Caller, call: SaveCheckpoint, now_ms: int) -> None:
+    def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
         """Store a checkpoint, if the caller is the job's current worker."""
         log = self._shards.holding(call.job)
         record = None if log is None else log.shard.record(call.job)
-        executor = self._roster.mine.life if isinstance(asker, int) else asker[0]
+        worker = self._member_list.mine.life if isinstance(caller, int) else caller[0]
         if len(call.state) > CHECKPOINT_MAX_BYTES:
             self._replies.send(
-                asker,
+                caller,
                 Refused(Refusal.TOO_LARGE, f"a checkpoint of {len(call.state)} bytes, limit {CHECKPOINT_MAX_BYTES}"),
             )
-        elif log is None or record is None or record.worker != executor:
-            self._replies.send(asker, ActionResult(False))
+        elif log is None or record is None or record.worker != worker:
+            self._replies.send(caller, ActionResult(False))
         else:
             # A backup of zhero 0.1.0 cannot apply the entry, so the checkpoint is dropped.
             if self._replication.knows_all(log):
                 log.append(CheckpointSaved(call.job, call.state))
-            self._replies.send_when_replicated(log, asker, ActionResult(True))
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
 
-    def retry(self, asker: Caller, call: RetryDeadLetter, now_ms: int) -> None:
+    def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
         """Run a dead letter again, or release a doubtful job."""
         log = self._shards.holding(call.job)
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
-            self._replies.send_when_replicated(log, asker, ActionResult(True))
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
         else:
-            self._on_dead(asker, call.job, Revived)
+            self._change_dead_letter(caller, call.job, Revived)
 
-    def discard(self, asker: Caller, call: DiscardDeadLetter, now_ms: int) -> None:
+    def discard(self, caller: Caller, call: DiscardDeadLetter, now_ms: int) -> None:
         """Delete a dead letter."""
-        self._on_dead(asker, call.job, DeadLetterRemoved)
+        self._change_dead_letter(caller, call.job, DeadLetterRemoved)
 
-    def _on_dead(self, asker: Caller, job: JobId, entry: type[Revived] | type[DeadLetterRemoved]) -> None:
+    def _change_dead_letter(self, caller: Caller, job: JobId, entry: type[Revived] | type[DeadLetterRemoved]) -> None:
         log = self._shards.holding(job)
         if log is None:
-            self._replies.send(asker, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+            self._replies.send(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
         elif not log.shard.allows(job, entry):
-            self._replies.send(asker, ActionResult(False))
+            self._replies.send(caller, ActionResult(False))
         else:
             step = log.shard.dead[job].header.step
             log.append(
@@ -181,12 +181,14 @@ class JobCalls:
             if step is not None and entry is Revived and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.
                 wake(log, step.flow)
-            self._replies.send_when_replicated(log, asker, ActionResult(True))
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
         """Choose a new member for a child job whose member is gone. Return None for any other job."""
         dead = log.shard.dead[job]
-        if dead.target is None or dead.target in self._roster:
+        if dead.target is None or dead.target in self._member_list:
             return None
-        able = [row.life for row in self._roster if dead.header.task in row.specs and row.has_workers]
-        return able[0] if able else self._roster.mine.life
+        candidates = [
+            member.life for member in self._member_list if dead.header.task in member.specs and member.has_workers
+        ]
+        return candidates[0] if candidates else self._member_list.mine.life

@@ -22,52 +22,52 @@ class Replies:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         limits: Limits,
         outbox: Outbox,
         correct_refusal: Callable[[Caller, Answer], Answer],
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._limits = limits
         self._outbox = outbox
         self._correct_refusal = correct_refusal
         # Enqueues that wait for replication, with their deadlines.
         self._accepting: dict[Caller, tuple[int, Accepted]] = {}
 
-    def send(self, asker: Caller, answer: Answer) -> None:
+    def send(self, caller: Caller, answer: Answer) -> None:
         """Send an answer to a caller, unless the caller is a member that has left."""
         if type(answer) is Refused:
-            answer = self._correct_refusal(asker, answer)
-        if type(asker) is not PeerCaller or asker.incarnation in self._roster:
-            self._outbox.reply(asker, answer)
+            answer = self._correct_refusal(caller, answer)
+        if type(caller) is not PeerCaller or caller.incarnation in self._member_list:
+            self._outbox.reply(caller, answer)
 
-    def send_when_replicated(self, log: ShardLog, asker: Caller, answer: Answer) -> None:
+    def send_when_replicated(self, log: ShardLog, caller: Caller, answer: Answer) -> None:
         """Send the answer once all current entries of the log are replicated."""
-        log.when_committed(self._limits.backups, partial(self.send, asker, answer))
+        log.when_committed(self._limits.backups, partial(self.send, caller, answer))
 
-    def accept(self, log: ShardLog, asker: Caller, answer: Accepted, copies: int, now_ms: int) -> None:
+    def accept(self, log: ShardLog, caller: Caller, answer: Accepted, backups: int, now_ms: int) -> None:
         """Send `Accepted` once `backups` backups have the jobs, or `NOT_ACCEPTED` after `accept_timeout`.
 
         The jobs stay in the shard after a timeout.
         """
-        if log.is_committed(copies):
-            self.send(asker, answer)
+        if log.is_committed(backups):
+            self.send(caller, answer)
             return
-        self._accepting[asker] = (now_ms + self._limits.accept_timeout_ms, answer)
-        log.wait(copies, partial(self._accepted, asker, answer))
+        self._accepting[caller] = (now_ms + self._limits.accept_timeout_ms, answer)
+        log.wait(backups, partial(self._finish_accept, caller, answer))
 
-    def _accepted(self, asker: Caller, answer: Accepted) -> None:
-        waits = self._accepting.get(asker)
-        if waits is not None and waits[1] is answer:
-            del self._accepting[asker]
-            self.send(asker, answer)
+    def _finish_accept(self, caller: Caller, answer: Accepted) -> None:
+        pending = self._accepting.get(caller)
+        if pending is not None and pending[1] is answer:
+            del self._accepting[caller]
+            self.send(caller, answer)
 
     def tick(self, now_ms: int) -> None:
         """Time out the enqueues that have waited too long for replication."""
-        for asker, (until_ms, answer) in list(self._accepting.items()):
+        for caller, (until_ms, answer) in list(self._accepting.items()):
             if now_ms >= until_ms:
-                del self._accepting[asker]
-                self.send(asker, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))
+                del self._accepting[caller]
+                self.send(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))
 
     def deadlines_ms(self) -> list[int]:
         """Return the deadline of each enqueue that waits for replication."""
@@ -78,11 +78,15 @@ class Replies:
         """Whether any enqueue waits for replication."""
         return bool(self._accepting)
 
-    def forget_caller(self, asker: Caller) -> None:
+    def forget_caller(self, caller: Caller) -> None:
         """Drop the pending answer of a caller that no longer waits."""
-        self._accepting.pop(asker, None)
+        self._accepting.pop(caller, None)
 
-    def forget_member(self, life: Incarnation) -> None:
+    def forget_member(self, incarnation: Incarnation) -> None:
         """Drop the pending answers of a member that has left."""
-        for asker in [it for it in self._accepting if isinstance(it, PeerCaller) and it.incarnation == life]:
-            del self._accepting[asker]
+        for caller in [
+            pending_caller
+            for pending_caller in self._accepting
+            if isinstance(pending_caller, PeerCaller) and pending_caller.incarnation == incarnation
+        ]:
+            del self._accepting[caller]

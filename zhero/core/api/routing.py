@@ -35,10 +35,10 @@ from ..schema.requests import (
 )
 from ..schema.values import Incarnation, JobId, MemberState, carried_size, parse_job_id
 
-PATIENCE_MS = 6_000
+UNSURE_MS = 6_000
 """How long after a member's departure an "unknown job" answer is not trusted."""
-AGAIN_MS = 250
-NEWS_MS = 1_000
+RETRY_MS = 250
+JOIN_GRACE_MS = 1_000
 """How long after a member has joined more members, with more jobs, are expected to join."""
 FIRST_REF = 1 << 48
 """The first ref that this module uses. Lower refs belong to `gather.py`."""
@@ -47,7 +47,7 @@ _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
 
 
 @dataclass(slots=True)
-class _Errand:
+class _PendingRequest:
     """A forwarded call that has no answer yet.
 
     Attributes:
@@ -58,17 +58,17 @@ class _Errand:
         may_run: An earlier owner received the call and did not answer.
     """
 
-    asker: Caller
+    caller: Caller
     call: Call
     to_owner: bool
     since_ms: int
-    open: list[Incarnation] = field(default_factory=list[Incarnation])
-    put_at_ms: int = 0
-    again_at_ms: int | None = None
-    doubt_since_ms: int | None = None
+    awaiting: list[Incarnation] = field(default_factory=list[Incarnation])
+    sent_at_ms: int = 0
+    retry_at_ms: int | None = None
+    unsure_since_ms: int | None = None
     may_run: bool = False
 
-    def honest(self, answer: Answer) -> Answer:
+    def correct_refusal(self, answer: Answer) -> Answer:
         """Turn the refusal of an enqueue into `NOT_ACCEPTED` if an earlier owner may have accepted the jobs.
 
         That owner may have stored the jobs, or may do so when it wakes up, so they can still run.
@@ -92,222 +92,228 @@ class Routing:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         limits: Limits,
         outbox: Outbox,
         owner: Callable[[], Incarnation | None],
-        here: Callable[[Caller, Call, bool, int], bool],
-        is_here: Callable[[JobId], bool],
-        answer: Callable[[Caller, Answer], None],
+        try_locally: Callable[[Caller, Call, bool, int], bool],
+        has_job: Callable[[JobId], bool],
+        reply: Callable[[Caller, Answer], None],
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._limits = limits
         self._outbox = outbox
         self._owner = owner
-        self._here = here
-        self._is_here = is_here
-        self._answer = answer
+        self._try_locally = try_locally
+        self._has_job = has_job
+        self._reply = reply
         self._ref = FIRST_REF
-        self._errands: dict[int, _Errand] = {}
+        self._requests: dict[int, _PendingRequest] = {}
         self._gone_at_ms: int | None = None
-        self._came_at_ms: int | None = None
-        self._trying_here: _Errand | None = None
+        self._joined_at_ms: int | None = None
+        self._local_attempt: _PendingRequest | None = None
 
-    def ask(self, asker: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
+    def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
         """Handle the call locally, or forward it to the owner (`to_owner`) or to the job's primary."""
-        if not isinstance(asker, int):  # A client may repeat a request.
-            self.give_up(asker)
-        self._put(_Errand(asker, call, to_owner, now_ms), now_ms)
+        if not isinstance(caller, int):  # A client may repeat a request.
+            self.abandon(caller)
+        self._send(_PendingRequest(caller, call, to_owner, now_ms), now_ms)
 
-    def _put(self, errand: _Errand, now_ms: int) -> None:
-        errand.put_at_ms, errand.again_at_ms = now_ms, None
-        call = errand.call
+    def _send(self, request: _PendingRequest, now_ms: int) -> None:
+        request.sent_at_ms, request.retry_at_ms = now_ms, None
+        call = request.call
         # A repeated enqueue keeps its original due time.
-        if isinstance(call, Enqueue) and call.delay_ms and now_ms > errand.since_ms:
-            call = replace(call, delay_ms=max(1, call.delay_ms - (now_ms - errand.since_ms)))
-        self._trying_here = errand
-        answered = self._here(errand.asker, call, errand.to_owner, now_ms)
-        self._trying_here = None
+        if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
+            call = replace(call, delay_ms=max(1, call.delay_ms - (now_ms - request.since_ms)))
+        self._local_attempt = request
+        answered = self._try_locally(request.caller, call, request.to_owner, now_ms)
+        self._local_attempt = None
         if answered:
             return
         self._ref += 1
-        self._errands[self._ref] = errand
-        if errand.to_owner:
+        self._requests[self._ref] = request
+        if request.to_owner:
             owner = self._owner()
             # This node may still count as the owner while it hands the shard off. Another owner follows soon.
-            is_other = owner is not None and owner in self._roster and owner != self._roster.mine.life
-            errand.open = [owner] if owner is not None and is_other else []
+            is_other = owner is not None and owner in self._member_list and owner != self._member_list.mine.life
+            request.awaiting = [owner] if owner is not None and is_other else []
         else:
-            knows = [row for row in self._roster.others if row.protocol != 0 or not isinstance(call, SaveCheckpoint)]
-            errand.open = [row.life for row in knows]
-        for life in errand.open:
-            self._outbox.send_reliable(life, PeerRequest(self._ref, call), _about_bytes(call))
-        if not errand.open:
-            self._not_known(self._ref, errand, now_ms)
+            candidates = [
+                member
+                for member in self._member_list.others
+                if member.protocol != 0 or not isinstance(call, SaveCheckpoint)
+            ]
+            request.awaiting = [member.life for member in candidates]
+        for incarnation in request.awaiting:
+            self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
+        if not request.awaiting:
+            self._retry_or_refuse(self._ref, request, now_ms)
 
-    def honest(self, asker: Caller, answer: Answer) -> Answer:
+    def correct_refusal(self, caller: Caller, answer: Answer) -> Answer:
         """Correct a local answer to a call that was forwarded before; see `_PendingRequest.correct_refusal`."""
-        errand = self._trying_here
-        return answer if errand is None or errand.asker != asker else errand.honest(answer)
+        request = self._local_attempt
+        return answer if request is None or request.caller != caller else request.correct_refusal(answer)
 
-    def on_answered(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> bool:
+    def handle_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> bool:
         """Handle a member's answer. Return False if the ref does not belong to this module."""
         if message.ref < FIRST_REF:
             return False
-        errand = self._errands.get(message.ref)
-        if errand is None or sender not in errand.open:
+        request = self._requests.get(message.ref)
+        if request is None or sender not in request.awaiting:
             return True
         answer = message.answer
         if not isinstance(answer, Refused) or answer.reason not in _TRY_ELSEWHERE:
-            del self._errands[message.ref]
-            self._answer(errand.asker, errand.honest(answer))
-            for life in errand.open:
-                if life != sender:
-                    self._outbox.send_reliable(life, AbandonRequest(message.ref))
+            del self._requests[message.ref]
+            self._reply(request.caller, request.correct_refusal(answer))
+            for incarnation in request.awaiting:
+                if incarnation != sender:
+                    self._outbox.send_reliable(incarnation, AbandonRequest(message.ref))
             return True
-        errand.open.remove(sender)
+        request.awaiting.remove(sender)
         if answer.reason is Refusal.NOT_PRIMARY:  # The member has the job, but its primary is not decided yet.
-            self._doubt(errand, now_ms, now_ms)
-        elif errand.doubt_since_ms is not None:
-            self._doubt(errand, errand.doubt_since_ms, now_ms)
-        if not errand.open:
-            self._not_known(message.ref, errand, now_ms)
+            self._mark_unsure(request, now_ms, now_ms)
+        elif request.unsure_since_ms is not None:
+            self._mark_unsure(request, request.unsure_since_ms, now_ms)
+        if not request.awaiting:
+            self._retry_or_refuse(message.ref, request, now_ms)
         return True
 
-    def _doubt(self, errand: _Errand, since_ms: int, now_ms: int) -> None:
+    def _mark_unsure(self, request: _PendingRequest, since_ms: int, now_ms: int) -> None:
         """Record that the job may have moved since `since_ms`, possibly to a member that has already denied having it.
 
         A call for a result or a checkpoint is safe to repeat, so it is sent again without waiting for slow members.
         Other calls are not, because the second answer would reflect the effect of the first call.
         """
-        errand.doubt_since_ms = since_ms
-        if isinstance(errand.call, AwaitResult | SaveCheckpoint) and now_ms - since_ms < PATIENCE_MS:
-            errand.again_at_ms = now_ms + AGAIN_MS
+        request.unsure_since_ms = since_ms
+        if isinstance(request.call, AwaitResult | SaveCheckpoint) and now_ms - since_ms < UNSURE_MS:
+            request.retry_at_ms = now_ms + RETRY_MS
 
-    def _not_known(self, ref: int, errand: _Errand, now_ms: int) -> None:
+    def _retry_or_refuse(self, ref: int, request: _PendingRequest, now_ms: int) -> None:
         """Handle a request that no member could answer: schedule a retry, or refuse it."""
-        if errand.to_owner:
-            if now_ms - errand.since_ms < self._limits.accept_timeout_ms:
-                errand.again_at_ms = now_ms + AGAIN_MS
+        if request.to_owner:
+            if now_ms - request.since_ms < self._limits.accept_timeout_ms:
+                request.retry_at_ms = now_ms + RETRY_MS
                 return
             refused = Refused(Refusal.NOT_ACCEPTED, "the owner of the delayed queue is unknown or does not respond")
         else:
-            lately = self._gone_at_ms is not None and now_ms - self._gone_at_ms < PATIENCE_MS
-            if errand.doubt_since_ms is None and lately:
-                errand.doubt_since_ms = now_ms
+            has_recent_departure = self._gone_at_ms is not None and now_ms - self._gone_at_ms < UNSURE_MS
+            if request.unsure_since_ms is None and has_recent_departure:
+                request.unsure_since_ms = now_ms
             # Compare with the time of sending: an answer to a request that was sent too early may be outdated.
-            news = self._came_at_ms is not None and errand.put_at_ms - self._came_at_ms < NEWS_MS
-            doubted = errand.doubt_since_ms is not None and errand.put_at_ms - errand.doubt_since_ms < PATIENCE_MS
-            job = JobId(getattr(errand.call, "job", 0))
-            if doubted or (news and isinstance(errand.call, AwaitResult)) or self._is_here(job):
-                errand.again_at_ms = now_ms + AGAIN_MS
+            has_recent_join = self._joined_at_ms is not None and request.sent_at_ms - self._joined_at_ms < JOIN_GRACE_MS
+            is_unsure = request.unsure_since_ms is not None and request.sent_at_ms - request.unsure_since_ms < UNSURE_MS
+            job = JobId(getattr(request.call, "job", 0))
+            if is_unsure or (has_recent_join and isinstance(request.call, AwaitResult)) or self._has_job(job):
+                request.retry_at_ms = now_ms + RETRY_MS
                 return
-            if isinstance(errand.call, CancelJob):
-                self._errands.pop(ref, None)
-                self._answer(errand.asker, ActionResult(False))
+            if isinstance(request.call, CancelJob):
+                self._requests.pop(ref, None)
+                self._reply(request.caller, ActionResult(False))
                 return
             refused = Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
-        self._errands.pop(ref, None)
-        self._answer(errand.asker, refused)
+        self._requests.pop(ref, None)
+        self._reply(request.caller, refused)
 
-    def give_up(self, asker: Caller) -> None:
+    def abandon(self, caller: Caller) -> None:
         """Drop the pending requests of a caller that no longer waits."""
-        for ref in [ref for ref, it in self._errands.items() if it.asker == asker]:
+        for ref in [ref for ref, pending in self._requests.items() if pending.caller == caller]:
             self._forget(ref)
 
-    def _forget(self, ref: int) -> _Errand:
+    def _forget(self, ref: int) -> _PendingRequest:
         """Remove and return a pending request. If members wait for a result on its behalf, ask them to stop."""
-        errand = self._errands.pop(ref)
-        if isinstance(errand.call, AwaitResult):
-            for life in errand.open:
-                self._outbox.send_reliable(life, AbandonRequest(ref))
-        return errand
+        request = self._requests.pop(ref)
+        if isinstance(request.call, AwaitResult):
+            for incarnation in request.awaiting:
+                self._outbox.send_reliable(incarnation, AbandonRequest(ref))
+        return request
 
     # --- membership changes -------------------------------------------------------------------------------------------
 
-    def on_arrived(self, now_ms: int) -> None:
+    def handle_member_added(self, now_ms: int) -> None:
         """Record that a member has joined. More members that this node does not know yet may follow."""
-        self._came_at_ms = now_ms
+        self._joined_at_ms = now_ms
 
-    def on_gone(self, life: Incarnation, now_ms: int) -> None:
+    def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Stop waiting for a departed member's answers, and drop the requests that it made."""
         self._gone_at_ms = now_ms
-        for ref, errand in list(self._errands.items()):
-            if isinstance(errand.asker, PeerCaller) and errand.asker.incarnation == life:
-                del self._errands[ref]
-            elif life in errand.open:
-                errand.open.remove(life)
-                self._doubt(errand, now_ms, now_ms)
-                errand.may_run = True
-                if not errand.open:
-                    self._not_known(ref, errand, now_ms)
+        for ref, request in list(self._requests.items()):
+            if isinstance(request.caller, PeerCaller) and request.caller.incarnation == incarnation:
+                del self._requests[ref]
+            elif incarnation in request.awaiting:
+                request.awaiting.remove(incarnation)
+                self._mark_unsure(request, now_ms, now_ms)
+                request.may_run = True
+                if not request.awaiting:
+                    self._retry_or_refuse(ref, request, now_ms)
 
     @property
-    def is_changing(self) -> bool:
+    def has_pending_changes(self) -> bool:
         """Whether any pending request changes state. The node must not leave before such a request is answered."""
-        return any(not isinstance(errand.call, AwaitResult) for errand in self._errands.values())
+        return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
 
-    def doubt(self, now_ms: int) -> None:
+    def expect_returning_member(self, now_ms: int) -> None:
         """Retry "unknown job" answers for a while, because a former member may be coming back."""
         self._gone_at_ms = now_ms
 
-    def ask_owner_again(self, now_ms: int) -> None:
+    def resend_to_new_owner(self, now_ms: int) -> None:
         """Send the requests that wait for the previous owner to the new owner."""
-        for ref, errand in list(self._errands.items()):
-            asked = self._roster.get(errand.open[0]) if errand.open else None
+        for ref, request in list(self._requests.items()):
+            asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
-            if errand.to_owner and (asked is None or asked.lagging):
-                del self._errands[ref]
-                errand.may_run = errand.may_run or bool(errand.open)
-                self._put(errand, now_ms)
+            if request.to_owner and (asked is None or asked.lagging):
+                del self._requests[ref]
+                request.may_run = request.may_run or bool(request.awaiting)
+                self._send(request, now_ms)
 
-    def be_reborn(self, now_ms: int) -> None:
+    def reset_after_rejoin(self, now_ms: int) -> None:
         """Schedule all pending requests to be sent again, because the links to all members were reset."""
         self._gone_at_ms = now_ms
-        for errand in self._errands.values():
-            errand.may_run = errand.may_run or bool(errand.open)
-            errand.open.clear()
-            errand.doubt_since_ms = now_ms
-            errand.again_at_ms = now_ms + AGAIN_MS
+        for request in self._requests.values():
+            request.may_run = request.may_run or bool(request.awaiting)
+            request.awaiting.clear()
+            request.unsure_since_ms = now_ms
+            request.retry_at_ms = now_ms + RETRY_MS
 
     # --- time -----------------------------------------------------------------------------------------------------
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Repeat the requests whose retry is due, and time out requests to the owner."""
-        for ref, errand in list(self._errands.items()):
-            if errand.again_at_ms is not None and now_ms >= errand.again_at_ms:
-                if self._has_home(errand):
-                    errand.again_at_ms = None
+        for ref, request in list(self._requests.items()):
+            if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
+                if self._awaits_primary(request):
+                    request.retry_at_ms = None
                     continue
-                self._put(self._forget(ref), now_ms)
+                self._send(self._forget(ref), now_ms)
             elif (
-                errand.to_owner
-                and errand.again_at_ms is None
-                and now_ms - errand.since_ms >= self._limits.accept_timeout_ms
+                request.to_owner
+                and request.retry_at_ms is None
+                and now_ms - request.since_ms >= self._limits.accept_timeout_ms
             ):
-                errand.open.clear()
-                self._not_known(ref, errand, now_ms)
+                request.awaiting.clear()
+                self._retry_or_refuse(ref, request, now_ms)
 
-    def _has_home(self, errand: _Errand) -> bool:
+    def _awaits_primary(self, request: _PendingRequest) -> bool:
         """Return whether a responsive member has not answered yet, which means that it is the primary.
 
         Any other member would have refused at once. The primary answers when the job finishes.
         """
-        rows = (self._roster.get(life) for life in errand.open)
-        return any(row is not None and not row.lagging and row.standing is MemberState.ALIVE for row in rows)
+        members = (self._member_list.get(incarnation) for incarnation in request.awaiting)
+        return any(
+            member is not None and not member.lagging and member.standing is MemberState.ALIVE for member in members
+        )
 
     def deadline_ms(self) -> int | None:
-        least: int | None = None
-        for errand in self._errands.values():
-            at_ms = errand.again_at_ms
-            if at_ms is None and errand.to_owner:
-                at_ms = errand.since_ms + self._limits.accept_timeout_ms
-            if at_ms is not None and (least is None or at_ms < least):
-                least = at_ms
-        return least
+        earliest_ms: int | None = None
+        for request in self._requests.values():
+            at_ms = request.retry_at_ms
+            if at_ms is None and request.to_owner:
+                at_ms = request.since_ms + self._limits.accept_timeout_ms
+            if at_ms is not None and (earliest_ms is None or at_ms < earliest_ms):
+                earliest_ms = at_ms
+        return earliest_ms
 
 
-def _about_bytes(call: Call) -> int:
+def _estimate_call_bytes(call: Call) -> int:
     if isinstance(call, Enqueue):
         return 150 + carried_size(call.carried) + sum(len(params) + 25 for _, params in call.jobs)
     return 64

@@ -16,43 +16,43 @@ class ScheduleCalls:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
-        schedule: Schedule,
+        scheduler: Schedule,
         routing: Routing,
         replies: Replies,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
-        self._schedule = schedule
+        self._scheduler = scheduler
         self._routing = routing
         self._replies = replies
 
-    def route(self, asker: Caller, call: Call, now_ms: int) -> None:
+    def route(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Have the call answered by the owner, which may be this node."""
-        self._routing.ask(asker, call, now_ms, to_owner=True)
+        self._routing.route(caller, call, now_ms, to_owner=True)
 
-    def stop_task(self, asker: Caller, call: StopTask, now_ms: int) -> None:
+    def stop_task(self, caller: Caller, call: StopTask, now_ms: int) -> None:
         """Stop a task's schedule."""
-        refused = self._not_periodic(call.task)
+        refused = self._check_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None
-        answer = refused or ActionResult(self._schedule.stop(call.task, "stopped on request"))
-        self._replies.send_when_replicated(delayed, asker, answer)
+        answer = refused or ActionResult(self._scheduler.stop(call.task, "stopped on request"))
+        self._replies.send_when_replicated(delayed, caller, answer)
 
-    def start_task(self, asker: Caller, call: StartTask, now_ms: int) -> None:
+    def start_task(self, caller: Caller, call: StartTask, now_ms: int) -> None:
         """Restart a task's schedule."""
-        refused = self._not_periodic(call.task)
+        refused = self._check_periodic(call.task)
         delayed = self._shards.delayed
         assert delayed is not None
         if refused is not None:
-            self._replies.send(asker, refused)
+            self._replies.send(caller, refused)
         else:
-            started = self._schedule.start(self._roster.specs[call.task], 0, now_ms)
-            self._replies.send_when_replicated(delayed, asker, ActionResult(started is not None))
+            started = self._scheduler.start(self._member_list.specs[call.task], 0, now_ms)
+            self._replies.send_when_replicated(delayed, caller, ActionResult(started is not None))
 
-    def _not_periodic(self, task: str) -> Refused | None:
-        spec = self._roster.specs.get(task)
+    def _check_periodic(self, task: str) -> Refused | None:
+        spec = self._member_list.specs.get(task)
         if spec is None:
             return Refused(Refusal.UNKNOWN_TASK, task)
         return None if spec.is_periodic else Refused(Refusal.NOT_PERIODIC, task)

@@ -33,18 +33,18 @@ class TaskTables:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         ownership: Ownership,
         admission: Admission,
-        schedule: Schedule,
+        scheduler: Schedule,
         inspection: Inspection,
         outbox: Outbox,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._ownership = ownership
         self._admission = admission
-        self._schedule = schedule
+        self._scheduler = scheduler
         self._inspection = inspection
         self._outbox = outbox
         self._mixed: set[str] = set()
@@ -52,82 +52,84 @@ class TaskTables:
         self._missing: set[str] = set()
         self._shards = shards
         self._remind_at_ms: int | None = None  # None while nothing is paused.
-        self.may_lack = False  # Jobs may be waiting for a task that no member has.
+        self.may_have_missing_tasks = False  # Jobs may be waiting for a task that no member has.
 
-    def define(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
+    def set_local_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
         """Set the tasks of this node."""
-        self._follow(self._roster.define(specs), now_ms)
-        self._warn_of_mixed()
+        self._apply_specs(self._member_list.define(specs), now_ms)
+        self._report_mixed()
 
-    def on_changed(self, now_ms: int) -> None:
+    def refresh(self, now_ms: int) -> None:
         """Merge the task tables again, after a member has sent its table or has left."""
-        before = self._roster.gather_specs()
-        if before != self._roster.specs:
-            self._follow(before, now_ms)
-        self._warn_of_mixed()
-        if self._roster.pauses.has_changed:
-            self._follow_pauses(now_ms)
+        old_specs = self._member_list.gather_specs()
+        if old_specs != self._member_list.specs:
+            self._apply_specs(old_specs, now_ms)
+        self._report_mixed()
+        if self._member_list.pauses.has_changed:
+            self._apply_pauses(now_ms)
 
     # --- pauses -------------------------------------------------------------------------------------------------------
 
-    def _follow_pauses(self, now_ms: int) -> None:
+    def _apply_pauses(self, now_ms: int) -> None:
         """Apply the current pauses to the shards and schedules, and emit an event for each change."""
-        roster, pauses = self._roster, self._roster.pauses
+        member_list, pauses = self._member_list, self._member_list.pauses
         pauses.has_changed = False
-        roster.rehash()
-        roster.rematch()
+        member_list.rehash()
+        member_list.rematch()
         self._shards.hold(*pauses.some)
         if self._ownership.is_mine:
-            self._schedule.on_resumed(now_ms)
-        active = {(it.task, it.where): it for it in pauses.active}
+            self._scheduler.on_resumed(now_ms)
+        active = {(item.task, item.where): item for item in pauses.active}
         for key in [key for key in self._paused if key not in active]:
-            self._tell_paused(self._paused.pop(key), now_ms, lifted=True)
+            self._emit_paused(self._paused.pop(key), now_ms, is_lifted=True)
         for key, pause in active.items():
             if self._paused.get(key) != pause:
                 self._paused[key] = pause
-                self._tell_paused(pause, now_ms)
+                self._emit_paused(pause, now_ms)
         self._remind_at_ms = deadline_after(now_ms, REMIND_MS) if active else None
 
-    def _tell_paused(self, pause: Pause, now_ms: int, *, lifted: bool = False) -> None:
-        now = self._roster.pauses.now(now_ms)
+    def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
+        now = self._member_list.pauses.now(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
-        self._outbox.emit(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, lifted))
+        self._outbox.emit(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
         """Expire pauses. On the owner, also emit periodic reminders of the pauses that remain."""
-        self._roster.pauses.tick(now_ms)
-        if self._roster.pauses.has_changed:
-            self._follow_pauses(now_ms)
+        self._member_list.pauses.tick(now_ms)
+        if self._member_list.pauses.has_changed:
+            self._apply_pauses(now_ms)
         if self._remind_at_ms is not None and now_ms >= self._remind_at_ms:
             self._remind_at_ms = deadline_after(now_ms, REMIND_MS)
             for pause in self._paused.values() if self._ownership.is_mine else ():
-                self._tell_paused(pause, now_ms)
+                self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
         """Return when the next pause expires or the next reminder is due."""
-        return earliest(self._remind_at_ms, self._roster.pauses.deadline_ms())
+        return earliest(self._remind_at_ms, self._member_list.pauses.deadline_ms())
 
     # --- missing and conflicting tasks --------------------------------------------------------------------------------
 
-    def _follow(self, before: dict[str, TaskSpec], now_ms: int) -> None:
-        self._admission.on_tasks()
-        self._shards.follow_limits({it.name: it for spec in self._roster.specs.values() for it in spec.limits})
+    def _apply_specs(self, old_specs: dict[str, TaskSpec], now_ms: int) -> None:
+        self._admission.clear_header_cache()
+        self._shards.follow_limits(
+            {item.name: item for spec in self._member_list.specs.values() for item in spec.limits}
+        )
         if self._ownership.is_mine:
-            self._schedule.on_tasks(before, now_ms)
+            self._scheduler.on_tasks(old_specs, now_ms)
         self._missing.clear()
-        self.may_lack = True
+        self.may_have_missing_tasks = True
 
-    def _warn_of_mixed(self) -> None:
+    def _report_mixed(self) -> None:
         """Emit one event for each task that members have newly come to define differently."""
-        for task, others in self._roster.mixed.items():
+        for task, others in self._member_list.mixed.items():
             if task not in self._mixed:
-                found = {row.specs[task].function for row in self._roster if task in row.specs} - {""}
-                self._outbox.emit(TaskMixed(task, others, tuple(sorted(found)) if len(found) > 1 else ()))
-        self._mixed = set(self._roster.mixed)
+                functions = {member.specs[task].function for member in self._member_list if task in member.specs} - {""}
+                self._outbox.emit(TaskMixed(task, others, tuple(sorted(functions)) if len(functions) > 1 else ()))
+        self._mixed = set(self._member_list.mixed)
 
-    def warn_of_missing(self) -> None:
+    def report_missing(self) -> None:
         """Emit one event for each task that newly has waiting jobs and that no member has."""
-        self.may_lack = False
+        self.may_have_missing_tasks = False
         missing = self._inspection.missing()
         for task, count in missing.items():
             if task not in self._missing:

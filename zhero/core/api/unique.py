@@ -23,12 +23,12 @@ KeyOf = Callable[[str, bytes, UniqueRule], bytes]
 """A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""
 
 
-def none(task: str, params: bytes, rule: UniqueRule) -> bytes:
+def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
     """Return a key for an engine that cannot decode arguments: only identical bytes are duplicates."""
     return task.encode() + b"\0" + params
 
 
-class Merged(NamedTuple):
+class Deduplication(NamedTuple):
     """The result of deduplicating a batch of new jobs.
 
     Attributes:
@@ -50,12 +50,14 @@ class Merged(NamedTuple):
         ]
         return [*self.replaced, *puts]
 
-    def answer(self, asked: list[tuple[JobId, bytes]]) -> Accepted:
+    def answer(self, requested: list[tuple[JobId, bytes]]) -> Accepted:
         """Return the answer for the caller that requested these jobs."""
-        return Accepted(self.jobs, any(job != given for job, (given, _) in zip(self.jobs, asked, strict=True)))
+        return Accepted(
+            self.jobs, any(job != requested_id for job, (requested_id, _) in zip(self.jobs, requested, strict=True))
+        )
 
 
-def merge(
+def deduplicate(
     shard: Shard,
     header: Header,
     rule: UniqueRule,
@@ -66,7 +68,7 @@ def merge(
     delay_ms: int,
     *,
     may_replace: bool,
-) -> Merged | Refused:
+) -> Deduplication | Refused:
     """Decide which jobs are new and which are duplicates, without changing the shard.
 
     Args:
@@ -75,36 +77,36 @@ def merge(
         may_replace: Whether all backups understand `Replaced`.
     """
     # Read the fields once; `replace` would do it for each job.
-    alike = {it.name: getattr(header, it.name) for it in fields(header)}
-    alike["result_ttl_ms"] = max(header.result_ttl_ms, rule.per_ms)
-    of_batch: dict[bytes, JobId] = {}  # The new job that has each key.
+    header_fields = {field.name: getattr(header, field.name) for field in fields(header)}
+    header_fields["result_ttl_ms"] = max(header.result_ttl_ms, rule.per_ms)
+    new_by_key: dict[bytes, JobId] = {}  # The new job that has each key.
     puts: dict[JobId, tuple[Header, bytes]] = {}
     replaced: dict[JobId, Replaced] = {}
-    meant: list[JobId] = []
+    resolved: list[JobId] = []
     for job, params in jobs:
         if job not in new:
-            meant.append(job)
+            resolved.append(job)
             continue
         key = key_of(header.task, params, rule)
-        there = of_batch.get(key)
-        if there is None:
-            there = _there(shard, rule, key, now_ms, may_replace=may_replace)
-        if there is None:
-            alike["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again")
-            puts[job], of_batch[key] = (Header(**alike), params), job
+        existing = new_by_key.get(key)
+        if existing is None:
+            existing = _find_existing(shard, rule, key, now_ms, may_replace=may_replace)
+        if existing is None:
+            header_fields["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again")
+            puts[job], new_by_key[key] = (Header(**header_fields), params), job
         elif rule.then == "raise":
-            return Refused(Refusal.ALREADY_QUEUED, format_job_id(there))
-        elif there in puts:
+            return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
+        elif existing in puts:
             if rule.then != "keep":
-                puts[there] = (puts[there][0], params)
+                puts[existing] = (puts[existing][0], params)
         elif rule.then != "keep":
-            replaced[there] = Replaced(there, params, _due_at_ms(shard, rule, there, now_ms, delay_ms))
-        meant.append(job if there is None else there)
+            replaced[existing] = Replaced(existing, params, _due_at_ms(shard, rule, existing, now_ms, delay_ms))
+        resolved.append(job if existing is None else existing)
     new_jobs = [(header, job, params) for job, (header, params) in puts.items()]
-    return Merged(meant, new_jobs, list(replaced.values()))
+    return Deduplication(resolved, new_jobs, list(replaced.values()))
 
 
-def _there(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, may_replace: bool) -> JobId | None:
+def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, may_replace: bool) -> JobId | None:
     """Return the existing job that a new job with this key would duplicate, or None."""
     if rule.then in ("keep", "raise"):
         return shard.unique.first(key) or shard.memory.same(key, now_ms)

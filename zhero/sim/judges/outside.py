@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from ...core.api.gather import ASKED_OF_ALL
+from ...core.api.gather import CLUSTER_QUERIES
 from ...core.limits import Limits
 from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
@@ -90,7 +90,7 @@ class Outside:
             self._check_full(node, step)
         for asker, call in step.calls:
             self.told.on_call(node, asker, call)
-            self._seen["cluster-wide query"] += isinstance(call, ASKED_OF_ALL)
+            self._seen["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._seen["enqueue before joining"] += isinstance(call, Enqueue) and not step.joined
         answered = self.accounts.after(node, step)
         self.limits.after(node, step)

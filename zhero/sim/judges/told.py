@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container
 
-from ...core.api.gather import ASKED_OF_ALL
+from ...core.api.gather import CLUSTER_QUERIES
 from ...core.schema.effects import Caller
 from ...core.schema.requests import (
     AbandonRequest,
@@ -62,7 +62,7 @@ class Told:
 
     def on_call(self, node: Node, asker: Caller, call: Call | AbandonRequest) -> None:
         """Record which listed members have already exited when a cluster-wide query arrives."""
-        if not isinstance(call, ASKED_OF_ALL):
+        if not isinstance(call, CLUSTER_QUERIES):
             return
         known = {status.member.incarnation for status in node.engine.members(node.clock.ms())}
         mute = {one.place for one in self._troubles.processes if one.is_over and one.life in known}
@@ -74,7 +74,7 @@ class Told:
         Raises:
             InvariantViolation: The reply is false or incomplete.
         """
-        if isinstance(call, ASKED_OF_ALL):
+        if isinstance(call, CLUSTER_QUERIES):
             self._seen["cluster-wide query answered"] += 1
             self._check_silent(node, asker, answer)
         if isinstance(call, Enqueue) and isinstance(answer, Refused):

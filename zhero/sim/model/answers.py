@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ...core.api.gather import ASKED_OF_ALL
+from ...core.api.gather import CLUSTER_QUERIES
 from ...core.engine import Engine
 from ...core.limits import DURATION_MAX_MS, FULL_PERCENT, PRIORITY_MAX, Limits
 from ...core.schema.effects import Caller, Stop
@@ -113,13 +113,13 @@ class Answers:
             return
         handler = self._calls.get(type(call))
         got = answers.get(asker)
-        later = self._waits(asker, call) or (asker in self._gathers and isinstance(call, ASKED_OF_ALL))
+        later = self._waits(asker, call) or (asker in self._gathers and isinstance(call, CLUSTER_QUERIES))
         at_once = got.pop(0) if got and not later else None
         if handler is not None:
             handler(asker, call, at_once, step)
         elif (
             at_once is None
-            and isinstance(call, ASKED_OF_ALL)
+            and isinstance(call, CLUSTER_QUERIES)
             and (later or isinstance(call, ListJobs) or len(self._engine.members(step.now_ms)) > 1)
         ):  # a long list takes several steps
             self._gathers[asker] = step.now_ms + self._answer_ms  # a query that is resent meanwhile gets only one reply

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.conversations.harness import BAD, GOOD, ME, START_MS, Node
-from zhero.core.api.listing import STEP_COUNT
+from zhero.core.api.listing import SCAN_COUNT
 from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Reply, Send
@@ -237,8 +237,8 @@ def test_newest_dead_letter_is_listed_first() -> None:
 @pytest.mark.parametrize("task", [None, "mail"])
 def test_earliest_due_job_is_first_even_if_enqueued_last(task: str | None) -> None:
     node = Node(MAIL, SMS)
-    later = node.enqueue("mail", STEP_COUNT, delay_ms=3_000)
-    last = node.enqueue("mail", STEP_COUNT, delay_ms=9_000)
+    later = node.enqueue("mail", SCAN_COUNT, delay_ms=3_000)
+    last = node.enqueue("mail", SCAN_COUNT, delay_ms=9_000)
     (first,) = node.enqueue("mail", delay_ms=1_000)
     assert node.ask(ListJobs(task, limit=3)) is None
     while not (replies := [it for it in node.engine.tick(node.now_ms) if isinstance(it, Reply)]):
@@ -252,7 +252,7 @@ def test_earliest_due_job_is_first_even_if_enqueued_last(task: str | None) -> No
 @pytest.mark.parametrize("limit", [0, 3])
 def test_long_listing_is_built_over_several_ticks(limit: int) -> None:
     node = Node(MAIL)
-    jobs = node.enqueue("mail", STEP_COUNT + 1) + node.enqueue("mail", STEP_COUNT)
+    jobs = node.enqueue("mail", SCAN_COUNT + 1) + node.enqueue("mail", SCAN_COUNT)
     assert node.ask(ListJobs(limit=limit)) is None
     ref, looks = node.last_ref, 0
     while not (replies := [it for it in node.engine.tick(node.now_ms) if isinstance(it, Reply)]):

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.unit.cluster import TICK, Cluster, Peer, T, formed
-from zhero.core.api.routing import PATIENCE_MS
+from zhero.core.api.routing import UNSURE_MS
 from zhero.core.failover.owner import DOUBTS_MS
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.schema.requests import (
@@ -319,7 +319,7 @@ def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
     assert a.engine.shards.delayed is not None
     assert a.engine.shards.delayed.frozen
     ref = a.ask(AwaitResult(job))
-    cluster.run(PATIENCE_MS + 5_000)
+    cluster.run(UNSURE_MS + 5_000)
     b.age_from_ms = None
     cluster.until(lambda: ref in a.replies, 30_000)
     assert isinstance(a.replies[ref], JobResult)
