@@ -26,7 +26,7 @@ from dataclasses import replace
 from random import Random
 
 from zhero.codec.matching import read_param, unique_key
-from zhero.core.dispatch.calendar import Following, never
+from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
 from zhero.core.membership.pauses import Matches
@@ -117,7 +117,7 @@ class Node:
         capacity: int = 0,
         limits: Limits | None = None,
         start_ms: int = START_MS,
-        calendar: Following = never,
+        calendar: NextCronTime = no_cron_times,
         matches: Matches = matches_never,
     ) -> None:
         self.now_ms = start_ms

@@ -99,23 +99,23 @@ LINES: dict[str, Line] = {
     ),
     # --- P2: without a fault, every job starts once ---
     "a recovery query gets an empty reply": Line(
-        "P2", "dispatch.loans", "told = self.held_of(shard_id)", "told = []", "deaths"
+        "P2", "dispatch.loans", "assignments = self.list_for_shard(shard_id)", "assignments = []", "deaths"
     ),
     "a recovery query omits the local assignments": Line(
         "P2",
         "failover.census",
-        "census.loans[self._roster.mine.life] = self._loans.held_of(shard_id)",
+        "census.loans[self._roster.mine.life] = self._loans.list_for_shard(shard_id)",
         "census.loans[self._roster.mine.life] = []",
         "deaths",
     ),
     "a report is forgotten before it is acknowledged": Line(
-        "P2", "dispatch.loans", "                self._unsettled[report.job] = loan", "                pass", "far"
+        "P2", "dispatch.loans", "                self._unacked[report.job] = assignment", "                pass", "far"
     ),
     "an at-most-once job is requeued": Line(
         "P2",
         "failover.reconcile",
-        "        if record.header.once or record.target == life or is_overtaken",
-        "        if record.target == life or is_overtaken",
+        "        if record.header.once or record.target == life or is_superseded",
+        "        if record.target == life or is_superseded",
         "deaths",
     ),
     "returning an unstarted job costs an attempt": Line(
@@ -124,8 +124,8 @@ LINES: dict[str, Line] = {
     "a node with unconfirmed membership starts jobs": Line(
         "P2",
         "engine",
-        "self._dispatcher.doubtful = self._membership.is_doubtful",
-        "self._dispatcher.doubtful = False",
+        "self._dispatcher.is_unconfirmed = self._membership.is_doubtful",
+        "self._dispatcher.is_unconfirmed = False",
     ),
     "an owner resumes immediately after a blocked loop": Line(
         "P2", "failover.placement", "        self.rejoin.doubt(now_ms)", "        pass", "late"
@@ -147,8 +147,8 @@ LINES: dict[str, Line] = {
     "an occurrence number is reused": Line(
         "P4",
         "dispatch.scheduler",
-        "        number = plan.number + 1\n        due_at_ms = 0",
-        "        number = plan.number + (plan.number % 4 > 0)\n        due_at_ms = 0",
+        "        number = schedule.number + 1\n        due_at_ms = 0",
+        "        number = schedule.number + (schedule.number % 4 > 0)\n        due_at_ms = 0",
     ),
     "merging two schedules keeps the lower number": Line(
         "P4", "failover.reconcile", "max(ours.number, plan.number)", "min(ours.number, plan.number)"
@@ -159,30 +159,30 @@ LINES: dict[str, Line] = {
     "a cron time is skipped after each occurrence": Line(
         "P4",
         "dispatch.timetable",
-        "self.plan_after(spec, latest or done, now_ms)",
-        "self.plan_after(spec, self._calendar.after(spec, latest or done) or done, now_ms)",
+        "self.schedule_after(spec, latest or done_until_ms, now_ms)",
+        "self.schedule_after(spec, self._calendar.next_time(spec, latest or done_until_ms) or done_until_ms, now_ms)",
         "calendar",
     ),
     "a cron occurrence does not wait for the previous one": Line(
         "P4",
         "dispatch.timetable",
-        'following = calendar.after(spec, latest) if spec.scope == "all" else None',
-        "following = calendar.after(spec, latest)",
+        'next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None',
+        "next_time_ms = calendar.next_time(spec, latest)",
         "calendar",
     ),
     "cron uses the engine clock as the wall clock": Line(
-        "P4", "dispatch.timetable", "self._calendar.ahead_ms = ahead_ms", "pass", "calendar"
+        "P4", "dispatch.timetable", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
     ),
     # --- P5: a broadcast runs on each member ---
     "a broadcast omits a member": Line(
         "P5",
         "dispatch.fanout",
-        "(runs if able else skipped).append(life)",
-        "(runs if able and not runs else skipped).append(life)",
+        "(targets if can_run else skipped).append(incarnation)",
+        "(targets if can_run and not targets else skipped).append(incarnation)",
         "calm",
     ),
     "a broadcast does not finish with its last child job": Line(
-        "P5", "dispatch.fanout", "if parts is not None and not parts.pending:", "if False:", "calm"
+        "P5", "dispatch.fanout", "if children is not None and not children.pending:", "if False:", "calm"
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": Line(
@@ -215,12 +215,12 @@ LINES: dict[str, Line] = {
     "a window update is not sent": Line(
         "P6",
         "dispatch.loans",
-        "                self._outbox.send_reliable(home, WindowUpdate(None))",
+        "                self._outbox.send_reliable(primary, WindowUpdate(None))",
         "                pass",
         "calm",
     ),
     "a lost assignment is never checked": Line(
-        "P6", "dispatch.dispatcher", "if before.get((log.id, record.job)) == record.attempt:", "if False:"
+        "P6", "dispatch.dispatcher", "if previous.get((log.id, record.job)) == record.attempt:", "if False:"
     ),
     "a takeover does not requeue the jobs of dead workers": Line(
         "P6",
@@ -280,7 +280,7 @@ LINES: dict[str, Line] = {
     ),
     # --- workflows ---
     "a step does not wait for its dependencies": Line(
-        "P3", "dispatch.graph", "if waiting and not needs:", "if waiting and number:", "flowing"
+        "P3", "dispatch.graph", "if dependent and not needs:", "if dependent and number:", "flowing"
     ),
     "a workflow misses the success of a step": Line(
         "P1",
@@ -290,7 +290,11 @@ LINES: dict[str, Line] = {
         "flowing",
     ),
     "a failed workflow never finishes": Line(
-        "P1", "dispatch.flows", "                self._fail(log, flow, it, now_ms)", "                pass", "flowing"
+        "P1",
+        "dispatch.flows",
+        "                self._fail(log, flow, graph, now_ms)",
+        "                pass",
+        "flowing",
     ),
 }
 

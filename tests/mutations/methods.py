@@ -16,8 +16,8 @@ from zhero.core.api.admission import Admission
 from zhero.core.api.job_calls import JobCalls
 from zhero.core.dispatch.dispatcher import Dispatcher
 from zhero.core.dispatch.fanout import FanOut
-from zhero.core.dispatch.loans import Loans
-from zhero.core.dispatch.scheduler import Schedule
+from zhero.core.dispatch.loans import Assignments
+from zhero.core.dispatch.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
 from zhero.core.jobs.history import History
 from zhero.core.jobs.ready import ReadyQueue
@@ -56,7 +56,7 @@ def drop_what_ended(append: Any, log: ShardLog, entry: Any) -> None:
         append(log, entry)
 
 
-def spoil_params(take: Any, loans: Loans, shard_id: Any, runs: Any) -> None:
+def spoil_params(take: Any, loans: Assignments, shard_id: Any, runs: Any) -> None:
     take(loans, shard_id, [replace(run, params=run.params[:-1] + b"\xc3") for run in runs])
 
 
@@ -80,17 +80,17 @@ def lose_a_plan(ended: Any, plans: Schedules, job: Any, at_ms: int) -> None:
         plans.schedules[task].due_at_ms = 1 << 60
 
 
-def double_a_round(advance: Any, schedule: Schedule, plan: Any, now_ms: int) -> None:
+def double_a_round(advance: Any, schedule: Scheduler, plan: Any, now_ms: int) -> None:
     advance(schedule, plan, now_ms)
     if plan.is_waiting:
         advance(schedule, plan, now_ms)
 
 
-def stop_nothing(stop: Any, schedule: Schedule, task: str, why: str) -> bool:
-    return task in schedule._plans
+def stop_nothing(stop: Any, schedule: Scheduler, task: str, why: str) -> bool:
+    return task in schedule._schedules
 
 
-def count_every_missed_period(advance: Any, schedule: Schedule, plan: Any, now_ms: int) -> None:
+def count_every_missed_period(advance: Any, schedule: Scheduler, plan: Any, now_ms: int) -> None:
     due_at_ms = plan.due_at_ms
     advance(schedule, plan, now_ms)
     if plan.is_waiting:
@@ -177,7 +177,7 @@ BROKEN: dict[str, Patch] = {
     "a completion entry is dropped": wrap(ShardLog, "append", drop_what_ended),
     "the last job of a batch is lost": wrap(Shard, "_put", lose_the_last_of_a_batch),
     "jobs start early": wrap(Shard, "due", lambda due, kept, now_ms, most: due(kept, now_ms + 3, most)),
-    "arguments are changed": wrap(Loans, "take", spoil_params),
+    "arguments are changed": wrap(Assignments, "take", spoil_params),
     "attempts are not counted": wrap(Shard, "_lend", forget_to_number),
     "a known id creates a second job": wrap(Admission, "_known", lambda known, admission, jobs: []),
     "a refused job is reported as accepted": wrap(Admission, "put", accept_without_keeping),
@@ -190,9 +190,9 @@ BROKEN: dict[str, Patch] = {
     "a dead letter is lost": wrap(Shard, "_die", lose_a_dead_letter),
     "a schedule skips its delay after a run": wrap(Schedules, "ended", forget_the_rest_of_a_plan),
     "a schedule is lost": wrap(Schedules, "ended", lose_a_plan),
-    "an occurrence is created twice": wrap(Schedule, "_advance", double_a_round),
-    "every missed period gets an occurrence": wrap(Schedule, "_advance", count_every_missed_period),
-    "a stopped task keeps running": wrap(Schedule, "stop", stop_nothing),
+    "an occurrence is created twice": wrap(Scheduler, "_advance", double_a_round),
+    "every missed period gets an occurrence": wrap(Scheduler, "_advance", count_every_missed_period),
+    "a stopped task keeps running": wrap(Scheduler, "stop", stop_nothing),
     "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
     "lower priorities starve": wrap(ReadyQueue, "_claim_order", never_claim_the_lower),
     "assignments exceed the capacity": wrap(Dispatcher, "_room", lend_one_too_many),

@@ -18,8 +18,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zhero.core.dispatch.rounds import drop_overtaken
-from zhero.core.dispatch.verdicts import Verdicts
+from zhero.core.dispatch.rounds import drop_superseded
+from zhero.core.dispatch.verdicts import Dispositions
 from zhero.core.failover.reconcile import merge, orphan
 from zhero.core.jobs.history import TOMB_MS
 from zhero.core.jobs.shard import Shard
@@ -239,7 +239,7 @@ def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
     job = occurrence_id("tick", 2)
     assert list(log.shard.live()) == [job]  # The job may have started.
     log.append(Unassigned([job]))
-    drop_overtaken(log, [job])
+    drop_superseded(log, [job])
     log.shard.check()
     assert list(log.shard.live()) == []
     assert log.shard.plans["tick"].number == 4
@@ -255,7 +255,7 @@ def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> 
         orphan(log, A, 3_000, ended=MemberState.DEAD, unseen=True)
     else:
         roster = Roster(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
-        Verdicts(roster, cast("Waiters", None), Outbox()).on_not_held(log, A, [job], 3_000)
+        Dispositions(roster, cast("Waiters", None), Outbox()).handle_missing(log, A, [job], 3_000)
     log.shard.check()
     assert list(log.shard.live()) == []
     outcome = log.shard.memory.outcome(job)

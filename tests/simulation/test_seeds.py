@@ -82,7 +82,7 @@ def test_process_pool_gives_the_same_results_as_one_process() -> None:
 
 
 def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(Waiters, "on_ended", lambda *args: None)
+    monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none"]) == 1
     told = capsys.readouterr().out
     assert "python -m zhero.sim --seed 5 --trace" in told
@@ -102,7 +102,7 @@ def test_failed_flag_reruns_the_recorded_seeds(
     monkeypatch.setattr(command, "FAILED", {"none": (5,), "all": (3,)})
     assert main(["--failed", "--jobs", "1"]) == 0
     assert "2 seeds, 0 failed" in capsys.readouterr().out
-    monkeypatch.setattr(Waiters, "on_ended", lambda *args: None)
+    monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     monkeypatch.setattr(command, "FAILED", {"none": (5,)})
     assert main(["--failed", "--jobs", "1"]) == 1
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out

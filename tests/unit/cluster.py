@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from zhero.codec.matching import read_param, unique_key
 from zhero.codec.splicing import VALUES
-from zhero.core.dispatch.calendar import Following, never
+from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.schema.effects import (
@@ -283,7 +283,7 @@ class Cluster:
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = limits
         self.now_ms = 1_000_000
-        self.calendar: Following = never
+        self.calendar: NextCronTime = no_cron_times
         # Decides the result of each run.
         self.work: Callable[[Run], tuple[Disposition, Outcome]] = lambda run: (Disposition.DONE, SUCCEEDED)
         self.begun: list[Begun] = []

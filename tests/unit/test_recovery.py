@@ -533,7 +533,7 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
-    assert peer.engine._assignments.moves.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert peer.engine._assignments.moves.resolve(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
 def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None:
@@ -544,7 +544,7 @@ def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
-    assert peer.engine._assignments.moves.latest(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert peer.engine._assignments.moves.resolve(source) == it.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
 def test_dead_letter_order_survives_a_restart() -> None:

@@ -13,15 +13,15 @@ from .api.calls import Calls
 from .api.inspection import Inspection
 from .api.tasks import TaskTables
 from .api.unique import KeyOf
-from .dispatch.calendar import Following
+from .dispatch.calendar import NextCronTime
 from .dispatch.dispatcher import Dispatcher
 from .dispatch.fanout import FanOut
-from .dispatch.flows import Flows, Values
-from .dispatch.loans import Loans
-from .dispatch.results import Results
-from .dispatch.scheduler import Schedule
-from .dispatch.starts import Starts
-from .dispatch.verdicts import Verdicts
+from .dispatch.flows import ValueCodec, WorkflowRunner
+from .dispatch.loans import Assignments
+from .dispatch.results import ReportRouter
+from .dispatch.scheduler import Scheduler
+from .dispatch.starts import StartGate
+from .dispatch.verdicts import Dispositions
 from .dispatch.waiters import Waiters
 from .draining import Draining
 from .failover.placement import Placement
@@ -53,11 +53,11 @@ class Components:
         *,
         profile: Profile,
         journal: bool,
-        calendar: Following,
+        calendar: NextCronTime,
         matches: Matches,
         read_param: ReadParam,
         key_of: KeyOf,
-        values: Values,
+        values: ValueCodec,
     ) -> None:
         self._limits = limits
         outbox = self.outbox = Outbox()
@@ -71,7 +71,7 @@ class Components:
             self._handle_joined,
             self._reset_after_rejoin,
             lambda now_ms: self.task_tables.refresh(now_ms),
-            lambda: self.assignments.held_count,
+            lambda: self.assignments.in_flight_count,
             limits,
         )
         majority = self.majority = self.membership.majority
@@ -90,10 +90,10 @@ class Components:
             self.replication.knows_all,
             member_list.signatures,
         )
-        self.starts = Starts(outbox, self.replicas.receipt_reaches)
-        self.assignments = Loans(member_list, majority, outbox, shards, self.starts)
-        self.scheduler = Schedule(
-            shards, member_list.specs, outbox, self.assignments.rounds, calendar, member_list.pauses.tasks
+        self.starts = StartGate(outbox, self.replicas.receipt_reaches)
+        self.assignments = Assignments(member_list, majority, outbox, shards, self.starts)
+        self.scheduler = Scheduler(
+            shards, member_list.specs, outbox, self.assignments.last_occurrences, calendar, member_list.pauses.tasks
         )
         self.dispatcher = Dispatcher(
             member_list, shards, majority, self.assignments, outbox, self.replication.flush, read_param
@@ -104,7 +104,7 @@ class Components:
             member_list, shards, waiters.by_task, now_ms, lambda: placement.takeover.homeless()
         )
         self.inspection.waits = self.dispatcher.wait_times.by_task
-        self.dispositions = Verdicts(member_list, waiters, outbox)
+        self.dispositions = Dispositions(member_list, waiters, outbox)
         placement = self.placement = Placement(
             member_list,
             shards,
@@ -141,12 +141,12 @@ class Components:
             self.task_tables.refresh,
             self.starts.stop,
         )
-        self.flows = Flows(
+        self.flows = WorkflowRunner(
             *(member_list, shards, waiters, limits, values),
             lambda: not placement.takeover.coming(),
             self.calls.jobs.cancel_now,
         )
-        self.reports = Results(
+        self.reports = ReportRouter(
             member_list,
             shards,
             self.dispositions,
@@ -162,7 +162,7 @@ class Components:
             shards,
             self.replicas,
             outbox,
-            self.assignments.moves.parts_of,
+            self.assignments.moves.sources_of,
             limits.journal_wait_ms,
             is_on=journal,
         )
@@ -246,7 +246,7 @@ class Components:
 
     def _handle_owner_changed(self, now_ms: int) -> None:
         if self.ownership.is_mine and self.ownership.owner == self.member_list.mine.member.incarnation:
-            self.scheduler.on_tasks({}, now_ms)
+            self.scheduler.handle_tasks_changed({}, now_ms)
         self.calls.routing.resend_to_new_owner(now_ms)
 
     def _handle_shard_moved(self, log: ShardLog, now_ms: int) -> None:

@@ -22,7 +22,7 @@ from .api.admission import Admission
 from .api.calls import Calls
 from .api.inspection import Inspection
 from .dispatch.dispatcher import Dispatcher
-from .dispatch.loans import Loans
+from .dispatch.loans import Assignments
 from .failover.census import LATE_MS
 from .failover.owner import Ownership
 from .failover.rejoin import Rejoin
@@ -68,7 +68,7 @@ class Draining:
         membership: Membership,
         admission: Admission,
         calls: Calls,
-        assignments: Loans,
+        assignments: Assignments,
         dispatcher: Dispatcher,
         replication: Replication,
         replicas: Replicas,
@@ -190,11 +190,11 @@ class Draining:
             self._last_start_ms = None
         successor = self._choose_successor()
         if self._starts_jobs(successor):
-            self._assignments.closed = False
+            self._assignments.is_closed = False
         else:
-            self._assignments.give_all_back()
+            self._assignments.close()
         if successor is not None:
-            self._dispatcher.closed = self._takeover.closed = self._ownership.closed = True
+            self._dispatcher.is_closed = self._takeover.closed = self._ownership.closed = True
             for log in list(self._shards):
                 if log.frozen or (_is_empty(log) and log.name != "delayed"):
                     continue
@@ -203,7 +203,7 @@ class Draining:
                     target = self._caught_up_backup(log) or successor.life
                     self._transfer.give(log, target, partial(self._handle_handoff_result, target), now_ms)
         else:  # Other draining members may need a job from this node.
-            self._dispatcher.closed = self._stop_by_ms is not None
+            self._dispatcher.is_closed = self._stop_by_ms is not None
             self._dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
             self._lingers_until_ms = None
@@ -219,7 +219,7 @@ class Draining:
             return
         if self._stop_by_ms is None:
             self._stop_by_ms = now_ms + STOP_MS
-            self._dispatcher.closed = True
+            self._dispatcher.is_closed = True
             self._assignments.interrupt_all()
         if now_ms >= self._stop_by_ms or not self._assignments.has_stoppable_runs:
             self._leave(now_ms)
@@ -321,7 +321,7 @@ class Draining:
         if are_others_leaving and self._ownership.is_mine:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.keeps:
-            return self._has_work() and not self._assignments.closed
+            return self._has_work() and not self._assignments.is_closed
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
 

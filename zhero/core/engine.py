@@ -37,8 +37,8 @@ from ..errors import Bug
 from .api.unique import KeyOf
 from .api.unique import key_of_bytes as key_of_bytes
 from .components import Components
-from .dispatch.calendar import Following, never
-from .dispatch.flows import NO_VALUES, Values
+from .dispatch.calendar import NextCronTime, no_cron_times
+from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
 from .failover.phases import Phase
 from .jobs.limited import ReadParam, no_param
 from .limits import PROFILES, Limits, Profile
@@ -83,11 +83,11 @@ class Engine:
         set_seeds: Sequence[str] = (),
         has_older_local_node: bool = False,
         journal: bool = False,
-        calendar: Following = never,
+        calendar: NextCronTime = no_cron_times,
         matches: Matches = matches_never,
         read_param: ReadParam = no_param,
         key_of: KeyOf = key_of_bytes,
-        values: Values = NO_VALUES,
+        values: ValueCodec = NO_VALUE_CODEC,
     ) -> None:
         """Create the engine.
 
@@ -182,7 +182,7 @@ class Engine:
     def make_heartbeat(self, now_ms: int) -> Frame:
         """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
         self._inspection.minutes.advance(now_ms)
-        slots = 0 if self._assignments.closed else self._member_list.mine.slots
+        slots = 0 if self._assignments.is_closed else self._member_list.mine.slots
         return self._membership.beat(now_ms, slots, self._replicas.full())
 
     @property
@@ -221,7 +221,7 @@ class Engine:
     @property
     def moved_shards(self) -> Container[ShardId]:
         """The shards that are known to have been merged into other shards."""
-        return self._assignments.moves.moved
+        return self._assignments.moves.destinations
 
     def set_drop_counts(self, counts: dict[str, int]) -> None:
         """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""
@@ -267,7 +267,7 @@ class Engine:
         # Two changes cannot wait for the end of the batch. Callers that wait for a skipped occurrence must be answered
         # before the next call can schedule it again. A change to one step of a workflow must reach the other steps
         # before the next call can query them.
-        is_urgent = self._scheduler.skipped or (self._pending_work.cluster and self._flows.has_news)
+        is_urgent = self._scheduler.skipped or (self._pending_work.cluster and self._flows.has_changes)
         return self._defer_processing() if more and not is_urgent else self.process_pending(now_ms)
 
     def give_up(self, ref: int) -> None:
@@ -371,23 +371,23 @@ class Engine:
     def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the executor has started these jobs."""
         self._detect_pause(now_ms)
-        own = self._assignments.on_started(jobs)
+        own = self._assignments.handle_started(jobs)
         if own:
-            self._reports.on_own_started(own, now_ms)
+            self._reports.handle_local_started(own, now_ms)
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_progress(self, updates: Mapping[JobId, Progress], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record the progress of running jobs. It is only for display, so the runtime may skip updates."""
         self._detect_pause(now_ms)
-        self._reports.on_own_progress(self._assignments.on_progress(updates))
+        self._reports.handle_local_progress(self._assignments.handle_progress(updates))
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_finished(self, reports: Sequence[RunReport], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle the reports of finished runs. A report for a run that is no longer known is ignored."""
         self._detect_pause(now_ms)
-        own, unknown = self._assignments.on_finished(reports)
+        own, unknown = self._assignments.handle_finished(reports)
         if own:
-            self._reports.on_own(own, now_ms)
+            self._reports.handle_local_reports(own, now_ms)
         for report in unknown:
             self._outbox.emit(ReportIgnored(report.job, report.attempt))
         return self._defer_processing() if more else self.process_pending(now_ms)
@@ -395,15 +395,15 @@ class Engine:
     def handle_cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
         """Record that the executor cannot stop this job, which therefore runs to its end."""
         self._detect_pause(now_ms)
-        if self._assignments.cannot_stop(job):
-            self._waiters.on_cannot_cancel(job)
+        if self._assignments.handle_cannot_stop(job):
+            self._waiters.handle_cannot_cancel(job)
         return self._process_all(now_ms)
 
     def set_wall_clock_offset(self, offset_ms: int, now_ms: int) -> list[Effect]:
         """Set the wall clock minus the engine's clock, in milliseconds. The offset is 0 at startup."""
         self._detect_pause(now_ms)
         self._member_list.pauses.ahead_ms = offset_ms
-        self._scheduler.on_time_of_day(offset_ms, now_ms)
+        self._scheduler.handle_clock_change(offset_ms, now_ms)
         return self._process_all(now_ms)
 
     def tick(self, now_ms: int) -> list[Effect]:
@@ -413,8 +413,8 @@ class Engine:
         self._replicas.forget(self._member_list, now_ms)
         self._journal.tick(now_ms)
         for log, lost in self._dispatcher.tick(now_ms):
-            self._dispositions.on_back(log, self.me.incarnation, self._assignments.take_refused(lost), now_ms)
-            self._dispositions.on_not_held(log, self.me.incarnation, lost, now_ms)
+            self._dispositions.handle_returned(log, self.me.incarnation, self._assignments.take_rejected(lost), now_ms)
+            self._dispositions.handle_missing(log, self.me.incarnation, lost, now_ms)
         if self._outbox.is_empty and not self._is_due(now_ms):
             return self.process_pending(now_ms)  # Only link or failure detector timers were due.
         self._components.apply_member_changes(now_ms)
@@ -422,7 +422,7 @@ class Engine:
             log.shard.memory.forget(now_ms)
         self._admission.expire(now_ms)
         self._task_tables.tick(now_ms)
-        self._scheduler.tick(now_ms, rounds=self._runs_schedules)
+        self._scheduler.tick(now_ms, run_schedules=self._runs_schedules)
         self._calls.tick(now_ms)
         self._task_tables.may_have_missing_tasks = True
         return self._process_all(now_ms)
@@ -447,13 +447,13 @@ class Engine:
     def _job_deadline_ms(self) -> int | None:
         """Return the earliest deadline of all components except membership and the journal."""
         job_deadline_ms = earliest(
-            self._scheduler.deadline_ms(rounds=self._runs_schedules),
+            self._scheduler.deadline_ms(run_schedules=self._runs_schedules),
             *[log.shard.memory.deadline_ms() for log in self._shards],
             self._calls.deadline_ms(),
             self._task_tables.deadline_ms(),
             self._dispatcher.deadline_ms(),
             self._replication.deadline_ms(),
-            self._flows.again_at_ms,
+            self._flows.resume_at_ms,
         )
         if not self._pending_work.cluster:
             return job_deadline_ms
@@ -499,8 +499,8 @@ class Engine:
         self._process_jobs(now_ms)
         if pending_work.cluster:
             self._process_queries(now_ms)
-        if self._starts.waiting and not self._dispatcher.doubtful:
-            self._starts.settle()
+        if self._starts.waiting and not self._dispatcher.is_unconfirmed:
+            self._starts.process_pending()
         if pending_work.journal:
             self._journal.flush(self._ownership.known, now_ms)
         pending_work.cluster = pending_work.cluster and not self._is_steady()
@@ -523,12 +523,12 @@ class Engine:
         self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.process_pending(now_ms)
         self._placement.settle(now_ms)
-        for log, refused in self._dispatcher.refused():
-            self._dispositions.on_back(log, self.me.incarnation, refused, now_ms)
-        self._reports.hear_early(now_ms)
+        for log, refused in self._dispatcher.take_rejected():
+            self._dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)
+        self._reports.retry_early_reports(now_ms)
         self._ownership.open(now_ms)
         self._calls.routing.process_pending(now_ms)
-        self._dispatcher.doubtful = self._membership.is_doubtful
+        self._dispatcher.is_unconfirmed = self._membership.is_doubtful
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_jobs(self, now_ms: int) -> None:
@@ -537,7 +537,7 @@ class Engine:
         is_single = False
         if not pending_work.cluster:  # While the cluster changes, it is not known yet which backups count.
             if shards.own.shard.withheld.lines and not pending_work.dispatch:
-                is_single = dispatcher.hand_off(now_ms)
+                is_single = dispatcher.dispatch_single(now_ms)
             for log in shards.logs:
                 if log.waits or log.shard.withheld.lines:
                     log.release()  # Commit first, so that newly committed jobs are assigned with the rest.
@@ -545,19 +545,19 @@ class Engine:
         while has_progressed:
             has_progressed = False
             if pending_work.cluster:
-                self._reports.on_own(self._assignments.take_late(), now_ms)
+                self._reports.handle_local_reports(self._assignments.take_local_reports(), now_ms)
             for log in shards.logs:
                 shard = log.shard
                 if shard.steps.news or shard.steps.late:
-                    self._flows.settle(log, now_ms)
+                    self._flows.process_pending(log, now_ms)
                 if shard.has_line or (shard.withheld.lines and not is_single):
                     pending_work.dispatch = True
-            if pending_work.dispatch and not dispatcher.doubtful:
-                self._fanout.settle(now_ms)
-                dispatcher.settle(now_ms)
+            if pending_work.dispatch and not dispatcher.is_unconfirmed:
+                self._fanout.process_pending(now_ms)
+                dispatcher.process_pending(now_ms)
             for log in shards.logs:
                 if log.shard.endings or log.shard.given:
-                    has_progressed |= self._reports.settle(log, now_ms)
+                    has_progressed |= self._reports.process_pending(log, now_ms)
                 if log.shard.copies_asked != log.copies_chosen:  # A job requests a new number of backups.
                     pending_work.cluster = True
             if pending_work.cluster:
@@ -571,7 +571,7 @@ class Engine:
                 if log.shard.withheld.lines:
                     has_progressed |= log.release()
         if pending_work.assignments:
-            self._assignments.settle(self._assignments.has_line and dispatcher.own_waits)
+            self._assignments.process_pending(self._assignments.has_waiting_primaries and dispatcher.has_local_work)
         if self._scheduler.skipped:
             self._notify_skipped()
 
@@ -601,7 +601,7 @@ class Engine:
             self._has_stable_primaries()
             and self._membership.is_member
             and self._replication.is_steady
-            and not (self._membership.is_doubtful or self._dispatcher.doubtful or self._shards.own.frozen)
+            and not (self._membership.is_doubtful or self._dispatcher.is_unconfirmed or self._shards.own.frozen)
             and not self._replicas.disk_is_full
             and self._reports.deadline_ms() is None
         )
@@ -612,7 +612,7 @@ class Engine:
         delayed = self._shards.delayed
         if delayed is not None:
             for job in skipped:
-                delayed.when_committed(self.limits.backups, partial(self._waiters.on_skipped, job))
+                delayed.when_committed(self.limits.backups, partial(self._waiters.handle_skipped, job))
 
     def _defer_processing(self) -> list[Effect]:
         """Return the effects that exist already, and leave the remaining work to the next `process_pending`."""

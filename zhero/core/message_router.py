@@ -63,11 +63,11 @@ class MessageRouter:
             BackupList: lambda sender, message, now_ms: replicas.on_followers(sender, message),
             DropReplica: lambda sender, message, now_ms: replicas.on_unfollow(sender, message),
             **components.placement.hear,
-            RecallJobs: lambda sender, message, now_ms: assignments.on_recall(sender, message),
-            RunsObsolete: lambda sender, message, now_ms: assignments.on_not_yours(sender, message),
-            CheckAssignments: lambda sender, message, now_ms: assignments.on_check(sender, message),
-            CannotStop: components.reports.on_cannot_stop,
-            AssignmentsMissing: components.reports.on_not_held,
+            RecallJobs: lambda sender, message, now_ms: assignments.handle_recall(sender, message),
+            RunsObsolete: lambda sender, message, now_ms: assignments.handle_runs_obsolete(sender, message),
+            CheckAssignments: lambda sender, message, now_ms: assignments.handle_check(sender, message),
+            CannotStop: components.reports.handle_cannot_stop,
+            AssignmentsMissing: components.reports.handle_missing,
         }
         return {
             PeerRequest: calls.handle_peer_request,
@@ -75,14 +75,16 @@ class MessageRouter:
             AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.on_entries,
             ReplicaAck: components.replication.on_received,
-            AssignJobs: lambda sender, message, now_ms: assignments.on_grant(sender, message),
-            ReportsAcked: lambda sender, message, now_ms: assignments.on_settled(sender, message),
-            NoWork: lambda sender, message, now_ms: assignments.flow_control.on_no_work(sender, message),
-            WorkAvailable: lambda sender, message, now_ms: assignments.flow_control.on_work_available(sender, message),
-            WindowUpdate: lambda sender, message, now_ms: components.dispatcher.on_window_update(sender, message),
-            RunsStarted: components.reports.on_began,
-            RunsFinished: components.reports.on_reported,
-            ReturnJobs: components.reports.on_give_back,
+            AssignJobs: lambda sender, message, now_ms: assignments.handle_assign_jobs(sender, message),
+            ReportsAcked: lambda sender, message, now_ms: assignments.handle_reports_acked(sender, message),
+            NoWork: lambda sender, message, now_ms: assignments.flow_control.handle_no_work(sender, message),
+            WorkAvailable: lambda sender, message, now_ms: assignments.flow_control.handle_work_available(
+                sender, message
+            ),
+            WindowUpdate: lambda sender, message, now_ms: components.dispatcher.handle_window_update(sender, message),
+            RunsStarted: components.reports.handle_started,
+            RunsFinished: components.reports.handle_reports,
+            ReturnJobs: components.reports.handle_returned,
             **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
 

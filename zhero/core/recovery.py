@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 from ..errors import Bug
 from .api.routing import Routing
-from .dispatch.loans import Loans
+from .dispatch.loans import Assignments
 from .failover.owner import Ownership
 from .failover.rejoin import Rejoin
 from .failover.takeover import Takeover
@@ -48,7 +48,7 @@ class Recovery:
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
-        assignments: Loans,
+        assignments: Assignments,
         takeover: Takeover,
         ownership: Ownership,
         rejoin: Rejoin,
@@ -87,7 +87,7 @@ class Recovery:
                     for source in _imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
-                        self._assignments.moves.moved[source], self._assignments.moves.moving[source] = (
+                        self._assignments.moves.destinations[source], self._assignments.moves.partial[source] = (
                             segment.shard_id,
                             None,
                         )
@@ -112,9 +112,9 @@ class Recovery:
             self._ownership.waits_for_owner = True
         for source, into in self._journal.taken():
             is_own = into not in self._replicas
-            self._assignments.moves.moved[source] = self._rejoin.name_to_be(into) if is_own else into
+            self._assignments.moves.destinations[source] = self._rejoin.name_to_be(into) if is_own else into
             if self._replicas.get(source) is not None:
-                self._assignments.moves.moving[source] = None  # The node stopped before the import was complete.
+                self._assignments.moves.partial[source] = None  # The node stopped before the import was complete.
         if contents.segments:
             self._outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
 
@@ -177,11 +177,11 @@ class Recovery:
 
     def handle_shard_moved(self, log: ShardLog) -> None:
         """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
-        into = self._assignments.moves.moved.get(log.id)
+        into = self._assignments.moves.destinations.get(log.id)
         if into is not None and log.home != self._member_list.mine.life:
             name = self._rejoin.name_to_be(log.id)
-            for source in [source for source, item in self._assignments.moves.moved.items() if item == name]:
-                self._assignments.moves.moved[source] = into
+            for source in [source for source, item in self._assignments.moves.destinations.items() if item == name]:
+                self._assignments.moves.destinations[source] = into
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""

@@ -84,7 +84,7 @@ class Order:
         until_ms = min(now_ms, self.until_ms or now_ms)
         if not self.cron:
             return self.at_ms + max(0, (until_ms - self.at_ms) // self.every_ms) * self.every_ms
-        found = Calendar(cron.following).latest(TaskSpec(self.name, cron=self.cron), self.at_ms - 1, until_ms)
+        found = Calendar(cron.following).latest_due(TaskSpec(self.name, cron=self.cron), self.at_ms - 1, until_ms)
         return self.at_ms if found is None else found
 
     def next(self, instant_ms: int, last: str, ran: bool) -> Order | None:

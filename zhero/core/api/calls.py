@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..dispatch.scheduler import Schedule
+from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import NAME_MAX_LENGTH, Limits, Profile
@@ -62,7 +62,7 @@ class Calls:
         membership: Membership,
         ownership: Ownership,
         replication: Replication,
-        scheduler: Schedule,
+        scheduler: Scheduler,
         admission: Admission,
         waiters: Waiters,
         inspection: Inspection,
@@ -212,7 +212,7 @@ class Calls:
             job = JobId(getattr(call, "job", 0))
             log = self._shards.holding(job)
             is_known = log is not None or any(item.shard.memory.outcome(job) is not None for item in self._shards)
-            if (log is not None and log.frozen) or not (is_known or self._scheduler.next_round(job) is not None):
+            if (log is not None and log.frozen) or not (is_known or self._scheduler.next_occurrence(job) is not None):
                 return False
             if isinstance(call, SaveCheckpoint) and log is not None and self._replication.has_unknown_backup(log):
                 return False  # The checkpoint could not be replicated now. The call is repeated shortly.
@@ -226,7 +226,7 @@ class Calls:
     def abandon(self, caller: Caller) -> None:
         """Drop the state of a caller that no longer waits. A deferred enqueue is still carried out."""
         self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], Enqueue)]
-        self._waiters.give_up(caller)
+        self._waiters.remove(caller)
         self.routing.abandon(caller)
         self._replies.forget_caller(caller)
         self._cluster.forget_caller(caller)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..dispatch.scheduler import Schedule
+from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.membership import Membership
@@ -52,7 +52,7 @@ class ClusterCalls:
         membership: Membership,
         ownership: Ownership,
         replication: Replication,
-        scheduler: Schedule,
+        scheduler: Scheduler,
         inspection: Inspection,
         gather: Gather,
         pages: PagedAnswers,
@@ -74,13 +74,15 @@ class ClusterCalls:
         self._pausing: dict[Caller, None] = {}  # Callers that wait until all members know of their pause.
         self._own_answers: dict[type[Any], Callable[[Any, int], Answer]] = {
             FindJob: lambda call, now_ms: (
-                inspection.find_by_key(call.key) if call.key else inspection.find(call, scheduler.next_round(call.job))
+                inspection.find_by_key(call.key)
+                if call.key
+                else inspection.find(call, scheduler.next_occurrence(call.job))
             ),
             CountJobs: lambda call, now_ms: inspection.count(self._upcoming_count()),
             GetStats: lambda call, now_ms: inspection.stats(call, now_ms),
             GetStatus: lambda call, now_ms: inspection.status(
                 membership.statuses(ownership.owner, replication.degraded(), now_ms),
-                scheduler.infos(now_ms),
+                scheduler.schedule_infos(now_ms),
                 self._upcoming_count(),
                 now_ms,
             ),
@@ -187,11 +189,11 @@ class ClusterCalls:
         return self._own_answers[type(call)](call, now_ms)
 
     def _own_pages(self, call: ListJobs) -> Pages:
-        return self._inspection.list_pages(call, self._scheduler.next_rounds(), self._limits.answer_max_bytes)
+        return self._inspection.list_pages(call, self._scheduler.next_occurrences(), self._limits.answer_max_bytes)
 
     def _send_page(self, incarnation: Incarnation, ref: int, page: JobList, more: bool, now_ms: int) -> None:
         if incarnation in self._member_list:
             self._outbox.send_reliable(incarnation, PeerResponse(ref, page, more), estimate_answer_bytes(page))
 
     def _upcoming_count(self) -> int:
-        return len(self._scheduler.next_rounds())
+        return len(self._scheduler.next_occurrences())

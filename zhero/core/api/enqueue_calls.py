@@ -7,7 +7,7 @@ shard: one with a delay, a custom id, limits, a deduplication rule, a schedule o
 
 from __future__ import annotations
 
-from ..dispatch.scheduler import Schedule
+from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import Limits
@@ -39,7 +39,7 @@ class EnqueueCalls:
         member_list: Roster,
         shards: Shards,
         ownership: Ownership,
-        scheduler: Schedule,
+        scheduler: Scheduler,
         admission: Admission,
         waiters: Waiters,
         job_calls: JobCalls,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ..dispatch.flows import wake
-from ..dispatch.scheduler import Schedule
+from ..dispatch.flows import revive_flow
+from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
 from ..membership.roster import Roster
@@ -44,7 +44,7 @@ class JobCalls:
         member_list: Roster,
         shards: Shards,
         replication: Replication,
-        scheduler: Schedule,
+        scheduler: Scheduler,
         waiters: Waiters,
         routing: Routing,
         replies: Replies,
@@ -127,14 +127,15 @@ class JobCalls:
             if log.shard.is_live(call.job) and call.job not in log.shard.memory:  # The common case.
                 self._waiters.wait(caller, call.job, cancel=False)
                 return
-        is_next_occurrence = self._scheduler.next_round(call.job) is not None
+        is_next_occurrence = self._scheduler.next_occurrence(call.job) is not None
         for log in self._shards:
             if call.job in log.shard.memory:
                 log.when_committed(
-                    self._limits.backups, partial(self._waiters.on_await, caller, call.job, planned=is_next_occurrence)
+                    self._limits.backups,
+                    partial(self._waiters.handle_await, caller, call.job, is_next_occurrence=is_next_occurrence),
                 )
                 return
-        self._waiters.on_await(caller, call.job, planned=is_next_occurrence)
+        self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
 
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
         """Store a checkpoint, if the caller is the job's current worker."""
@@ -180,7 +181,7 @@ class JobCalls:
             )
             if step is not None and entry is Revived and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.
-                wake(log, step.flow)
+                revive_flow(log, step.flow)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..dispatch.scheduler import Schedule
+from ..dispatch.scheduler import Scheduler
 from ..membership.roster import Roster
 from ..replication.log import Shards
 from ..schema.effects import Caller
@@ -18,7 +18,7 @@ class ScheduleCalls:
         self,
         member_list: Roster,
         shards: Shards,
-        scheduler: Schedule,
+        scheduler: Scheduler,
         routing: Routing,
         replies: Replies,
     ) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..dispatch.scheduler import Schedule
+from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..membership.roster import Roster
 from ..replication.log import Shards
@@ -37,7 +37,7 @@ class TaskTables:
         shards: Shards,
         ownership: Ownership,
         admission: Admission,
-        scheduler: Schedule,
+        scheduler: Scheduler,
         inspection: Inspection,
         outbox: Outbox,
     ) -> None:
@@ -78,7 +78,7 @@ class TaskTables:
         member_list.rematch()
         self._shards.hold(*pauses.some)
         if self._ownership.is_mine:
-            self._scheduler.on_resumed(now_ms)
+            self._scheduler.handle_resumed(now_ms)
         active = {(item.task, item.where): item for item in pauses.active}
         for key in [key for key in self._paused if key not in active]:
             self._emit_paused(self._paused.pop(key), now_ms, is_lifted=True)
@@ -115,7 +115,7 @@ class TaskTables:
             {item.name: item for spec in self._member_list.specs.values() for item in spec.limits}
         )
         if self._ownership.is_mine:
-            self._scheduler.on_tasks(old_specs, now_ms)
+            self._scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()
         self.may_have_missing_tasks = True
 

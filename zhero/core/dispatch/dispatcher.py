@@ -30,17 +30,17 @@ from ..schema.gossip import WAITS_FOR_JOURNAL
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
 from ..schema.records import PREFIX_BYTES, InFlightBatch
 from ..schema.values import Incarnation, JobId, Outcome, Run, ShardId, Status, WorkKey, earliest
-from .loans import Loans
-from .lots import in_grants, lots_of
-from .turns import QUICK_MS, STRIDE, Accounts
+from .loans import Assignments
+from .lots import batch_runs, split_into_messages
+from .turns import RESPONSIVE_MS, STRIDE, WorkerStates
 from .wait_times import WaitTimes
 
-TURN_SHARE = 32
+BATCH_DIVISOR = 32
 """When several workers have capacity, each gets this fraction (1/N) of its free capacity per turn, at least one job.
 
 Only the windows for short jobs are large enough for a batch of more than one job.
 """
-GRANT_MAX_COUNT = 1_000
+ASSIGN_MAX_COUNT = 1_000
 CHECK_MS = 5_000
 """Interval between checks for lost assignments."""
 CHECK_DRAINING_MS = 250
@@ -57,36 +57,38 @@ class Dispatcher:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         majority: Majority,
-        loans: Loans,
+        assignments: Assignments,
         outbox: Outbox,
-        hand_on: Callable[[ShardLog, int], None],
+        flush_entries: Callable[[ShardLog, int], None],
         read_param: ReadParam,
     ) -> None:
-        self._hand_on = hand_on
+        self._flush_entries = flush_entries
         self._read_param = read_param
-        self._roster = roster
+        self._member_list = member_list
         self._majority = majority
         self._shards = shards
-        self._loans = loans
+        self._assignments = assignments
         self._outbox = outbox
-        self._agenda = outbox.pending_work
-        self._accounts = Accounts()
+        self._pending_work = outbox.pending_work
+        self._workers = WorkerStates()
         self.wait_times = WaitTimes()
-        self._grants: dict[tuple[Incarnation, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
+        self._outgoing: dict[tuple[Incarnation, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
-        self._after: dict[tuple[Incarnation, str], int] = {}
-        self._holds_back_until_ms: int | None = None
-        self.closed = False  # if true, no more jobs are assigned
-        self.doubtful = False  # peers may have declared this node dead, so no run may start
-        self._put_off: list[
+        self._after_indexes: dict[tuple[Incarnation, str], int] = {}
+        self._fairness_wait_until_ms: int | None = None
+        self.is_closed = False  # if true, no more jobs are assigned
+        self.is_unconfirmed = False  # peers may have declared this node dead, so no run may start
+        self._postponed: list[
             tuple[ShardLog, JobId, Incarnation, int]
         ] = []  # starts that wait until membership is confirmed
-        self._unsaid: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
-        self._to_begin: dict[Incarnation, int] = {}  # worker -> assignments that wait to be committed; no zero counts
-        self._renamed: set[WorkKey] = set()  # at most one for each work key
+        self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
+        self._uncommitted_counts: dict[
+            Incarnation, int
+        ] = {}  # worker -> assignments that wait to be committed; no zero counts
+        self._reported_renames: set[WorkKey] = set()  # at most one for each work key
         self.now_ms = 0  # the current engine time, for commit callbacks
         self._check_at_ms = 0
         self._check_ms = CHECK_MS
@@ -95,29 +97,29 @@ class Dispatcher:
 
     # --- updates about workers ----------------------------------------------------------------------------------------
 
-    def on_window_update(self, sender: Incarnation, message: WindowUpdate) -> None:
-        account = self._accounts[sender]
-        account.window, account.asked = message.window, False
-        account.offered = message.window is not None
-        self._agenda.dispatch = True
+    def handle_window_update(self, sender: Incarnation, message: WindowUpdate) -> None:
+        worker_state = self._workers[sender]
+        worker_state.window, worker_state.is_notified = message.window, False
+        worker_state.has_offered = message.window is not None
+        self._pending_work.dispatch = True
 
-    def on_window(self, sender: Incarnation, window: int | None, now_ms: int) -> None:
+    def update_window(self, sender: Incarnation, window: int | None, now_ms: int) -> None:
         """Store the window that a worker sent with a report or with returned jobs."""
-        account = self._accounts[sender]
-        account.window = window
-        account.quick_until_ms = now_ms + QUICK_MS
+        worker_state = self._workers[sender]
+        worker_state.window = window
+        worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
 
-    def forget(self, life: Incarnation) -> None:
+    def forget_member(self, incarnation: Incarnation) -> None:
         """Drop the state of a worker that is no longer a member."""
-        self._accounts.pop(life, None)
+        self._workers.pop(incarnation, None)
 
-    def be_reborn(self, before: Incarnation) -> None:
+    def reset_after_rejoin(self, old: Incarnation) -> None:
         """Drop the state of all workers, because they see this node as a new member."""
-        self._accounts.clear()
+        self._workers.clear()
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
-    def hand_off(self, now_ms: int) -> bool:
+    def dispatch_single(self, now_ms: int) -> bool:
         """Assign the only ready job without queueing it. Call this only while the cluster is steady.
 
         The job goes to the same worker that `process_pending` would choose.
@@ -125,297 +127,314 @@ class Dispatcher:
         Returns:
             True if the job was assigned, or if there is nothing else to assign until the job is in a ready queue.
         """
-        roster, log, delayed = self._roster, self._shards.own, self._shards.delayed
-        lone = log.shard.lone()
-        if lone is None or (delayed is not None and delayed.shard.has_ready):
+        member_list, log, delayed = self._member_list, self._shards.own, self._shards.delayed
+        single = log.shard.lone()
+        if single is None or (delayed is not None and delayed.shard.has_ready):
             return False
-        copies, group = lone
+        replica_count, group = single
         work = group.header.work_key
-        if work not in roster.matched:
+        if work not in member_list.matched:
             return False
-        is_committed = log.committed(copies) >= group.number
-        backup = None if is_committed or not log.followers else self._backup_to_lend_to(log, copies)
-        row = self._whose_turn(work, now_ms) if is_committed or backup is not None else None
-        if row is None or not (is_committed or row.life == backup):
-            return self._holds_back_until_ms is None
-        del log.shard.withheld.lines[copies]
-        self._lend_lone(log, row, group.jobs[0], now_ms, 0 if is_committed else group.number)
+        is_committed = log.committed(replica_count) >= group.number
+        backup = None if is_committed or not log.followers else self._backup_for_early_assignment(log, replica_count)
+        member = self._next_worker(work, now_ms) if is_committed or backup is not None else None
+        if member is None or not (is_committed or member.life == backup):
+            return self._fairness_wait_until_ms is None
+        del log.shard.withheld.lines[replica_count]
+        self._assign_single(log, member, group.jobs[0], now_ms, 0 if is_committed else group.number)
         return True
 
-    def _backup_to_lend_to(self, log: ShardLog, copies: int) -> Incarnation | None:
+    def _backup_for_early_assignment(self, log: ShardLog, replica_count: int) -> Incarnation | None:
         """Return the backup that may be assigned a job before it acknowledges the job's entry, or None."""
-        backup = log.only_backup(copies)
+        backup = log.only_backup(replica_count)
         if backup is None or log.written is None:
             return backup
-        row = self._roster.rows.get(backup)
-        return backup if row is not None and (row.protocol or 0) >= WAITS_FOR_JOURNAL else None
+        member = self._member_list.rows.get(backup)
+        return backup if member is not None and (member.protocol or 0) >= WAITS_FOR_JOURNAL else None
 
-    def _whose_turn(self, work: WorkKey, now_ms: int) -> Row | None:
+    def _next_worker(self, work: WorkKey, now_ms: int) -> Row | None:
         """Return the worker whose turn it is to run a job with this work key, or None if none can take it now."""
-        if not self._roster.others:
-            mine = self._roster.mine
-            return mine if work in mine.runs and self._room(mine) > 0 else None
-        rooms = self._rooms({work})
-        if not rooms:
+        if not self._member_list.others:
+            local = self._member_list.mine
+            return local if work in local.runs and self._free_capacity(local) > 0 else None
+        capacities = self._free_capacities({work})
+        if not capacities:
             return None
-        life = self._accounts.next(rooms)
-        return None if self._must_wait(life, rooms, now_ms) else self._roster.rows[life]
+        incarnation = self._workers.next_worker(capacities)
+        return None if self._must_wait(incarnation, capacities, now_ms) else self._member_list.rows[incarnation]
 
-    def _lend_lone(self, log: ShardLog, row: Row, job: JobId, now_ms: int, after: int) -> None:
-        shard, account = log.shard, self._accounts[row.life]
-        log.append(Assigned([job], row.life))
+    def _assign_single(self, log: ShardLog, member: Row, job: JobId, now_ms: int, after_index: int) -> None:
+        shard, worker_state = log.shard, self._workers[member.life]
+        log.append(Assigned([job], member.life))
         self.wait_times.observe(shard, (job,), now_ms)
-        claim, params = shard.claims[job], shard.claimed[job][PREFIX_BYTES:]
-        account.turn += STRIDE // (row.slots or 1)
-        account.quick_until_ms = now_ms + QUICK_MS
-        if row is self._roster.mine:
-            self._loans.take(log.id, [Run(job, claim.header, params, 1, 1, shard.epoch, claim.enqueued_at_ms)])
+        in_flight, params = shard.claims[job], shard.claimed[job][PREFIX_BYTES:]
+        worker_state.virtual_time += STRIDE // (member.slots or 1)
+        worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
+        if member is self._member_list.mine:
+            self._assignments.accept_local(
+                log.id, [Run(job, in_flight.header, params, 1, 1, shard.epoch, in_flight.enqueued_at_ms)]
+            )
             return
-        self._hand_on(log, now_ms)
-        lot = AssignmentBatch([(job, params)], claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms)
-        self._outbox.send_reliable(row.life, AssignJobs(log.id, [lot], False, after), 325 + len(params))
-        account.offered = False
+        self._flush_entries(log, now_ms)
+        batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
+        self._outbox.send_reliable(member.life, AssignJobs(log.id, [batch], False, after_index), 325 + len(params))
+        worker_state.has_offered = False
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Assign as many ready jobs as the workers have capacity for, and send the assignments."""
-        self._holds_back_until_ms = None
-        if self._put_off:
-            put_off, self._put_off = self._put_off, []
-            for log, job, to, number in put_off:
-                self._begin_if_lent(log, job, to, number)
-        self._let_in(now_ms)
-        waiting = self._waiting()
-        if waiting and not self.closed:
-            self._lend_all(waiting, now_ms)
-            while self._let_in(now_ms):  # jobs that failed to get a permit went back, so others may be admitted
-                self._lend_all(self._waiting(), now_ms)
-            waiting = self._waiting()
-        if self._roster.others or self._grants:
-            if not self.closed:
-                self._lend_with_copies(now_ms)
-            self._post_grants(waiting)
-        if self._roster.renamed:
-            self._warn_of_renamed()
-        self._agenda.dispatch = self._holds_back_until_ms is not None
+        self._fairness_wait_until_ms = None
+        if self._postponed:
+            postponed, self._postponed = self._postponed, []
+            for log, job, worker, index in postponed:
+                self._start_if_assigned(log, job, worker, index)
+        self._admit_limited(now_ms)
+        waiting = self._waiting_work()
+        if waiting and not self.is_closed:
+            self._assign_ready(waiting, now_ms)
+            while self._admit_limited(now_ms):  # jobs that failed to get a permit went back, so others may be admitted
+                self._assign_ready(self._waiting_work(), now_ms)
+            waiting = self._waiting_work()
+        if self._member_list.others or self._outgoing:
+            if not self.is_closed:
+                self._assign_to_backups(now_ms)
+            self._send_assignments(waiting)
+        if self._member_list.renamed:
+            self._report_renamed_functions()
+        self._pending_work.dispatch = self._fairness_wait_until_ms is not None
 
-    def _let_in(self, now_ms: int) -> bool:
+    def _admit_limited(self, now_ms: int) -> bool:
         """Move the jobs that have permits available to the ready queues, and return whether there were any."""
-        came = False
+        has_admitted = False
         for log in self._shards.logs:
             if log.shard.has_line and not log.frozen:
-                came |= log.shard.let_in(self._read_param, now_ms)
-        return came
+                has_admitted |= log.shard.let_in(self._read_param, now_ms)
+        return has_admitted
 
-    def _warn_of_renamed(self) -> None:
+    def _report_renamed_functions(self) -> None:
         """Emit `FunctionMissing`, once per function, when jobs run a different function than they were enqueued for."""
-        renamed, self._roster.renamed = self._roster.renamed, []
+        renamed, self._member_list.renamed = self._member_list.renamed, []
         for task, function in renamed:
-            if task in self._roster.specs and (task, function) not in self._renamed:
-                self._renamed.add((task, function))
-                self._outbox.emit(FunctionMissing(task, function, self._roster.specs[task].function))
+            if task in self._member_list.specs and (task, function) not in self._reported_renames:
+                self._reported_renames.add((task, function))
+                self._outbox.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
-    def _waiting(self) -> set[WorkKey]:
+    def _waiting_work(self) -> set[WorkKey]:
         """Return the work keys of the queued jobs, which need only a worker with free capacity."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
             if log.shard.has_line and not log.frozen:
                 waiting.update(log.shard.waiting_tasks())
         if waiting:
-            self._roster.match(waiting)
+            self._member_list.match(waiting)
         return waiting
 
     @property
-    def own_waits(self) -> bool:
+    def has_local_work(self) -> bool:
         """Whether this node's shards have ready jobs that this node can run itself."""
-        return not self.closed and not self._waiting().isdisjoint(self._roster.mine.runs)
+        return not self.is_closed and not self._waiting_work().isdisjoint(self._member_list.mine.runs)
 
-    def _room(self, row: Row) -> int:
-        if row is self._roster.mine:
-            return self._loans.own_room - (self._to_begin.get(row.life, 0) if self._to_begin else 0)
-        if row.lagging or not row.slots:
+    def _free_capacity(self, member: Row) -> int:
+        if member is self._member_list.mine:
+            return self._assignments.free_capacity - (
+                self._uncommitted_counts.get(member.life, 0) if self._uncommitted_counts else 0
+            )
+        if member.lagging or not member.slots:
             return 0
-        account = self._accounts.get(row.life)
-        window = None if account is None else account.window
-        return (row.slots if window is None else window) - self._lent_to(row.life)
+        worker_state = self._workers.get(member.life)
+        window = None if worker_state is None else worker_state.window
+        return (member.slots if window is None else window) - self._assigned_count(member.life)
 
-    def _lent_to(self, life: Incarnation) -> int:
+    def _assigned_count(self, incarnation: Incarnation) -> int:
         count = 0
         for log in self._shards.logs:
-            if life in log.shard.lent:
-                count += log.shard.lent[life]
+            if incarnation in log.shard.lent:
+                count += log.shard.lent[incarnation]
         return count
 
-    def _lend_all(self, waiting: set[WorkKey], now_ms: int) -> None:
+    def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if not log.frozen]
-        if not self._roster.others:  # a single node needs no load balancing
-            mine = self._roster.mine
-            room = self._room(mine)
-            while room > 0 and (count := self._lend_some(logs, mine, min(room, GRANT_MAX_COUNT), now_ms)):
-                room -= count
+        if not self._member_list.others:  # a single node needs no load balancing
+            local = self._member_list.mine
+            capacity = self._free_capacity(local)
+            while capacity > 0 and (
+                count := self._assign_from_shards(logs, local, min(capacity, ASSIGN_MAX_COUNT), now_ms)
+            ):
+                capacity -= count
                 if not any(log.shard.has_ready for log in logs):
                     break
             return
-        rows, rooms = self._roster.rows, self._rooms(waiting)
-        while rooms:
-            life = self._accounts.next(rooms)
-            if self._must_wait(life, rooms, now_ms):
-                del rooms[life]
+        rows, capacities = self._member_list.rows, self._free_capacities(waiting)
+        while capacities:
+            incarnation = self._workers.next_worker(capacities)
+            if self._must_wait(incarnation, capacities, now_ms):
+                del capacities[incarnation]
                 continue
-            count = self._lend_some(logs, rows[life], self._at_once(life, rooms), now_ms)
+            count = self._assign_from_shards(logs, rows[incarnation], self._batch_size(incarnation, capacities), now_ms)
             if not count:
-                del rooms[life]
+                del capacities[incarnation]
                 continue
-            self._count(rows[life], count, rooms)
+            self._charge(rows[incarnation], count, capacities)
             if not any(log.shard.has_ready for log in logs):
                 break
 
-    def _lend_with_copies(self, now_ms: int) -> None:
+    def _assign_to_backups(self, now_ms: int) -> None:
         """Assign uncommitted jobs to their only backup, if it is that worker's turn.
 
         The assignment follows the log entry on the same ordered link, so the worker has the replica before the job.
         """
         for log in self._shards.logs:
-            for copies in log.shard.withheld.copies() if not log.frozen else ():
-                backup = self._backup_to_lend_to(log, copies)
-                if backup is not None and self._lend_with_copy(log, copies, backup, now_ms):
-                    self._hand_on(log, now_ms)
+            for replica_count in log.shard.withheld.copies() if not log.frozen else ():
+                backup = self._backup_for_early_assignment(log, replica_count)
+                if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
+                    self._flush_entries(log, now_ms)
 
-    def _lend_with_copy(self, log: ShardLog, copies: int, backup: Incarnation, now_ms: int) -> bool:
-        wanted = log.shard.withheld.tasks(copies)
-        self._roster.match(wanted)
-        rows, rooms = self._roster.rows, self._rooms(wanted)
-        lent = False
-        while backup in rooms and self._accounts.next(rooms) == backup and not self._must_wait(backup, rooms, now_ms):
-            row, count = rows[backup], self._at_once(backup, rooms)
-            jobs = log.shard.take_withheld(count, copies, row.runs)
+    def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
+        wanted = log.shard.withheld.tasks(replica_count)
+        self._member_list.match(wanted)
+        rows, capacities = self._member_list.rows, self._free_capacities(wanted)
+        has_assigned = False
+        while (
+            backup in capacities
+            and self._workers.next_worker(capacities) == backup
+            and not self._must_wait(backup, capacities, now_ms)
+        ):
+            member, count = rows[backup], self._batch_size(backup, capacities)
+            jobs = log.shard.take_withheld(count, replica_count, member.runs)
             if not jobs:
                 break
-            lent = True
-            self._after[backup, log.name] = log.last
-            self._lend_these(log, backup, jobs, now_ms)
-            self._count(row, len(jobs), rooms)
+            has_assigned = True
+            self._after_indexes[backup, log.name] = log.last
+            self._assign_jobs(log, backup, jobs, now_ms)
+            self._charge(member, len(jobs), capacities)
             if len(jobs) < count:
                 break  # no more jobs are available
-        return lent
+        return has_assigned
 
-    def _rooms(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
+    def _free_capacities(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
         """Return the free capacity of each worker that has some and accepts any of the work keys in `wanted`."""
-        rooms: dict[Incarnation, int] = {}
-        for life, row in self._roster.rows.items():
-            if not wanted.isdisjoint(row.runs) and (room := self._room(row)) > 0:
-                rooms[life] = room
-        self._accounts.forgive()
-        return rooms
+        capacities: dict[Incarnation, int] = {}
+        for incarnation, member in self._member_list.rows.items():
+            if not wanted.isdisjoint(member.runs) and (capacity := self._free_capacity(member)) > 0:
+                capacities[incarnation] = capacity
+        self._workers.limit_lag()
+        return capacities
 
-    def _at_once(self, life: Incarnation, rooms: dict[Incarnation, int]) -> int:
+    def _batch_size(self, incarnation: Incarnation, capacities: dict[Incarnation, int]) -> int:
         """Return how many jobs to assign to a worker in one turn."""
-        return min(rooms[life], GRANT_MAX_COUNT if len(rooms) == 1 else max(1, rooms[life] // TURN_SHARE))
+        return min(
+            capacities[incarnation],
+            ASSIGN_MAX_COUNT if len(capacities) == 1 else max(1, capacities[incarnation] // BATCH_DIVISOR),
+        )
 
-    def _count(self, row: Row, count: int, rooms: dict[Incarnation, int]) -> None:
+    def _charge(self, member: Row, count: int, capacities: dict[Incarnation, int]) -> None:
         """Account for `count` jobs assigned to `member`: advance its turn and reduce its free capacity."""
-        self._accounts[row.life].turn += count * STRIDE // max(1, row.slots)
-        rooms[row.life] -= count
-        if rooms[row.life] <= 0:
-            del rooms[row.life]
+        self._workers[member.life].virtual_time += count * STRIDE // max(1, member.slots)
+        capacities[member.life] -= count
+        if capacities[member.life] <= 0:
+            del capacities[member.life]
 
-    def _must_wait(self, life: Incarnation, rooms: dict[Incarnation, int], now_ms: int) -> bool:
+    def _must_wait(self, incarnation: Incarnation, capacities: dict[Incarnation, int], now_ms: int) -> bool:
         """Return whether a worker is so far ahead of a responsive worker that it must let that worker catch up."""
-        waits = False
-        for other in self._accounts.left_behind(life, rooms, now_ms):
-            row = self._roster.get(other)
-            if row is not None and not row.lagging and self._lent_to(other):
-                waits = True
-                self._holds_back_until_ms = earliest(self._holds_back_until_ms, self._accounts[other].quick_until_ms)
-        return waits
+        must_wait = False
+        for other in self._workers.lagging_workers(incarnation, capacities, now_ms):
+            member = self._member_list.get(other)
+            if member is not None and not member.lagging and self._assigned_count(other):
+                must_wait = True
+                self._fairness_wait_until_ms = earliest(
+                    self._fairness_wait_until_ms, self._workers[other].responsive_until_ms
+                )
+        return must_wait
 
-    def _lend_some(self, logs: list[ShardLog], row: Row, count: int, now_ms: int) -> int:
+    def _assign_from_shards(self, logs: list[ShardLog], member: Row, count: int, now_ms: int) -> int:
         """Assign up to `count` jobs to `member`, and return how many were assigned.
 
         The shards take turns, so a job that has just become due never waits behind a flood in the other shard.
         """
         # the order is kept per worker, or each worker could always get the same shard
-        account = self._accounts[row.life]
-        if account.last_first:
+        worker_state = self._workers[member.life]
+        if worker_state.reverses_shards:
             logs = logs[::-1]
-        lent = 0
-        for place, log in enumerate(logs):
-            still_to_serve = len(logs) - place
-            share = -(-(count - lent) // still_to_serve)
-            lent += self._lend(log, row, share, now_ms)
-        account.last_first ^= lent > 0 and len(logs) > 1
-        return lent
+        assigned_count = 0
+        for position, log in enumerate(logs):
+            still_to_serve = len(logs) - position
+            share = -(-(count - assigned_count) // still_to_serve)
+            assigned_count += self._assign_from_shard(log, member, share, now_ms)
+        worker_state.reverses_shards ^= assigned_count > 0 and len(logs) > 1
+        return assigned_count
 
-    def _lend(self, log: ShardLog, row: Row, count: int, now_ms: int) -> int:
-        jobs = log.shard.take(count, row.life, row.runs)
+    def _assign_from_shard(self, log: ShardLog, member: Row, count: int, now_ms: int) -> int:
+        jobs = log.shard.take(count, member.life, member.runs)
         if jobs:
-            self._lend_these(log, row.life, jobs, now_ms)
+            self._assign_jobs(log, member.life, jobs, now_ms)
         return len(jobs)
 
-    def _lend_these(self, log: ShardLog, life: Incarnation, jobs: list[JobId], now_ms: int) -> None:
+    def _assign_jobs(self, log: ShardLog, incarnation: Incarnation, jobs: list[JobId], now_ms: int) -> None:
         shard = log.shard
-        paces = shard.paces_of(jobs)
-        log.append(Assigned(jobs, life, paces))
+        limiter_states = shard.paces_of(jobs)
+        log.append(Assigned(jobs, incarnation, limiter_states))
         self.wait_times.observe(shard, jobs, now_ms)
-        claims = shard.claims
-        at_once: list[JobId] = []
-        before: InFlightBatch | None = None
+        in_flight_batches = shard.claims
+        immediate: list[JobId] = []
+        previous: InFlightBatch | None = None
         for job in jobs:
-            claim = claims.get(job)
-            if claim is None:
+            in_flight = in_flight_batches.get(job)
+            if in_flight is None:
                 record = shard.record_of(job)
                 header, attempt = record.header, record.attempt
-            elif claim is before:
-                at_once.append(job)
+            elif in_flight is previous:
+                immediate.append(job)
                 continue
             else:
-                header, attempt = claim.header, 1
-            if attempt > 1 or header.once or paces or self._majority.is_on:
-                copies = shard.copies_of(header)
-                if copies or shard.is_journaled:
-                    self._begin(log, life, at_once)
-                    at_once = []
-                    self._to_begin[life] = self._to_begin.get(life, 0) + 1
-                    self._unsaid[job] = log.last
-                    log.when_committed(copies, partial(self._begin_when_held, log, job, life, log.last))
+                header, attempt = in_flight.header, 1
+            if attempt > 1 or header.once or limiter_states or self._majority.is_on:
+                replica_count = shard.copies_of(header)
+                if replica_count or shard.is_journaled:
+                    self._start(log, incarnation, immediate)
+                    immediate = []
+                    self._uncommitted_counts[incarnation] = self._uncommitted_counts.get(incarnation, 0) + 1
+                    self._unsent[job] = log.last
+                    log.when_committed(
+                        replica_count, partial(self._start_after_commit, log, job, incarnation, log.last)
+                    )
                     continue
-            before = claim
-            at_once.append(job)
-        self._begin(log, life, at_once)
-        self._accounts[life].quick_until_ms = now_ms + QUICK_MS
+            previous = in_flight
+            immediate.append(job)
+        self._start(log, incarnation, immediate)
+        self._workers[incarnation].responsive_until_ms = now_ms + RESPONSIVE_MS
 
-    def _begin_when_held(self, log: ShardLog, job: JobId, to: Incarnation, number: int) -> None:
-        self._agenda.dispatch = True
-        left = self._to_begin.pop(to) - 1
-        if left:
-            self._to_begin[to] = left
-        self._begin_if_lent(log, job, to, number)
+    def _start_after_commit(self, log: ShardLog, job: JobId, worker: Incarnation, index: int) -> None:
+        self._pending_work.dispatch = True
+        remaining = self._uncommitted_counts.pop(worker) - 1
+        if remaining:
+            self._uncommitted_counts[worker] = remaining
+        self._start_if_assigned(log, job, worker, index)
 
-    def _begin_if_lent(self, log: ShardLog, job: JobId, to: Incarnation, number: int) -> None:
-        if self._unsaid.get(job) != number:
+    def _start_if_assigned(self, log: ShardLog, job: JobId, worker: Incarnation, index: int) -> None:
+        if self._unsent.get(job) != index:
             return  # the job was returned, and may have been assigned again
-        if self.doubtful:
-            self._put_off.append((log, job, to, number))
+        if self.is_unconfirmed:
+            self._postponed.append((log, job, worker, index))
             return
-        del self._unsaid[job]
+        del self._unsent[job]
         record = log.shard.records.get(job)
-        if record is None or record.worker is None or record.worker[:2] != to[:2]:
+        if record is None or record.worker is None or record.worker[:2] != worker[:2]:
             return
-        to = record.worker  # the worker may have rejoined with a new incarnation
+        worker = record.worker  # the worker may have rejoined with a new incarnation
         if log.frozen:
             return  # the next primary will check this assignment
         if record.cancel_requested:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
-        elif to == self._roster.mine.life and self._loans.closed:
+        elif worker == self._member_list.mine.life and self._assignments.is_closed:
             log.append(Unassigned([job]))
         else:
-            self._begin(log, to, [job])
+            self._start(log, worker, [job])
 
-    def take_back(self, log: ShardLog, now_ms: int) -> None:
+    def return_unsent(self, log: ShardLog, now_ms: int) -> None:
         """Cancel the assignments that were not sent to their workers yet, before a shard is handed off.
 
         Otherwise the next primary would find that no worker has the job, and could not know that it never started.
         """
-        for job in reversed(self._unsaid):  # in reverse, because each job goes to the front of the queue
+        for job in reversed(self._unsent):  # in reverse, because each job goes to the front of the queue
             record = log.shard.records.get(job)
             if record is None or record.worker is None:
                 continue
@@ -423,48 +442,48 @@ class Dispatcher:
                 log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
                 log.append(Unassigned([job]))
-        self._unsaid = {job: number for job, number in self._unsaid.items() if job not in log.shard}
+        self._unsent = {job: index for job, index in self._unsent.items() if job not in log.shard}
 
-    def _begin(self, log: ShardLog, to: Incarnation, jobs: list[JobId]) -> None:
+    def _start(self, log: ShardLog, worker: Incarnation, jobs: list[JobId]) -> None:
         if not jobs:
             return
-        lots = lots_of(log.shard, jobs)
-        if to == self._roster.mine.life:
-            self._loans.take(log.id, [run for lot in lots for run in lot.runs()])
+        batches = batch_runs(log.shard, jobs)
+        if worker == self._member_list.mine.life:
+            self._assignments.accept_local(log.id, [run for batch in batches for run in batch.runs()])
         else:
-            self._grants.setdefault((to, log.name), (log, []))[1].extend(lots)
+            self._outgoing.setdefault((worker, log.name), (log, []))[1].extend(batches)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def _post_grants(self, waiting: set[WorkKey]) -> None:
-        grants, self._grants = self._grants, {}
-        served = {life for life, _ in grants}
-        for (life, _), (log, lots) in grants.items():
-            row = self._roster.get(life)
-            more = row is not None and not waiting.isdisjoint(row.runs)
-            after = self._after.pop((life, log.name), 0)
-            for part, size in in_grants(lots):
-                self._outbox.send_reliable(life, AssignJobs(log.id, part, more, after), size)
-        for row in self._roster.others:
-            account = self._accounts.get(row.life)
-            if account is None:
+    def _send_assignments(self, waiting: set[WorkKey]) -> None:
+        outgoing, self._outgoing = self._outgoing, {}
+        served = {incarnation for incarnation, _ in outgoing}
+        for (incarnation, _), (log, batches) in outgoing.items():
+            member = self._member_list.get(incarnation)
+            has_more = member is not None and not waiting.isdisjoint(member.runs)
+            after_index = self._after_indexes.pop((incarnation, log.name), 0)
+            for part, size in split_into_messages(batches):
+                self._outbox.send_reliable(incarnation, AssignJobs(log.id, part, has_more, after_index), size)
+        for member in self._member_list.others:
+            worker_state = self._workers.get(member.life)
+            if worker_state is None:
                 continue
-            if account.offered:
-                if row.life in self._to_begin and row.life not in served:
+            if worker_state.has_offered:
+                if member.life in self._uncommitted_counts and member.life not in served:
                     continue  # keep the offered slot: the assignment that is being committed will use it
-                account.offered = False
-                if row.life not in served:
-                    self._outbox.send_reliable(row.life, NoWork())
+                worker_state.has_offered = False
+                if member.life not in served:
+                    self._outbox.send_reliable(member.life, NoWork())
             elif (
                 waiting
-                and not account.asked
-                and account.window is not None
-                and account.window < row.slots
-                and row.life not in served
-                and not waiting.isdisjoint(row.runs)
+                and not worker_state.is_notified
+                and worker_state.window is not None
+                and worker_state.window < member.slots
+                and member.life not in served
+                and not waiting.isdisjoint(member.runs)
             ):
-                account.asked = True
-                self._outbox.send_reliable(row.life, WorkAvailable())
+                worker_state.is_notified = True
+                self._outbox.send_reliable(member.life, WorkAvailable())
 
     # --- lost assignments ---------------------------------------------------------------------------------------------
 
@@ -482,61 +501,61 @@ class Dispatcher:
         if now_ms < self._check_at_ms:
             return []
         self._check_at_ms = now_ms + self._check_ms
-        before, self._checked = self._checked, {}
+        previous, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
         for log in self._shards.logs:
             if log.frozen or not log.shard.lent:
                 continue
-            old: dict[Incarnation, list[JobId]] = {}
+            overdue: dict[Incarnation, list[JobId]] = {}
             for record in log.shard.records.values():
                 # Links are ordered, so a worker that lacks a job never received it. Skip unsent assignments: they would
                 # look lost too, but could still be sent afterwards.
-                if record.worker is not None and record.job not in self._unsaid:
+                if record.worker is not None and record.job not in self._unsent:
                     self._checked[log.id, record.job] = record.attempt
-                    if before.get((log.id, record.job)) == record.attempt:
-                        old.setdefault(record.worker, []).append(record.job)
-            for life, jobs in old.items():
-                if life == self._roster.mine.life:
-                    lost.append((log, [job for job in jobs if not self._loans.holds(job, log.id)]))
-                elif life in self._roster:
-                    for first in range(0, len(jobs), GRANT_MAX_COUNT):
+                    if previous.get((log.id, record.job)) == record.attempt:
+                        overdue.setdefault(record.worker, []).append(record.job)
+            for incarnation, jobs in overdue.items():
+                if incarnation == self._member_list.mine.life:
+                    lost.append((log, [job for job in jobs if not self._assignments.holds(job, log.id)]))
+                elif incarnation in self._member_list:
+                    for first in range(0, len(jobs), ASSIGN_MAX_COUNT):
                         self._outbox.send_reliable(
-                            life, CheckAssignments(log.id, jobs[first : first + GRANT_MAX_COUNT]), 20_000
+                            incarnation, CheckAssignments(log.id, jobs[first : first + ASSIGN_MAX_COUNT]), 20_000
                         )
         return lost
 
-    def refused(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
+    def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
         """Yield, by shard, the jobs that this node rejected and whose old primary left without learning of it."""
-        if not self._lacks_loans:
+        if not self._has_missing_assignments:
             return
-        mine = self._roster.mine.life
+        local = self._member_list.mine.life
         for log in self._shards.logs:
-            lent = [record.job for record in log.shard.records.values() if record.worker == mine]
-            lost = [job for job in lent if job not in self._unsaid and not self._loans.holds(job, log.id)]
-            refused = [] if log.frozen else self._loans.take_refused(lost)
-            if refused:
-                yield log, refused
+            assigned = [record.job for record in log.shard.records.values() if record.worker == local]
+            lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
+            rejected = [] if log.frozen else self._assignments.take_rejected(lost)
+            if rejected:
+                yield log, rejected
 
     def deadline_ms(self) -> int | None:
         """Return when a fairness wait ends, a rate limit opens or assignments are checked, whichever is first."""
-        holds_back_until_ms = None if self.doubtful else self._holds_back_until_ms
-        if not (self.closed or self.doubtful):
+        wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
+        if not (self.is_closed or self.is_unconfirmed):
             opens = [log.shard.opens_at_ms() for log in self._shards if not log.frozen]
-            holds_back_until_ms = earliest(holds_back_until_ms, *opens)
-        if self._roster.others or self._lacks_loans:
+            wake_at_ms = earliest(wake_at_ms, *opens)
+        if self._member_list.others or self._has_missing_assignments:
             for log in self._shards.logs:
                 if log.shard.lent and not log.frozen:
-                    return earliest(holds_back_until_ms, self._check_at_ms)
-        return holds_back_until_ms
+                    return earliest(wake_at_ms, self._check_at_ms)
+        return wake_at_ms
 
     @property
-    def _lacks_loans(self) -> bool:
+    def _has_missing_assignments(self) -> bool:
         """Whether this node's shards assign more jobs to this node than it has.
 
         This happens when a primary hands off its shard before it learns that this node had no capacity for some jobs.
         """
-        mine = self._roster.mine.life
-        return sum([log.shard.lent.get(mine, 0) for log in self._shards]) > self._loans.held_count
+        local = self._member_list.mine.life
+        return sum([log.shard.lent.get(local, 0) for log in self._shards]) > self._assignments.in_flight_count
 
     def check(self) -> None:
         """Check that all assignments have been sent.
@@ -544,5 +563,5 @@ class Dispatcher:
         Raises:
             Bug: An assignment is still waiting to be sent.
         """
-        if self._grants or self._after:
+        if self._outgoing or self._after_indexes:
             raise Bug("assignments were created but not sent")

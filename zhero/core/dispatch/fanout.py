@@ -21,11 +21,11 @@ from ..schema.values import Incarnation, JobId, JobState, Outcome, Status, child
 class FanOut:
     """The component that creates the child jobs of broadcasts, and finishes a broadcast after its last child."""
 
-    def __init__(self, roster: Roster, shards: Shards) -> None:
-        self._roster = roster
+    def __init__(self, member_list: Roster, shards: Shards) -> None:
+        self._member_list = member_list
         self._shards = shards
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Start the ready broadcasts, and finish the child jobs that their member cannot run.
 
         A broadcast whose task is paused, or is not defined on any member, keeps waiting.
@@ -34,75 +34,79 @@ class FanOut:
             if log.frozen or not log.shard.has_all:
                 continue
             wanted = log.shard.to_spread()
-            self._roster.match(wanted)
-            paused = self._roster.pauses.tasks
-            able = {work for work in wanted if work[0] in self._roster.specs and work[0] not in paused}
-            for job in log.shard.take_to_spread(able):
-                self._spread(log, job, now_ms)
-            for life in log.shard.pinned:
-                self._end_stranded(log, life, now_ms)
+            self._member_list.match(wanted)
+            paused = self._member_list.pauses.tasks
+            runnable = {work for work in wanted if work[0] in self._member_list.specs and work[0] not in paused}
+            for job in log.shard.take_to_spread(runnable):
+                self._fan_out(log, job, now_ms)
+            for incarnation in log.shard.pinned:
+                self._finish_stranded(log, incarnation, now_ms)
 
-    def _spread(self, log: ShardLog, job: JobId, now_ms: int) -> None:
+    def _fan_out(self, log: ShardLog, job: JobId, now_ms: int) -> None:
         shard = log.shard
         info = shard.info(job)
         assert info is not None
         work = shard.header_of(job).work_key
-        runs: list[Incarnation] = []
+        targets: list[Incarnation] = []
         skipped: list[Incarnation] = []
-        for row in self._roster:
-            life = row.member.incarnation
+        for member in self._member_list:
+            incarnation = member.member.incarnation
             # A member whose task table is not known yet gets a child job too. It is skipped later if it lacks the task.
-            able = (not row.tasks or work in row.runs) and not row.lacks_workers
+            can_run = (not member.tasks or work in member.runs) and not member.lacks_workers
             # Skip a member that is still running an earlier occurrence, so that it builds no backlog and delays no
             # others.
-            able = able and not (info.number and _busy(shard, row, info.task))
+            can_run = can_run and not (info.number and _is_busy(shard, member, info.task))
             # The child id may still be live: a user can retry a dead child of an earlier broadcast with the same keyed
             # id.
-            able = able and shard.state(child_job_id(job, life.node)) in (JobState.ABSENT, JobState.DEAD)
-            (runs if able else skipped).append(life)
-        log.append(BroadcastStarted(job, runs, skipped, now_ms))
-        self._end_if_whole(log, job, now_ms)
+            can_run = can_run and shard.state(child_job_id(job, incarnation.node)) in (JobState.ABSENT, JobState.DEAD)
+            (targets if can_run else skipped).append(incarnation)
+        log.append(BroadcastStarted(job, targets, skipped, now_ms))
+        self._finish_if_complete(log, job, now_ms)
 
-    def _end_stranded(self, log: ShardLog, life: Incarnation, now_ms: int) -> None:
+    def _finish_stranded(self, log: ShardLog, incarnation: Incarnation, now_ms: int) -> None:
         """Finish the ready child jobs of a member that lacks their task or is leaving.
 
         No other member may run them, so they would wait for ever. A child that has run before is lost, and the others
         are skipped.
         """
-        shard, row = log.shard, self._roster.get(life)
-        if row is None:
+        shard, member = log.shard, self._member_list.get(incarnation)
+        if member is None:
             return
-        leaves = row.lacks_workers and row is not self._roster.mine
-        wanted = shard.pinned_tasks(life).keys()
-        self._roster.match(wanted)
-        paused = self._roster.pauses.tasks
-        unable = {it for it in wanted if row.lacks(it[0]) or (row.tasks and it not in row.runs and it[0] not in paused)}
-        if not leaves and not unable:
+        is_leaving = member.lacks_workers and member is not self._member_list.mine
+        wanted = shard.pinned_tasks(incarnation).keys()
+        self._member_list.match(wanted)
+        paused = self._member_list.pauses.tasks
+        unrunnable = {
+            work
+            for work in wanted
+            if member.lacks(work[0]) or (member.tasks and work not in member.runs and work[0] not in paused)
+        }
+        if not is_leaving and not unrunnable:
             return
-        ended: dict[JobId, Outcome] = {}
-        for record in shard.pinned_to(life):
-            gone = record.header.work_key in unable
-            if record.parent and (gone or (leaves and not record.attempt)):
-                ended[record.job] = Outcome(Status.LOST if record.attempt else Status.SKIPPED)
-        if ended:
-            log.append(Done(list(ended), list(ended.values()), now_ms))
+        outcomes: dict[JobId, Outcome] = {}
+        for record in shard.pinned_to(incarnation):
+            is_unrunnable = record.header.work_key in unrunnable
+            if record.parent and (is_unrunnable or (is_leaving and not record.attempt)):
+                outcomes[record.job] = Outcome(Status.LOST if record.attempt else Status.SKIPPED)
+        if outcomes:
+            log.append(Done(list(outcomes), list(outcomes.values()), now_ms))
 
-    def on_ended(self, log: ShardLog, ending: FinishedJob) -> None:
+    def handle_job_finished(self, log: ShardLog, finished_job: FinishedJob) -> None:
         """Finish a broadcast if the job that has just finished was its last pending child."""
-        if ending.record.parent:
-            self._end_if_whole(log, ending.record.parent, ending.at_ms)
+        if finished_job.record.parent:
+            self._finish_if_complete(log, finished_job.record.parent, finished_job.at_ms)
 
-    def _end_if_whole(self, log: ShardLog, job: JobId, now_ms: int) -> None:
-        parts = log.shard.parts.get(job)
-        if parts is not None and not parts.pending:
-            log.append(Done([job], [broadcast_outcome(list(parts.finished.values()))], now_ms))
+    def _finish_if_complete(self, log: ShardLog, job: JobId, now_ms: int) -> None:
+        children = log.shard.parts.get(job)
+        if children is not None and not children.pending:
+            log.append(Done([job], [broadcast_outcome(list(children.finished.values()))], now_ms))
 
 
-def _busy(shard: Shard, row: Row, task: str) -> bool:
+def _is_busy(shard: Shard, member: Row, task: str) -> bool:
     """Return whether `member` still has a child job from an earlier occurrence of `task`."""
     return any(
-        row.member.incarnation in parts.pending.values()
+        member.member.incarnation in children.pending.values()
         and shard.records[job].header.task == task
         and job in shard.rounds
-        for job, parts in shard.parts.items()
+        for job, children in shard.parts.items()
     )

@@ -27,8 +27,8 @@ class FlowControl:
         throttled: The primaries whose window is not open.
     """
 
-    def __init__(self, roster: Roster, outbox: Outbox) -> None:
-        self._roster = roster
+    def __init__(self, member_list: Roster, outbox: Outbox) -> None:
+        self._member_list = member_list
         self._outbox = outbox
         self._is_local_turn = True
         self.counts: dict[Incarnation, int] = {}
@@ -50,7 +50,7 @@ class FlowControl:
         if primary in self.throttled or self.waiting:
             self.throttled[primary] = None
             return self.counts.get(primary, 0)
-        local = self._roster.mine
+        local = self._member_list.mine
         return local.capacity if local.capacity > local.slots and not is_closed else None
 
     def throttle(self, primary: Incarnation) -> int:
@@ -63,7 +63,7 @@ class FlowControl:
 
         If `has_local_work` is true, the ready jobs of this node's own shards get every second turn.
         """
-        local = self._roster.mine
+        local = self._member_list.mine
         remaining, share = free_count, 1
         # Capacity exceeds slots while jobs are short. Offering one slot at a time would then cost a round trip per job.
         if local.capacity > local.slots and self.waiting:
@@ -86,12 +86,12 @@ class FlowControl:
                 self._outbox.send_reliable(primary, WindowUpdate(None))
             self.throttled.clear()
 
-    def on_no_work(self, sender: Incarnation, message: NoWork) -> None:
+    def handle_no_work(self, sender: Incarnation, message: NoWork) -> None:
         """Withdraw the slots offered to a primary that has no jobs for them."""
         self.offered.pop(sender, None)
         self.waiting.pop(sender, None)
 
-    def on_work_available(self, sender: Incarnation, message: WorkAvailable) -> None:
+    def handle_work_available(self, sender: Incarnation, message: WorkAvailable) -> None:
         """Add a primary that has ready jobs to the queue, unless an offer is already on its way to it."""
         if sender not in self.offered:
             self.waiting[sender] = None

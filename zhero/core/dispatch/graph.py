@@ -16,11 +16,11 @@ from ..schema.values import ENCODED_NONE, Failure, JobId, JobState, StepSpec, fo
 
 STEP_FAILED = "StepFailed"
 """The failure kind of a workflow in which a step has failed."""
-CAN_NOT_BEGIN = "CanNotBegin"
+CANNOT_START = "CanNotBegin"
 """The failure kind of a step whose inputs are not valid."""
 
 
-class Graph:
+class WorkflowGraph:
     """The state of one workflow. Steps are identified by number, and step 0 is the root job.
 
     Attributes:
@@ -36,95 +36,99 @@ class Graph:
     """
 
     __slots__ = (
-        *("active", "clean_ups", "coming", "elements", "ended"),
-        *("jobs", "needed", "open", "ready", "shard"),
+        *("active", "cleanups", "unqueued_elements", "elements", "finished"),
+        *("jobs", "dependents", "blocked", "ready", "shard"),
     )
 
     def __init__(self, shard: Shard, flow: JobId) -> None:
         self.shard = shard
         self.jobs: dict[int, JobId] = {}
         self.active: set[JobId] = set()
-        self.ended: set[JobId] = set()
-        self.needed: dict[int, list[int]] = {}
-        self.open: dict[int, set[int]] = {}
+        self.finished: set[JobId] = set()
+        self.dependents: dict[int, list[int]] = {}
+        self.blocked: dict[int, set[int]] = {}
         self.elements: dict[int, tuple[list[JobId], set[JobId]]] = {}
-        self.clean_ups: set[int] = set()
+        self.cleanups: set[int] = set()
         self.ready: deque[int] = deque()
-        self.coming: dict[int, list[tuple[JobId, bytes]]] = {}
-        self._look(flow)
+        self.unqueued_elements: dict[int, list[tuple[JobId, bytes]]] = {}
+        self._build(flow)
 
-    def _look(self, flow: JobId) -> None:
+    def _build(self, flow: JobId) -> None:
         """Build the graph from the jobs of `flow` that are in the shard."""
         shard = self.shard
         records = [record_of(shard, job) for job in shard.steps.jobs[flow]]
-        steps = {step.number: it for it in records if (step := it.header.step) is not None and not step.is_element}
+        steps = {
+            step.number: other for other in records if (step := other.header.step) is not None and not step.is_element
+        }
         for number, record in steps.items():
             step = record.header.step
             assert step is not None
             self.jobs[number] = record.job
-            if number and not (record.is_waiting_step or _never_began(record)):
-                (self.ended if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
+            if number and not (record.is_waiting_step or _never_started(record)):
+                (self.finished if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
                     record.job
                 )
                 continue
-            self.open[number] = {it for it in step.needs if it not in steps or not steps[it].is_completed_step}
-            for needed in step.needs:
-                self.needed.setdefault(needed, []).append(number)
+            self.blocked[number] = {
+                other for other in step.needs if other not in steps or not steps[other].is_completed_step
+            }
+            for dependency in step.needs:
+                self.dependents.setdefault(dependency, []).append(number)
             if step.always:
-                self.clean_ups.add(number)
+                self.cleanups.add(number)
         for record in records:
             if record.header.step is not None and record.header.step.is_element:
-                (self.ended if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
+                (self.finished if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
                     record.job
                 )
-        self.ready.extend([number for number, needs in self.open.items() if number and not needs])
+        self.ready.extend([number for number, needs in self.blocked.items() if number and not needs])
 
-    def hear(self, flow: JobId, news: Iterable[JobId]) -> list[JobRecord] | None:
+    def apply_changes(self, flow: JobId, changed: Iterable[JobId]) -> list[JobRecord] | None:
         """Update the graph for the jobs that have changed, and return the records of those that succeeded.
 
         Return None if a change cannot be applied in place, so that the graph must be rebuilt.
         """
         shard, succeeded = self.shard, list[JobRecord]()
-        for job in news:
+        for job in changed:
             if job not in shard or job == flow:
                 return None
             record = record_of(shard, job)
             if record.is_waiting_step:
                 return None
-            is_over = record.is_completed_step or record.state is JobState.DEAD
-            if job in (self.ended if is_over else self.active):
+            is_finished = record.is_completed_step or record.state is JobState.DEAD
+            if job in (self.finished if is_finished else self.active):
                 continue
-            if not is_over or job not in self.active:
+            if not is_finished or job not in self.active:
                 return None
             if record.is_completed_step:
                 succeeded.append(record)
-            self.end(job)
+            self.mark_finished(job)
         return succeeded
 
-    def end(self, job: JobId) -> None:
+    def mark_finished(self, job: JobId) -> None:
         """Move a job from the active jobs to the finished jobs."""
         self.active.discard(job)
-        self.ended.add(job)
+        self.finished.add(job)
 
-    def on_success(self, number: int) -> None:
+    def handle_success(self, number: int) -> None:
         """Unblock the steps that depend on step `number`, which has succeeded."""
-        for waiting in self.needed.get(number, ()):
-            needs = self.open.get(waiting)
+        for dependent in self.dependents.get(number, ()):
+            needs = self.blocked.get(dependent)
             if needs is not None and number in needs:
                 needs.remove(number)
-                if waiting and not needs:
-                    self.ready.append(waiting)
+                if dependent and not needs:
+                    self.ready.append(dependent)
 
-    def to_clean_up(self) -> list[int]:
+    def runnable_cleanups(self) -> list[int]:
         """Return the cleanup steps to start when no other step can run.
 
         A cleanup step that depends on another waiting cleanup step, directly or not, is left for later.
         """
-        waits = set[int]()
-        for number in sorted(self.open):
-            if not waits.isdisjoint(self.open[number]) or number in self.clean_ups:
-                waits.add(number)
-        return [it for it in self.clean_ups if it in self.open and waits.isdisjoint(self.open[it])]
+        waiting = set[int]()
+        for number in sorted(self.blocked):
+            if not waiting.isdisjoint(self.blocked[number]) or number in self.cleanups:
+                waiting.add(number)
+        return [other for other in self.cleanups if other in self.blocked and waiting.isdisjoint(self.blocked[other])]
 
 
 def record_of(shard: Shard, job: JobId) -> JobRecord:
@@ -132,14 +136,14 @@ def record_of(shard: Shard, job: JobId) -> JobRecord:
     return shard.record(job) or shard.dead[job]
 
 
-def _never_began(record: JobRecord) -> bool:
+def _never_started(record: JobRecord) -> bool:
     """Return whether a step is being retried after it failed because of invalid inputs."""
     return record.state is JobState.READY and record.outcome is not None and could_not_start(record.outcome.failure)
 
 
 def could_not_start(failure: Failure | None) -> bool:
     """Return whether the flow failed a step without running it. An exception of the same name has a traceback."""
-    return failure is not None and failure.kind == CAN_NOT_BEGIN and not failure.traceback
+    return failure is not None and failure.kind == CANNOT_START and not failure.traceback
 
 
 def step_of(shard: Shard, job: JobId) -> StepSpec:
@@ -157,17 +161,17 @@ def can_run(record: JobRecord) -> bool:
     return not (record.is_waiting_step or record.is_completed_step or record.state is JobState.DEAD)
 
 
-def why_failed(shard: Shard, flow: JobId, it: Graph) -> Failure:
+def describe_failure(shard: Shard, flow: JobId, graph: WorkflowGraph) -> Failure:
     """Return the failure of a workflow, which names the step that failed first and its error."""
     dead = [record for job in shard.steps.jobs[flow] if (record := shard.dead.get(job)) is not None and job != flow]
     if not dead:
-        gone = sorted(number for number in step_of(shard, flow).needs if number not in it.jobs)
-        which = f"step {gone[0]}" if gone else "a step"
+        missing = sorted(number for number in step_of(shard, flow).needs if number not in graph.jobs)
+        step_name = f"step {missing[0]}" if missing else "a step"
         return Failure(
-            STEP_FAILED, f"{which} was cancelled or discarded, or it was an at-most-once job and its worker died"
+            STEP_FAILED, f"{step_name} was cancelled or discarded, or it was an at-most-once job and its worker died"
         )
     first = min(dead, key=lambda record: (record.ended_at_ms, step_of(shard, record.job).number))
     failure = None if first.outcome is None else first.outcome.failure
-    what = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"
-    text = f"{first.header.task} ({format_job_id(first.job)}) failed: {what}"
+    reason = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"
+    text = f"{first.header.task} ({format_job_id(first.job)}) failed: {reason}"
     return Failure(STEP_FAILED, text, "" if failure is None else failure.traceback)

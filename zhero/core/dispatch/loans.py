@@ -36,19 +36,19 @@ from ..schema.messages import (
 from ..schema.values import Incarnation, JobId, Progress, Run, RunReport, ShardId
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
-from .starts import Starts
+from .starts import StartGate
 
-UNSETTLED_MAX_COUNT = 100_000
+UNACKED_MAX_COUNT = 100_000
 """Number of unacknowledged reports above which those for primaries that are no longer members are dropped."""
-OVER_MAX_COUNT = 10_000
+FENCED_MAX_COUNT = 10_000
 """Maximum number of fenced shards that are remembered."""
-REFUSED_MAX_COUNT = 10_000
+REJECTED_MAX_COUNT = 10_000
 """Maximum number of rejected jobs that are remembered."""
-HELD_PER_MESSAGE = 500
+ASSIGNMENTS_PER_MESSAGE = 500
 
 
 @dataclass(slots=True)
-class Loan:
+class Assignment:
     """A job that is assigned to this node.
 
     Attributes:
@@ -62,14 +62,14 @@ class Loan:
 
     shard_id: ShardId | None
     run: Run
-    started: bool = False
+    has_started: bool = False
     report: RunReport | None = None
-    begun_as: int = 0
-    apart: bool = False
-    unstoppable: bool = False
+    started_as_attempt: int = 0
+    is_orphaned: bool = False
+    is_unstoppable: bool = False
 
 
-class Loans:
+class Assignments:
     """The jobs that are assigned to this node, and the reports that their primaries have not acknowledged.
 
     Args:
@@ -81,453 +81,479 @@ class Loans:
         flow_control: The windows of the primaries that assign jobs to this node.
     """
 
-    def __init__(self, roster: Roster, majority: Majority, outbox: Outbox, shards: Shards, starts: Starts) -> None:
-        self.starts = starts
+    def __init__(
+        self, member_list: Roster, majority: Majority, outbox: Outbox, shards: Shards, start_gate: StartGate
+    ) -> None:
+        self.start_gate = start_gate
         self.moves = ShardMoves()
-        self.flow_control = FlowControl(roster, outbox)
-        self._roster = roster
+        self.flow_control = FlowControl(member_list, outbox)
+        self._member_list = member_list
         self._majority = majority
-        self._deciding = shards.deciding
+        self._active_log = shards.deciding
         self._outbox = outbox
-        self._agenda = outbox.pending_work
-        self._held: dict[JobId, Loan] = {}
-        self._unsettled: dict[JobId, Loan] = {}
-        self._waits: dict[JobId, Loan] = {}  # assignments that wait for an earlier run of the same job to end
-        self._refused: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
-        self.rounds: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
-        self._late: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
+        self._pending_work = outbox.pending_work
+        self._in_flight: dict[JobId, Assignment] = {}
+        self._unacked: dict[JobId, Assignment] = {}
+        self._queued: dict[JobId, Assignment] = {}  # assignments that wait for an earlier run of the same job to end
+        self._rejected: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
+        self.last_occurrences: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
+        self._newly_local: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
         self._reports: dict[ShardId, list[RunReport]] = {}
-        self._begun: dict[ShardId, list[JobId]] = {}
+        self._started: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
-        self._over: dict[
+        self._fenced: dict[
             ShardId, Incarnation
         ] = {}  # shard -> the node that is taking it over; its assignments are rejected
-        self.closed = False  # if true, this node is leaving and accepts no new jobs
+        self.is_closed = False  # if true, this node is leaving and accepts no new jobs
 
     # --- capacity and outgoing messages -------------------------------------------------------------------------------
 
     @property
-    def held_count(self) -> int:
-        return len(self._held) + len(self._waits)
+    def in_flight_count(self) -> int:
+        return len(self._in_flight) + len(self._queued)
 
     @property
-    def own_room(self) -> int:
+    def free_capacity(self) -> int:
         """The number of jobs that this node can accept now, not counting slots that are offered to primaries."""
-        if self.closed or not self._majority.holds:
+        if self.is_closed or not self._majority.holds:
             return 0
         offers = self.flow_control.offered
         offered = sum(offers.values()) if offers else 0
-        return self._roster.mine.capacity - len(self._held) - len(self._waits) - offered
+        return self._member_list.mine.capacity - len(self._in_flight) - len(self._queued) - offered
 
     @property
-    def has_line(self) -> bool:
+    def has_waiting_primaries(self) -> bool:
         """Whether any primary is waiting for a free slot on this node."""
         return bool(self.flow_control.waiting)
 
-    def settle(self, own_waits: bool) -> None:
+    def process_pending(self, has_local_work: bool) -> None:
         """Send pending reports, start queued runs, and offer free slots to waiting primaries.
 
         `has_local_work` is true if jobs of this node's own shards also compete for the slots.
         """
-        self._say()  # reports go first, or the window in a report would overwrite the offer
-        if self._waits:
-            for job in [job for job in self._waits if job not in self._held]:
-                self._begin_next(job)
+        self._send_reports()  # reports go first, or the window in a report would overwrite the offer
+        if self._queued:
+            for job in [job for job in self._queued if job not in self._in_flight]:
+                self._start_queued(job)
         flow_control = self.flow_control
         if flow_control.waiting or flow_control.throttled:
-            flow_control.offer_slots(self.own_room, own_waits)
-        self._agenda.assignments = bool(flow_control.waiting or flow_control.throttled or self._waits)
+            flow_control.offer_slots(self.free_capacity, has_local_work)
+        self._pending_work.assignments = bool(flow_control.waiting or flow_control.throttled or self._queued)
 
-    def _say(self) -> None:
-        if self._begun or self._progress:
-            self._say_begun()
+    def _send_reports(self) -> None:
+        if self._started or self._progress:
+            self._send_started()
         reports, self._reports = self._reports, {}
-        for shard_id, ended in reports.items():
-            size = 100 + 30 * len(ended) + sum([len(it.outcome.result) for it in ended])
-            window = self.flow_control.next_window(shard_id.primary, is_closed=self.closed)
-            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, ended, window), size)
+        for shard_id, finished in reports.items():
+            size = 100 + 30 * len(finished) + sum([len(report.outcome.result) for report in finished])
+            window = self.flow_control.next_window(shard_id.primary, is_closed=self.is_closed)
+            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window), size)
 
-    def _say_begun(self) -> None:
-        for shard_id, jobs in self._begun.items():
+    def _send_started(self) -> None:
+        for shard_id, jobs in self._started.items():
             self._outbox.send_reliable(shard_id.primary, RunsStarted(shard_id, jobs))
-        for shard_id, further in self._progress.items():
-            size = 100 + sum([60 + 4 * len(it.text) for it in further.values()])
+        for shard_id, progress in self._progress.items():
+            size = 100 + sum([60 + 4 * len(update.text) for update in progress.values()])
             self._outbox.send_reliable(
-                shard_id.primary, RunsStarted(shard_id, list(further), list(further.values())), size
+                shard_id.primary, RunsStarted(shard_id, list(progress), list(progress.values())), size
             )
-        self._begun, self._progress = {}, {}
+        self._started, self._progress = {}, {}
 
     # --- accepting jobs -----------------------------------------------------------------------------------------------
 
-    def take(self, shard_id: ShardId, runs: list[Run]) -> None:
+    def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
         """Accept and start runs from one of this node's own shards."""
-        held = self._held
+        in_flight = self._in_flight
         self.flow_control.add_count(shard_id.primary, len(runs))
-        begun: list[Run] = []
-        if self._refused:
-            self.take_refused([run.job for run in runs])
+        to_start: list[Run] = []
+        if self._rejected:
+            self.take_rejected([run.job for run in runs])
         for run in runs:
-            if run.job in held or run.number:
-                self._hold(Loan(shard_id, run), begun)
+            if run.job in in_flight or run.number:
+                self._add(Assignment(shard_id, run), to_start)
             else:
-                held[run.job] = Loan(shard_id, run)
-                begun.append(run)
-        self._outbox.start(begun)
+                in_flight[run.job] = Assignment(shard_id, run)
+                to_start.append(run)
+        self._outbox.start(to_start)
 
-    def _hold(self, loan: Loan, begun: list[Run]) -> None:
+    def _add(self, assignment: Assignment, to_start: list[Run]) -> None:
         """Add an already counted assignment. Append its run to `to_start`, or queue it behind an earlier run."""
-        run = loan.run
+        run = assignment.run
         if run.number:
             task = run.header.task
-            self.rounds[task] = max(run.number, self.rounds.get(task, 0))
-        if run.job in self._held:
-            self._waits[run.job] = loan
-            self._agenda.assignments = True
+            self.last_occurrences[task] = max(run.number, self.last_occurrences.get(task, 0))
+        if run.job in self._in_flight:
+            self._queued[run.job] = assignment
+            self._pending_work.assignments = True
         else:
-            self._held[run.job] = loan
-            begun.append(run)
+            self._in_flight[run.job] = assignment
+            to_start.append(run)
 
-    def on_grant(self, sender: Incarnation, message: AssignJobs) -> None:
+    def handle_assign_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
         """Accept jobs from another primary, and return those that this node cannot run or has no capacity for."""
         shard_id = message.shard_id
         if shard_id.primary != sender:
             return
         flow_control = self.flow_control
         flow_control.offered.pop(sender, None)
-        back: list[JobId] = []
-        begun: list[Run] = []
-        specs, held, waits, unsettled = self._roster.mine.specs, self._held, self._waits, self._unsettled
-        is_over = shard_id in self.moves.moved or shard_id in self._over
-        free = room = self.own_room
+        returned: list[JobId] = []
+        to_start: list[Run] = []
+        specs, in_flight, queued, unacked = self._member_list.mine.specs, self._in_flight, self._queued, self._unacked
+        is_fenced = shard_id in self.moves.destinations or shard_id in self._fenced
+        initial_capacity = capacity = self.free_capacity
         runs = message.runs
-        if self._refused:
-            self.take_refused([run.job for run in runs])
+        if self._rejected:
+            self.take_rejected([run.job for run in runs])
         for run in runs:
             job = run.job
-            if is_over or job in waits or run.header.task not in specs:
-                back.append(job)
-            elif job in held and self._goes_on(shard_id, run):
+            if is_fenced or job in queued or run.header.task not in specs:
+                returned.append(job)
+            elif job in in_flight and self._adopt_running(shard_id, run):
                 continue
-            elif room > 0:
-                room -= 1
-                if job in unsettled:
-                    del unsettled[job]
-                if job in held or run.number:
-                    self._hold(Loan(shard_id, run), begun)
+            elif capacity > 0:
+                capacity -= 1
+                if job in unacked:
+                    del unacked[job]
+                if job in in_flight or run.number:
+                    self._add(Assignment(shard_id, run), to_start)
                 else:
-                    held[job] = Loan(shard_id, run)
-                    begun.append(run)
+                    in_flight[job] = Assignment(shard_id, run)
+                    to_start.append(run)
             else:
-                back.append(job)
-        flow_control.add_count(sender, free - room)
-        self.starts.begin(begun, shard_id, message.after_index)
-        if back:
-            self._note_refused(runs, back)
-            self._agenda.assignments = True
-        if back and shard_id not in self.moves.moved:
-            self._outbox.send_reliable(sender, ReturnJobs(shard_id, back, flow_control.throttle(sender)))
-        stands_in_line = back or (message.more and (flow_control.waiting or sender in flow_control.throttled))
-        if stands_in_line and not self.closed:
+                returned.append(job)
+        flow_control.add_count(sender, initial_capacity - capacity)
+        self.start_gate.start(to_start, shard_id, message.after_index)
+        if returned:
+            self._remember_rejected(runs, returned)
+            self._pending_work.assignments = True
+        if returned and shard_id not in self.moves.destinations:
+            self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender)))
+        wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
+        if wants_slots and not self.is_closed:
             flow_control.waiting[sender] = None
 
-    def _note_refused(self, runs: Sequence[Run], back: Collection[JobId]) -> None:
+    def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
         """Remember that the `returned` jobs never started here.
 
         A primary that is handing off its shard may miss `ReturnJobs`. `handle_check` then repeats it to the next
         primary.
         """
-        back = set(back)
+        returned = set(returned)
         # Only first attempts are safe: another primary may have an older record, of an attempt that did start.
-        self._refused.update((run.job, None) for run in runs if run.attempt == 1 and run.job in back)
-        while len(self._refused) > REFUSED_MAX_COUNT:
-            del self._refused[next(iter(self._refused))]
+        self._rejected.update((run.job, None) for run in runs if run.attempt == 1 and run.job in returned)
+        while len(self._rejected) > REJECTED_MAX_COUNT:
+            del self._rejected[next(iter(self._rejected))]
 
-    def take_refused(self, jobs: Sequence[JobId]) -> list[JobId]:
+    def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Return those of `jobs` that this node rejected and certainly never started, and forget them."""
-        refused = [job for job in jobs if job in self._refused]
-        for job in refused:
-            del self._refused[job]
-        return refused
+        rejected = [job for job in jobs if job in self._rejected]
+        for job in rejected:
+            del self._rejected[job]
+        return rejected
 
-    def _goes_on(self, shard_id: ShardId, run: Run) -> bool:
+    def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
         """Let a run that is already in progress count as the new assignment `run`, and return whether it does.
 
         This is allowed if the earlier assignment came from the same shard, from this node, or from a former member.
         """
-        loan = self._held.get(run.job)
-        before = None if loan is None else loan.shard_id
-        if loan is None or before is None:
+        assignment = self._in_flight.get(run.job)
+        old = None if assignment is None else assignment.shard_id
+        if assignment is None or old is None:
             return False
-        if before != shard_id and before.primary.node != self._roster.mine.life.node and before.primary in self._roster:
+        if (
+            old != shard_id
+            and old.primary.node != self._member_list.mine.life.node
+            and old.primary in self._member_list
+        ):
             return False
-        self._uncount(loan)
+        self._decrease_count(assignment)
         self.flow_control.add_count(shard_id.primary, 1)
-        loan.begun_as = loan.begun_as or loan.run.attempt
-        loan.shard_id, loan.run = shard_id, run
-        if loan.started:
-            self._begun.setdefault(shard_id, []).append(run.job)
-            self._agenda.assignments = True
+        assignment.started_as_attempt = assignment.started_as_attempt or assignment.run.attempt
+        assignment.shard_id, assignment.run = shard_id, run
+        if assignment.has_started:
+            self._started.setdefault(shard_id, []).append(run.job)
+            self._pending_work.assignments = True
         return True
 
     # --- running and finishing ----------------------------------------------------------------------------------------
 
-    def on_started(self, jobs: Sequence[JobId]) -> list[JobId]:
+    def handle_started(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Record that the executor has started `jobs`. Return the local ones, and queue messages for the others."""
-        own: list[JobId] = []
+        local: list[JobId] = []
         for job in jobs:
-            loan = self._held.get(job)
-            if loan is None or loan.shard_id is None:
+            assignment = self._in_flight.get(job)
+            if assignment is None or assignment.shard_id is None:
                 continue
-            loan.started = True
-            if loan.shard_id.primary.node == self._roster.mine.life.node:
-                own.append(job)
+            assignment.has_started = True
+            if assignment.shard_id.primary.node == self._member_list.mine.life.node:
+                local.append(job)
             else:
-                self._begun.setdefault(loan.shard_id, []).append(job)
-                self._agenda.assignments = True
-        return own
+                self._started.setdefault(assignment.shard_id, []).append(job)
+                self._pending_work.assignments = True
+        return local
 
-    def on_progress(self, told: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
+    def handle_progress(self, updates: Mapping[JobId, Progress]) -> dict[JobId, Progress]:
         """Handle progress from the executor. Return the updates for local jobs, and queue messages for the others."""
-        own: dict[JobId, Progress] = {}
-        for job, progress in told.items():
-            loan = self._held.get(job)
-            if loan is None or loan.shard_id is None:
+        local: dict[JobId, Progress] = {}
+        for job, progress in updates.items():
+            assignment = self._in_flight.get(job)
+            if assignment is None or assignment.shard_id is None:
                 continue
-            if loan.shard_id.primary.node == self._roster.mine.life.node:
-                own[job] = progress
+            if assignment.shard_id.primary.node == self._member_list.mine.life.node:
+                local[job] = progress
             else:
-                self._progress.setdefault(loan.shard_id, {})[job] = progress
-                self._agenda.assignments = True
-        return own
+                self._progress.setdefault(assignment.shard_id, {})[job] = progress
+                self._pending_work.assignments = True
+        return local
 
-    def on_finished(self, reports: Sequence[RunReport]) -> tuple[dict[ShardId, list[RunReport]], list[RunReport]]:
+    def handle_finished(self, reports: Sequence[RunReport]) -> tuple[dict[ShardId, list[RunReport]], list[RunReport]]:
         """Handle the executor's reports of finished runs, and queue those for other primaries to be sent.
 
         Returns:
             The reports for this node's own shards, by shard, and the reports that no primary is waiting for.
         """
-        own: dict[ShardId, list[RunReport]] = {}
+        local: dict[ShardId, list[RunReport]] = {}
         unknown: list[RunReport] = []
-        held = self._held
-        before: ShardId | None = None
-        decides = True
-        told: list[RunReport] = []  # the reports for `current_shard`
-        ended: list[tuple[ShardId, list[RunReport], bool]] = []
+        in_flight = self._in_flight
+        current_shard: ShardId | None = None
+        is_local = True
+        current_reports: list[RunReport] = []  # the reports for `current_shard`
+        groups: list[tuple[ShardId, list[RunReport], bool]] = []
         for report in reports:
-            loan = held.get(report.job)
-            if loan is None or (loan.begun_as or loan.run.attempt) != report.attempt:
+            assignment = in_flight.get(report.job)
+            if assignment is None or (assignment.started_as_attempt or assignment.run.attempt) != report.attempt:
                 unknown.append(report)
                 continue
-            if loan.begun_as:
-                report = replace(report, attempt=loan.run.attempt)
-            del held[report.job]
-            if self._waits and report.job in self._waits:
-                self._begin_next(report.job)
-            if loan.shard_id is None:
+            if assignment.started_as_attempt:
+                report = replace(report, attempt=assignment.run.attempt)
+            del in_flight[report.job]
+            if self._queued and report.job in self._queued:
+                self._start_queued(report.job)
+            if assignment.shard_id is None:
                 unknown.append(report)
                 continue
-            if loan.shard_id is not before:
-                before, told = loan.shard_id, []
-                decides = self._deciding(before) is not None
-                ended.append((before, told, decides))
-            told.append(report)
-            if not decides:
-                loan.report = report
-                self._unsettled[report.job] = loan
-        for shard_id, its, decides in ended:
-            self.flow_control.add_count(shard_id.primary, -len(its))
-            if decides:
-                own.setdefault(shard_id, []).extend(its)
-            elif shard_id.primary.node != self._roster.mine.life.node:  # otherwise the shard's primary is not known yet
-                self._reports.setdefault(shard_id, []).extend(its)
-                self._agenda.assignments = True
-        if len(self._unsettled) > UNSETTLED_MAX_COUNT:
-            gone = [
-                job for job, it in self._unsettled.items() if it.shard_id and it.shard_id.primary not in self._roster
+            if assignment.shard_id is not current_shard:
+                current_shard, current_reports = assignment.shard_id, []
+                is_local = self._active_log(current_shard) is not None
+                groups.append((current_shard, current_reports, is_local))
+            current_reports.append(report)
+            if not is_local:
+                assignment.report = report
+                self._unacked[report.job] = assignment
+        for shard_id, shard_reports, is_local in groups:
+            self.flow_control.add_count(shard_id.primary, -len(shard_reports))
+            if is_local:
+                local.setdefault(shard_id, []).extend(shard_reports)
+            elif (
+                shard_id.primary.node != self._member_list.mine.life.node
+            ):  # otherwise the shard's primary is not known yet
+                self._reports.setdefault(shard_id, []).extend(shard_reports)
+                self._pending_work.assignments = True
+        if len(self._unacked) > UNACKED_MAX_COUNT:
+            expired = [
+                job
+                for job, assignment in self._unacked.items()
+                if assignment.shard_id and assignment.shard_id.primary not in self._member_list
             ]
-            for job in gone:
-                del self._unsettled[job]
-        return own, unknown
+            for job in expired:
+                del self._unacked[job]
+        return local, unknown
 
-    def _begin_next(self, job: JobId) -> None:
+    def _start_queued(self, job: JobId) -> None:
         """Start the queued run of a job whose earlier run has ended, unless this node lacks a majority."""
         if self._majority.holds:
-            loan = self._held[job] = self._waits.pop(job)
-            self._outbox.start([loan.run])
+            assignment = self._in_flight[job] = self._queued.pop(job)
+            self._outbox.start([assignment.run])
 
-    def _uncount(self, loan: Loan) -> None:
-        if loan.shard_id is not None:
-            self.flow_control.add_count(loan.shard_id.primary, -1)
+    def _decrease_count(self, assignment: Assignment) -> None:
+        if assignment.shard_id is not None:
+            self.flow_control.add_count(assignment.shard_id.primary, -1)
 
-    def on_settled(self, sender: Incarnation, message: ReportsAcked) -> None:
+    def handle_reports_acked(self, sender: Incarnation, message: ReportsAcked) -> None:
         """Drop the reports that the primary has committed."""
-        unsettled = self._unsettled
+        unacked = self._unacked
         shard_id: ShardId | None = message.shard_id
         for job in message.jobs:
-            loan = unsettled.get(job)
-            if loan is not None and (loan.shard_id is shard_id or loan.shard_id == message.shard_id):
-                shard_id = loan.shard_id  # most assignments share this object, so the identity test succeeds
-                del unsettled[job]
+            assignment = unacked.get(job)
+            if assignment is not None and (assignment.shard_id is shard_id or assignment.shard_id == message.shard_id):
+                shard_id = assignment.shard_id  # most assignments share this object, so the identity test succeeds
+                del unacked[job]
 
-    def on_recall(self, sender: Incarnation, message: RecallJobs) -> None:
+    def handle_recall(self, sender: Incarnation, message: RecallJobs) -> None:
         """Stop the listed runs, or return them if they are still queued. Finished runs are reported as usual."""
         for job in message.jobs:
-            waits = self._waits.get(job)
-            if waits is not None and waits.shard_id == message.shard_id:
-                del self._waits[job]
-                self._uncount(waits)
-                self._note_refused([waits.run], [job])
-                window = self.flow_control.next_window(sender, is_closed=self.closed)
+            queued = self._queued.get(job)
+            if queued is not None and queued.shard_id == message.shard_id:
+                del self._queued[job]
+                self._decrease_count(queued)
+                self._remember_rejected([queued.run], [job])
+                window = self.flow_control.next_window(sender, is_closed=self.is_closed)
                 self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, [job], window))
                 continue
-            loan = self._held.get(job)
-            if loan is not None and loan.shard_id == message.shard_id:
-                self.starts.stop(job)
+            assignment = self._in_flight.get(job)
+            if assignment is not None and assignment.shard_id == message.shard_id:
+                self.start_gate.stop(job)
 
-    def on_not_yours(self, sender: Incarnation, message: RunsObsolete) -> None:
+    def handle_runs_obsolete(self, sender: Incarnation, message: RunsObsolete) -> None:
         """Abandon runs that their primary no longer needs, because it declared this node dead or reassigned them."""
         for job in message.jobs:
-            loan = self._held.get(job)
-            if loan is not None and loan.shard_id == message.shard_id:
-                self._break_off(loan)
+            assignment = self._in_flight.get(job)
+            if assignment is not None and assignment.shard_id == message.shard_id:
+                self._abandon(assignment)
 
-    def _break_off(self, loan: Loan) -> None:
+    def _abandon(self, assignment: Assignment) -> None:
         """Stop a run, and discard its report when it arrives."""
-        self._uncount(loan)
-        loan.shard_id = None
-        self.starts.stop(loan.run.job)
+        self._decrease_count(assignment)
+        assignment.shard_id = None
+        self.start_gate.stop(assignment.run.job)
 
-    def cannot_stop(self, job: JobId) -> bool:
+    def handle_cannot_stop(self, job: JobId) -> bool:
         """Handle a run that the executor cannot stop. Return True for a local job, and notify the primary otherwise."""
-        loan = self._held.get(job)
-        if loan is not None:
-            loan.unstoppable = True
-        if loan is None or loan.shard_id is None:
+        assignment = self._in_flight.get(job)
+        if assignment is not None:
+            assignment.is_unstoppable = True
+        if assignment is None or assignment.shard_id is None:
             return False
-        if loan.shard_id.primary.node == self._roster.mine.life.node:
+        if assignment.shard_id.primary.node == self._member_list.mine.life.node:
             return True
-        self._outbox.send_reliable(loan.shard_id.primary, CannotStop(loan.shard_id, job))
+        self._outbox.send_reliable(assignment.shard_id.primary, CannotStop(assignment.shard_id, job))
         return False
 
-    def on_check(self, sender: Incarnation, message: CheckAssignments) -> None:
+    def handle_check(self, sender: Incarnation, message: CheckAssignments) -> None:
         """Reply to a primary that asks about old assignments: resend reports, and list the jobs that are not here."""
-        gone: list[JobId] = []
+        missing: list[JobId] = []
         for job in message.jobs:
-            unsettled = self._unsettled.get(job)
-            if unsettled is not None and unsettled.shard_id == message.shard_id and unsettled.report is not None:
-                self._reports.setdefault(message.shard_id, []).append(unsettled.report)  # the first report was lost
+            unacked = self._unacked.get(job)
+            if unacked is not None and unacked.shard_id == message.shard_id and unacked.report is not None:
+                self._reports.setdefault(message.shard_id, []).append(unacked.report)  # the first report was lost
             elif not self.holds(job, message.shard_id):
-                gone.append(job)
-        back = self.take_refused(gone)
-        if back:
-            window = self.flow_control.next_window(sender, is_closed=self.closed)
-            self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, back, window))
-            gone = [job for job in gone if job not in back]
-        if gone:
-            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, gone))
+                missing.append(job)
+        returned = self.take_rejected(missing)
+        if returned:
+            window = self.flow_control.next_window(sender, is_closed=self.is_closed)
+            self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, returned, window))
+            missing = [job for job in missing if job not in returned]
+        if missing:
+            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
         """Return whether this node has an assignment or an unacknowledged report for `job` from this shard."""
         return any(
-            (loan := table.get(job)) is not None and loan.shard_id == shard_id
-            for table in (self._held, self._waits, self._unsettled)
+            (assignment := table.get(job)) is not None and assignment.shard_id == shard_id
+            for table in (self._in_flight, self._queued, self._unacked)
         )
 
-    def thaw(self, shard_id: ShardId) -> None:
+    def resume_shard(self, shard_id: ShardId) -> None:
         """Note that this node is the active primary of a shard again, so that it applies the reports kept for it."""
-        self._late.add(shard_id)
+        self._newly_local.add(shard_id)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
-    def held_of(self, shard_id: ShardId) -> list[ActiveAssignment]:
+    def list_for_shard(self, shard_id: ShardId) -> list[ActiveAssignment]:
         """Return the assignments from a shard, including finished ones whose report is not acknowledged."""
-        told: list[ActiveAssignment] = []
-        for table in (self._held, self._waits, self._unsettled):
-            for loan in table.values():
-                if loan.shard_id == shard_id:
-                    told.append(ActiveAssignment(loan.run, loan.started, loan.report))
-        return told
+        assignments: list[ActiveAssignment] = []
+        for table in (self._in_flight, self._queued, self._unacked):
+            for assignment in table.values():
+                if assignment.shard_id == shard_id:
+                    assignments.append(ActiveAssignment(assignment.run, assignment.has_started, assignment.report))
+        return assignments
 
-    def answer_loans(self, to: Incarnation, ref: int, shard_id: ShardId, heir: ShardId | None, *, kept: bool) -> None:
+    def answer_recovery_query(
+        self, to: Incarnation, ref: int, shard_id: ShardId, successor: ShardId | None, *, has_replica: bool
+    ) -> None:
         """Send the assignments from a shard to the node that is taking it over, and fence the shard.
 
         Later assignments from a fenced shard are rejected. `successor` and `has_replica` are sent as the fields `into`
         and `has_replica` of `ActiveAssignments`.
         """
-        told = self.held_of(shard_id)
-        self._over[shard_id] = to
-        if len(self._over) > OVER_MAX_COUNT:
-            del self._over[next(iter(self._over))]
-        for first in range(0, max(1, len(told)), HELD_PER_MESSAGE):
-            part = told[first : first + HELD_PER_MESSAGE]
+        assignments = self.list_for_shard(shard_id)
+        self._fenced[shard_id] = to
+        if len(self._fenced) > FENCED_MAX_COUNT:
+            del self._fenced[next(iter(self._fenced))]
+        for first in range(0, max(1, len(assignments)), ASSIGNMENTS_PER_MESSAGE):
+            part = assignments[first : first + ASSIGNMENTS_PER_MESSAGE]
             size = 100 + sum(
-                200 + len(it.run.params) + len(it.run.checkpoint) + it.run.header.carried_bytes for it in part
+                200 + len(assignment.run.params) + len(assignment.run.checkpoint) + assignment.run.header.carried_bytes
+                for assignment in part
             )
             self._outbox.send_reliable(
-                to, ActiveAssignments(ref, part, heir, first + HELD_PER_MESSAGE < len(told), kept), size
+                to,
+                ActiveAssignments(
+                    ref, part, successor, first + ASSIGNMENTS_PER_MESSAGE < len(assignments), has_replica
+                ),
+                size,
             )
 
-    def go_on(self, shard_id: ShardId, asker: Incarnation) -> None:
+    def unfence(self, shard_id: ShardId, requester: Incarnation) -> None:
         """Accept assignments from a shard again, because `requester` has cancelled its takeover."""
-        asked_by = self._over.get(shard_id)
-        if asked_by is not None and asked_by.node == asker.node:
-            del self._over[shard_id]
-        if asker == shard_id.primary:  # the primary ignored reports while it was unsure of its role
-            ended = [it.report for it in self._unsettled.values() if it.shard_id == shard_id and it.report is not None]
-            if ended:
-                self._reports[shard_id] = ended
+        fenced_by = self._fenced.get(shard_id)
+        if fenced_by is not None and fenced_by.node == requester.node:
+            del self._fenced[shard_id]
+        if requester == shard_id.primary:  # the primary ignored reports while it was unsure of its role
+            finished = [
+                assignment.report
+                for assignment in self._unacked.values()
+                if assignment.shard_id == shard_id and assignment.report is not None
+            ]
+            if finished:
+                self._reports[shard_id] = finished
 
-    def on_shard_moved(self, message: ShardMoved) -> None:
+    def handle_shard_moved(self, message: ShardMoved) -> None:
         """Move the assignments of a shard to its new primary, and send the unacknowledged reports there."""
-        before = message.shard_id
-        into = self.moves.record(before, message.into, is_partial=message.more)
-        for table in (self._held, self._waits):
-            for loan in table.values():
-                if loan.shard_id == before:
-                    self._uncount(loan)
-                    loan.shard_id = into
-                    self.flow_control.add_count(into.primary, 1)
-                    loan.apart = False
-        self._begun.pop(before, None)
-        self._progress.pop(before, None)
-        self._reports.pop(before, None)
-        is_mine = into.primary == self._roster.mine.life
-        if is_mine:
-            self._late.add(into)
-        for loan in self._unsettled.values():
-            if loan.shard_id == before:
-                loan.shard_id = into
-                if loan.report is not None and not is_mine:
-                    self._reports.setdefault(into, []).append(loan.report)
+        source = message.shard_id
+        destination = self.moves.record(source, message.into, is_partial=message.more)
+        for table in (self._in_flight, self._queued):
+            for assignment in table.values():
+                if assignment.shard_id == source:
+                    self._decrease_count(assignment)
+                    assignment.shard_id = destination
+                    self.flow_control.add_count(destination.primary, 1)
+                    assignment.is_orphaned = False
+        self._started.pop(source, None)
+        self._progress.pop(source, None)
+        self._reports.pop(source, None)
+        is_local = destination.primary == self._member_list.mine.life
+        if is_local:
+            self._newly_local.add(destination)
+        for assignment in self._unacked.values():
+            if assignment.shard_id == source:
+                assignment.shard_id = destination
+                if assignment.report is not None and not is_local:
+                    self._reports.setdefault(destination, []).append(assignment.report)
 
-    def take_late(self) -> dict[ShardId, list[RunReport]]:
+    def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
         """Remove and return the unacknowledged reports for the shards that have just become local.
 
         If such a shard is already being handed off again, its reports stay here and follow it to the next primary.
         """
-        shard_ids, self._late = {it for it in self._late if self._deciding(it) is not None}, set()
-        late: dict[ShardId, list[RunReport]] = {}
-        for job, loan in list(self._unsettled.items()) if shard_ids else ():
-            if loan.shard_id is not None and loan.shard_id in shard_ids and loan.report is not None:
-                del self._unsettled[job]
-                late.setdefault(loan.shard_id, []).append(loan.report)
-        return late
+        shard_ids, self._newly_local = (
+            {shard_id for shard_id in self._newly_local if self._active_log(shard_id) is not None},
+            set(),
+        )
+        reports: dict[ShardId, list[RunReport]] = {}
+        for job, assignment in list(self._unacked.items()) if shard_ids else ():
+            if assignment.shard_id is not None and assignment.shard_id in shard_ids and assignment.report is not None:
+                del self._unacked[job]
+                reports.setdefault(assignment.shard_id, []).append(assignment.report)
+        return reports
 
-    def forget_home(self, home: Incarnation, now: Incarnation | None) -> None:
+    def forget_primary(self, primary: Incarnation, new: Incarnation | None) -> None:
         """Remove the window and the fences of a member that is gone. Its assignments wait for the next primary.
 
         Args:
             new: The new incarnation of the member if it has rejoined, or None if it was declared dead or has left.
         """
-        if now is None:
-            for loan in self._held.values():
-                loan.apart = loan.apart or (loan.shard_id is not None and loan.shard_id.primary == home)
-        self.flow_control.forget(home)
-        for shard_id, asker in list(self._over.items()):
-            if asker == home and shard_id.primary in self._roster:
-                del self._over[shard_id]
+        if new is None:
+            for assignment in self._in_flight.values():
+                assignment.is_orphaned = assignment.is_orphaned or (
+                    assignment.shard_id is not None and assignment.shard_id.primary == primary
+                )
+        self.flow_control.forget(primary)
+        for shard_id, requester in list(self._fenced.items()):
+            if requester == primary and shard_id.primary in self._member_list:
+                del self._fenced[shard_id]
 
-    def be_reborn(self, before: Incarnation) -> None:
+    def reset_after_rejoin(self, old: Incarnation) -> None:
         """Resynchronize with the primaries after this node has rejoined with a new incarnation.
 
         Some primaries have declared this node dead and reassigned its jobs, and others have not. Started runs continue
@@ -535,57 +561,62 @@ class Loans:
         have not started are dropped, because they may have been assigned to another worker.
         """
         self._reports.clear()
-        self._begun.clear()
+        self._started.clear()
         self._progress.clear()
-        self._over.clear()  # a node that is taking over a shard will not send the outcome to the new incarnation
-        back: dict[ShardId, list[JobId]] = {}
-        for table in (self._held, self._waits):
-            for job, loan in list(table.items()):
-                shard_id = loan.shard_id
-                if shard_id is None or shard_id.primary.node == before.node:
+        self._fenced.clear()  # a node that is taking over a shard will not send the outcome to the new incarnation
+        returned: dict[ShardId, list[JobId]] = {}
+        for table in (self._in_flight, self._queued):
+            for job, assignment in list(table.items()):
+                shard_id = assignment.shard_id
+                if shard_id is None or shard_id.primary.node == old.node:
                     continue
-                if loan.started and not loan.apart:
-                    self._begun.setdefault(shard_id, []).append(job)
+                if assignment.has_started and not assignment.is_orphaned:
+                    self._started.setdefault(shard_id, []).append(job)
                     continue
-                back.setdefault(shard_id, []).append(job)
-                if table is self._waits:
+                returned.setdefault(shard_id, []).append(job)
+                if table is self._queued:
                     del table[job]
-                    self._uncount(loan)
+                    self._decrease_count(assignment)
                 else:
-                    self._break_off(loan)
-        for shard_id, jobs in back.items():
+                    self._abandon(assignment)
+        for shard_id, jobs in returned.items():
             self._outbox.send_reliable(shard_id.primary, AssignmentsMissing(shard_id, jobs), 60 + 20 * len(jobs))
-        for loan in self._unsettled.values():
-            if loan.shard_id is not None and loan.report is not None and loan.shard_id.primary.node != before.node:
-                self._reports.setdefault(loan.shard_id, []).append(loan.report)
-        self._refused.clear()
+        for assignment in self._unacked.values():
+            if (
+                assignment.shard_id is not None
+                and assignment.report is not None
+                and assignment.shard_id.primary.node != old.node
+            ):
+                self._reports.setdefault(assignment.shard_id, []).append(assignment.report)
+        self._rejected.clear()
         self.flow_control.reset_after_rejoin()
 
-    def give_all_back(self) -> None:
+    def close(self) -> None:
         """Stop accepting jobs and offering slots, because this node is leaving."""
-        self.closed = True
+        self.is_closed = True
         self.flow_control.cancel_offers()
 
     def interrupt_all(self) -> None:
         """Stop every run so that its job can continue on another node, and start no more."""
-        self.give_all_back()
-        unstarted = [*self._waits.values(), *[self._held.pop(job) for job in self.starts.drop_all()]]
-        for loan in unstarted:  # the primary requeues these when this node has left
-            self._uncount(loan)
-        self._waits.clear()
-        for job in self._held:
+        self.close()
+        unstarted = [*self._queued.values(), *[self._in_flight.pop(job) for job in self.start_gate.drop_all()]]
+        for assignment in unstarted:  # the primary requeues these when this node has left
+            self._decrease_count(assignment)
+        self._queued.clear()
+        for job in self._in_flight:
             self._outbox.stop(job, requeue=True)
 
     @property
     def has_stoppable_runs(self) -> bool:
         """Whether the executor still holds a run that it can interrupt."""
-        return not all(loan.unstoppable for loan in self._held.values())
+        return not all(assignment.is_unstoppable for assignment in self._in_flight.values())
 
     @property
     def is_busy(self) -> bool:
         """Whether this node has an assignment, or a report that a current member has yet to acknowledge."""
-        return bool(self._held or self._waits) or any(
-            loan.shard_id is not None and loan.shard_id.primary in self._roster for loan in self._unsettled.values()
+        return bool(self._in_flight or self._queued) or any(
+            assignment.shard_id is not None and assignment.shard_id.primary in self._member_list
+            for assignment in self._unacked.values()
         )
 
     def check(self) -> None:
@@ -595,13 +626,21 @@ class Loans:
             Bug: Assignments are miscounted, or pending work is not flagged and would never be done.
         """
         flow = self.flow_control
-        left = (self._begun, self._progress, self._reports, self._waits, self._late, flow.waiting, flow.throttled)
-        if any(left) and not (self._agenda.assignments or self._agenda.cluster):
-            raise Bug(f"assignments have pending work that is not flagged: {left}")
+        pending = (
+            self._started,
+            self._progress,
+            self._reports,
+            self._queued,
+            self._newly_local,
+            flow.waiting,
+            flow.throttled,
+        )
+        if any(pending) and not (self._pending_work.assignments or self._pending_work.cluster):
+            raise Bug(f"assignments have pending work that is not flagged: {pending}")
         counts: dict[Incarnation, int] = {}
-        for table in (self._held, self._waits):
-            for loan in table.values():
-                if loan.shard_id is not None:
-                    counts[loan.shard_id.primary] = counts.get(loan.shard_id.primary, 0) + 1
+        for table in (self._in_flight, self._queued):
+            for assignment in table.values():
+                if assignment.shard_id is not None:
+                    counts[assignment.shard_id.primary] = counts.get(assignment.shard_id.primary, 0) + 1
         if counts != flow_control.counts:
             raise Bug(f"assignment counts are {flow_control.counts}, expected {counts}")

@@ -9,53 +9,57 @@ from ..schema.messages import AssignmentBatch
 from ..schema.records import PREFIX_BYTES
 from ..schema.values import JobId, params_bytes
 
-GRANT_BYTES = 128 * 1024
+MESSAGE_MAX_BYTES = 128 * 1024
 """Approximate maximum size of a message that assigns more than one job."""
 
 
-def lots_of(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
+def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
     """Return the runs of the assigned `jobs` in order. Consecutive runs with the same metadata form one batch."""
-    lots: list[AssignmentBatch] = []
-    claims, claimed, rounds = shard.claims, shard.claimed, shard.rounds
-    alike: object = None
-    batch: list[tuple[JobId, bytes]] = []
+    batches: list[AssignmentBatch] = []
+    in_flight_batches, in_flight_jobs, occurrences = shard.claims, shard.claimed, shard.rounds
+    batch_key: object = None
+    batch_jobs: list[tuple[JobId, bytes]] = []
     for job in jobs:
-        claim = claims.get(job)
-        if claim is not None:
-            if claim is not alike:
-                alike, batch = claim, []
-                lots.append(AssignmentBatch(batch, claim.header, 1, 1, shard.epoch, claim.enqueued_at_ms))
-            batch.append((job, claimed[job][PREFIX_BYTES:]))
+        in_flight = in_flight_batches.get(job)
+        if in_flight is not None:
+            if in_flight is not batch_key:
+                batch_key, batch_jobs = in_flight, []
+                batches.append(
+                    AssignmentBatch(batch_jobs, in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
+                )
+            batch_jobs.append((job, in_flight_jobs[job][PREFIX_BYTES:]))
             continue
         record = shard.record_of(job)
-        number = shard.round_of(record) if rounds else 0
-        its = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
-        if its != alike:
-            alike, batch = its, []
+        number = shard.round_of(record) if occurrences else 0
+        key = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
+        if key != batch_key:
+            batch_key, batch_jobs = key, []
             tries = record.tries + 1
-            lots.append(
+            batches.append(
                 AssignmentBatch(
-                    *(batch, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
+                    *(batch_jobs, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
                     record.checkpoint,
                 )
             )
-        batch.append((job, record.params))
-    return lots
+        batch_jobs.append((job, record.params))
+    return batches
 
 
-def in_grants(lots: list[AssignmentBatch]) -> list[tuple[list[AssignmentBatch], int]]:
+def split_into_messages(batches: list[AssignmentBatch]) -> list[tuple[list[AssignmentBatch], int]]:
     """Split `batches` into messages of limited size, and return each message's batches and approximate size."""
     size = 100 + sum(
         [
-            200 + lot.header.carried_bytes + len(lot.checkpoint) + 25 * len(lot.jobs) + params_bytes(lot.jobs)
-            for lot in lots
+            200 + batch.header.carried_bytes + len(batch.checkpoint) + 25 * len(batch.jobs) + params_bytes(batch.jobs)
+            for batch in batches
         ]
     )
-    if size <= GRANT_BYTES or (len(lots) == 1 and len(lots[0].jobs) == 1):
-        return [(lots, size)]
-    if len(lots) == 1:
-        jobs = lots[0].jobs
+    if size <= MESSAGE_MAX_BYTES or (len(batches) == 1 and len(batches[0].jobs) == 1):
+        return [(batches, size)]
+    if len(batches) == 1:
+        jobs = batches[0].jobs
         half = len(jobs) // 2
-        return in_grants([replace(lots[0], jobs=jobs[:half])]) + in_grants([replace(lots[0], jobs=jobs[half:])])
-    half = len(lots) // 2
-    return in_grants(lots[:half]) + in_grants(lots[half:])
+        return split_into_messages([replace(batches[0], jobs=jobs[:half])]) + split_into_messages(
+            [replace(batches[0], jobs=jobs[half:])]
+        )
+    half = len(batches) // 2
+    return split_into_messages(batches[:half]) + split_into_messages(batches[half:])

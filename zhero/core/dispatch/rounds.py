@@ -14,26 +14,26 @@ from ..schema.entries import Moved
 from ..schema.values import JobId, JobState
 
 
-def drop_overtaken(log: ShardLog, jobs: Sequence[JobId]) -> None:
+def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
     """Drop those of the returned `jobs` that are superseded occurrences and have never started."""
     shard = log.shard
-    drop(log, [job for job in jobs if is_overtaken(shard, job) and is_fresh(shard, job)])
+    drop_silently(log, [job for job in jobs if is_superseded(shard, job) and is_unstarted(shard, job)])
 
 
-def is_overtaken(shard: Shard, job: JobId) -> bool:
+def is_superseded(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is an occurrence whose schedule has already advanced past it."""
     task, number = shard.rounds.get(job, ("", 0))
-    plan = shard.plans.get(task)
-    return plan is not None and number < plan.number
+    schedule = shard.plans.get(task)
+    return schedule is not None and number < schedule.number
 
 
-def is_fresh(shard: Shard, job: JobId) -> bool:
+def is_unstarted(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is ready in this shard and has never been started."""
     record = shard.records.get(job)
     return shard.state(job) is JobState.READY and (record is None or not record.attempt)
 
 
-def drop(log: ShardLog, jobs: list[JobId]) -> None:
+def drop_silently(log: ShardLog, jobs: list[JobId]) -> None:
     """Remove `jobs` from the shard without reporting them as finished."""
     if jobs:
         log.append(Moved(jobs))

@@ -40,15 +40,15 @@ from ..schema.values import (
     scheduled_at_ms,
     time_until,
 )
-from .calendar import Following, never
-from .timetable import Timetable
+from .calendar import NextCronTime, no_cron_times
+from .timetable import CronScheduler
 
 DUE_MAX_COUNT = 1_000
 """Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""
-_BAD_ENDS = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, Status.LOST)
+_FAILURE_STATUSES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, Status.LOST)
 
 
-class Schedule:
+class Scheduler:
     """The component that promotes due jobs and, on the owner, advances the schedules of periodic tasks.
 
     Args:
@@ -65,22 +65,28 @@ class Schedule:
         shards: Shards,
         specs: Mapping[str, TaskSpec],
         outbox: Outbox,
-        seen: Mapping[str, int],
-        following: Following = never,
+        last_occurrences: Mapping[str, int],
+        next_cron_time: NextCronTime = no_cron_times,
         paused: Container[str] = (),
     ) -> None:
         self._paused = paused
         self._shards = shards
         self._specs = specs
         self._outbox = outbox
-        self._seen = seen
+        self._last_occurrences = last_occurrences
         self.skipped: list[JobId] = []
-        self._timetable = Timetable(
-            lambda: self._plans, self._append, lambda: self._log.shard, outbox, seen, self.skipped, following
+        self._cron = CronScheduler(
+            lambda: self._schedules,
+            self._append,
+            lambda: self._log.shard,
+            outbox,
+            last_occurrences,
+            self.skipped,
+            next_cron_time,
         )
 
     @property
-    def _plans(self) -> dict[str, ScheduleState]:
+    def _schedules(self) -> dict[str, ScheduleState]:
         """The schedules by task, or an empty dict if this node is not the active owner."""
         log = self._shards.delayed
         return {} if log is None or log.frozen else log.shard.plans
@@ -97,39 +103,43 @@ class Schedule:
 
     # --- periodic tasks -------------------------------------------------------------------------------------------
 
-    def on_tasks(self, before: Mapping[str, TaskSpec], now_ms: int) -> None:
+    def handle_tasks_changed(self, old_specs: Mapping[str, TaskSpec], now_ms: int) -> None:
         """Create or update the schedule of every periodic task after the task definitions have changed.
 
         Args:
             old_specs: The previous definitions, by task name.
         """
-        plans = self._plans
+        schedules = self._schedules
         for spec in self._specs.values():
-            plan = plans.get(spec.name)
-            old = before.get(spec.name)
-            if not spec.is_periodic or (plan is not None and plan.stopped):
+            schedule = schedules.get(spec.name)
+            old = old_specs.get(spec.name)
+            if not spec.is_periodic or (schedule is not None and schedule.stopped):
                 continue  # `start` updates a stopped schedule
             if spec.cron:
-                self._timetable.follow(spec, now_ms, tells=old is None or old.cron != spec.cron)
-            elif plan is None or plan.is_cron:
+                self._cron.refresh(spec, now_ms, always_emit=old is None or old.cron != spec.cron)
+            elif schedule is None or schedule.is_cron:
                 due_at_ms = now_ms if spec.run_on_start else deadline_after(now_ms, spec.frequency_ms)
-                seen = self._seen.get(spec.name, 0)
-                self._plan(spec, max(now_ms // spec.frequency_ms, 0 if scheduled_at_ms(seen) else seen), due_at_ms)
-                self._tell(spec.name, now_ms)
-            elif plan.frequency_ms != spec.frequency_ms or plan.fixed_rate != spec.fixed_rate:
+                last_number = self._last_occurrences.get(spec.name, 0)
+                self._put_schedule(
+                    spec,
+                    max(now_ms // spec.frequency_ms, 0 if scheduled_at_ms(last_number) else last_number),
+                    due_at_ms,
+                )
+                self._emit_scheduled(spec.name, now_ms)
+            elif schedule.frequency_ms != spec.frequency_ms or schedule.fixed_rate != spec.fixed_rate:
                 # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
-                later_ms = spec.frequency_ms - plan.frequency_ms if plan.is_waiting else 0
-                self._plan(spec, plan.number, plan.due_at_ms + later_ms)
-                if plan.is_waiting:
-                    self._tell(spec.name, now_ms)
-            elif plan.is_waiting and (old is None or not old.is_periodic):
-                self._tell(spec.name, now_ms)
-        for old in before.values():
-            plan = plans.get(old.name)
-            if plan is not None and old.is_periodic and not self._is_periodic(old.name) and not plan.stopped:
-                gone = old.name not in self._specs
-                why = "no member defines the task any more" if gone else "the task is no longer periodic"
-                self._outbox.emit(TaskUnscheduled(old.name, why))
+                shift_ms = spec.frequency_ms - schedule.frequency_ms if schedule.is_waiting else 0
+                self._put_schedule(spec, schedule.number, schedule.due_at_ms + shift_ms)
+                if schedule.is_waiting:
+                    self._emit_scheduled(spec.name, now_ms)
+            elif schedule.is_waiting and (old is None or not old.is_periodic):
+                self._emit_scheduled(spec.name, now_ms)
+        for old in old_specs.values():
+            schedule = schedules.get(old.name)
+            if schedule is not None and old.is_periodic and not self._is_periodic(old.name) and not schedule.stopped:
+                is_removed = old.name not in self._specs
+                reason = "no member defines the task any more" if is_removed else "the task is no longer periodic"
+                self._outbox.emit(TaskUnscheduled(old.name, reason))
 
     def _is_periodic(self, task: str) -> bool:
         spec = self._specs.get(task)
@@ -143,173 +153,177 @@ class Schedule:
         Returns:
             The job id of the next occurrence, or None if the schedule is already active.
         """
-        plan = self._plans.get(spec.name)
-        if plan is not None and not plan.stopped:
+        schedule = self._schedules.get(spec.name)
+        if schedule is not None and not schedule.stopped:
             return None
         if spec.cron:
-            return self._timetable.start(spec, delay_ms, now_ms)
-        if plan is not None and plan.is_cron:
-            plan = None
+            return self._cron.start(spec, delay_ms, now_ms)
+        if schedule is not None and schedule.is_cron:
+            schedule = None
         number = now_ms // spec.frequency_ms
-        if plan is not None:  # keep the number of an occurrence that is still running
-            number = plan.number if plan.running != NO_JOB else max(number, plan.number)
-        self._plan(spec, number, deadline_after(now_ms, delay_ms or spec.frequency_ms))
-        self._tell(spec.name, now_ms)
+        if schedule is not None:  # keep the number of an occurrence that is still running
+            number = schedule.number if schedule.running != NO_JOB else max(number, schedule.number)
+        self._put_schedule(spec, number, deadline_after(now_ms, delay_ms or spec.frequency_ms))
+        self._emit_scheduled(spec.name, now_ms)
         return occurrence_id(spec.name, number + 1)
 
-    def stop(self, task: str, why: str) -> bool:
+    def stop(self, task: str, reason: str) -> bool:
         """Stop the schedule of `task`, and return whether it was active. A running occurrence is not affected."""
-        plan = self._plans.get(task)
-        if plan is None or plan.stopped:
+        schedule = self._schedules.get(task)
+        if schedule is None or schedule.stopped:
             return False
-        self.skipped.append(occurrence_id(task, self._next_number(plan) or plan.number))
+        self.skipped.append(occurrence_id(task, self._next_number(schedule) or schedule.number))
         self._append(ScheduleStopped(task))
-        self._outbox.emit(TaskUnscheduled(task, why))
+        self._outbox.emit(TaskUnscheduled(task, reason))
         return True
 
     def skip(self, job: JobId, now_ms: int) -> bool:
         """Skip the next occurrence of a schedule if its id is `job`, and return whether it was."""
-        plan = self._plan_of(job)
-        if plan is None:
+        schedule = self._schedule_of(job)
+        if schedule is None:
             return False
-        spec = self._specs[plan.task]
+        spec = self._specs[schedule.task]
         self.skipped.append(job)
         if spec.cron:
-            self._timetable.plan_after(spec, self._next_number(plan), now_ms)
+            self._cron.schedule_after(spec, self._next_number(schedule), now_ms)
         else:
-            self._plan(spec, plan.number + 1, max(plan.due_at_ms, now_ms) + plan.frequency_ms)
-        self._tell(plan.task, now_ms)
+            self._put_schedule(spec, schedule.number + 1, max(schedule.due_at_ms, now_ms) + schedule.frequency_ms)
+        self._emit_scheduled(schedule.task, now_ms)
         return True
 
-    def _plan(self, spec: TaskSpec, number: int, due_at_ms: int) -> None:
+    def _put_schedule(self, spec: TaskSpec, number: int, due_at_ms: int) -> None:
         self._append(ScheduleSet(spec.name, spec.frequency_ms, spec.fixed_rate, number, due_at_ms))
 
-    def _tell(self, task: str, now_ms: int) -> None:
-        plan = self._plans[task]
-        self._outbox.emit(TaskScheduled(task, time_until(now_ms, plan.due_at_ms)))
+    def _emit_scheduled(self, task: str, now_ms: int) -> None:
+        schedule = self._schedules[task]
+        self._outbox.emit(TaskScheduled(task, time_until(now_ms, schedule.due_at_ms)))
 
-    def on_ended(self, ending: FinishedJob, now_ms: int) -> None:
+    def handle_job_finished(self, finished_job: FinishedJob, now_ms: int) -> None:
         """Update a schedule after an occurrence has finished. Stop it if the task must not continue after errors."""
-        task, status = ending.record.header.task, ending.outcome.status
+        task, status = finished_job.record.header.task, finished_job.outcome.status
         spec = self._specs.get(task)
-        if not ending.number or spec is None:
+        if not finished_job.number or spec is None:
             return
-        if status in _BAD_ENDS and not spec.reenqueue_on_error:
+        if status in _FAILURE_STATUSES and not spec.reenqueue_on_error:
             self.stop(task, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off")
         if spec.cron:
-            self._timetable.on_ended(spec, ending.number, now_ms)
+            self._cron.handle_occurrence_finished(spec, finished_job.number, now_ms)
 
-    def on_time_of_day(self, ahead_ms: int, now_ms: int) -> None:
+    def handle_clock_change(self, wall_offset_ms: int, now_ms: int) -> None:
         """Recompute the cron schedules after the wall clock was set. It is now `wall_offset_ms` ahead of the engine."""
-        self._timetable.ahead_ms = ahead_ms
-        for plan in list(self._plans.values()):
-            spec = self._specs.get(plan.task)
-            if spec is not None and spec.cron and plan.is_waiting:
-                self._timetable.follow(spec, now_ms)
+        self._cron.wall_offset_ms = wall_offset_ms
+        for schedule in list(self._schedules.values()):
+            spec = self._specs.get(schedule.task)
+            if spec is not None and spec.cron and schedule.is_waiting:
+                self._cron.refresh(spec, now_ms)
 
     # --- time -----------------------------------------------------------------------------------------------------
 
-    def tick(self, now_ms: int, *, rounds: bool) -> None:
+    def tick(self, now_ms: int, *, run_schedules: bool) -> None:
         """Make up to `DUE_MAX_COUNT` due jobs ready in each shard. If `run_schedules`, also create due occurrences."""
         for log in self._shards:
             due = [] if log.frozen else log.shard.due(now_ms, DUE_MAX_COUNT)
             if due:
                 log.append(Due(due))
-        if rounds:
-            for plan in self._waiting_plans():
-                if plan.due_at_ms <= now_ms:
-                    self._advance(plan, now_ms)
+        if run_schedules:
+            for schedule in self._waiting_schedules():
+                if schedule.due_at_ms <= now_ms:
+                    self._advance(schedule, now_ms)
 
-    def _advance(self, plan: ScheduleState, now_ms: int) -> None:
-        spec = self._specs[plan.task]
+    def _advance(self, schedule: ScheduleState, now_ms: int) -> None:
+        spec = self._specs[schedule.task]
         if spec.cron:
-            self._timetable.advance(spec, now_ms)
+            self._cron.advance(spec, now_ms)
             return
-        number = plan.number + 1
+        number = schedule.number + 1
         due_at_ms = 0
         if spec.scope == "all":
-            period = plan.frequency_ms
-            if plan.fixed_rate:
-                due_at_ms = plan.due_at_ms + ((now_ms - plan.due_at_ms) // period + 1) * period
+            period = schedule.frequency_ms
+            if schedule.fixed_rate:
+                due_at_ms = schedule.due_at_ms + ((now_ms - schedule.due_at_ms) // period + 1) * period
             else:
                 due_at_ms = deadline_after(now_ms, period)
         self._append(ScheduleAdvanced(spec.header(), occurrence_id(spec.name, number), number, now_ms, due_at_ms))
 
-    def deadline_ms(self, *, rounds: bool) -> int | None:
+    def deadline_ms(self, *, run_schedules: bool) -> int | None:
         due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if not log.frozen])
-        if not rounds:
+        if not run_schedules:
             return due_at_ms
-        return earliest(due_at_ms, *[plan.due_at_ms for plan in self._waiting_plans()])
+        return earliest(due_at_ms, *[schedule.due_at_ms for schedule in self._waiting_schedules()])
 
-    def _waiting_plans(self) -> list[ScheduleState]:
-        plans = [plan for plan in self._plans.values() if plan.is_waiting and plan.task not in self._paused]
-        return [plan for plan in plans if self._next_number(plan)]
+    def _waiting_schedules(self) -> list[ScheduleState]:
+        schedules = [
+            schedule
+            for schedule in self._schedules.values()
+            if schedule.is_waiting and schedule.task not in self._paused
+        ]
+        return [schedule for schedule in schedules if self._next_number(schedule)]
 
-    def on_resumed(self, now_ms: int) -> None:
+    def handle_resumed(self, now_ms: int) -> None:
         """Skip the occurrences that became due during a pause, after some tasks may have been resumed."""
-        for plan in self._waiting_plans():
-            task, spec = plan.task, self._specs[plan.task]
-            if plan.due_at_ms > now_ms:
+        for schedule in self._waiting_schedules():
+            task, spec = schedule.task, self._specs[schedule.task]
+            if schedule.due_at_ms > now_ms:
                 continue
             if spec.cron:
-                self._timetable.leave_out_due(spec, now_ms)
+                self._cron.skip_due(spec, now_ms)
             else:
-                self._plan(spec, plan.number, deadline_after(now_ms, spec.frequency_ms))
-            self._tell(task, now_ms)
+                self._put_schedule(spec, schedule.number, deadline_after(now_ms, spec.frequency_ms))
+            self._emit_scheduled(task, now_ms)
 
-    def _next_number(self, plan: ScheduleState) -> int:
+    def _next_number(self, schedule: ScheduleState) -> int:
         """Return the number of the next occurrence, or 0 if the task is not periodic or has no known next time."""
-        spec = self._specs.get(plan.task)
+        spec = self._specs.get(schedule.task)
         if spec is None or not spec.is_periodic:
             return 0
-        return self._timetable.next_instant(spec, plan) if spec.cron else plan.number + 1
+        return self._cron.next_time(spec, schedule) if spec.cron else schedule.number + 1
 
-    def _plan_of(self, job: JobId) -> ScheduleState | None:
+    def _schedule_of(self, job: JobId) -> ScheduleState | None:
         """Return the schedule whose next occurrence would have the id `job`, or None."""
-        for plan in self._waiting_plans():
-            if occurrence_id(plan.task, self._next_number(plan)) == job:
-                return plan
+        for schedule in self._waiting_schedules():
+            if occurrence_id(schedule.task, self._next_number(schedule)) == job:
+                return schedule
         return None
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
-    def infos(self, now_ms: int) -> list[ScheduleInfo]:
-        plans, waiting = self._plans.values(), self._waiting_plans()
+    def schedule_infos(self, now_ms: int) -> list[ScheduleInfo]:
+        schedules, waiting = self._schedules.values(), self._waiting_schedules()
         return [
             ScheduleInfo(
-                plan.task,
-                plan.frequency_ms,
-                plan.number,
-                time_until(now_ms, plan.due_at_ms) if plan in waiting else None,
-                plan.stopped,
-                plan.cron,
-                self._next_number(plan) if plan.is_waiting and plan.is_cron else 0,
+                schedule.task,
+                schedule.frequency_ms,
+                schedule.number,
+                time_until(now_ms, schedule.due_at_ms) if schedule in waiting else None,
+                schedule.stopped,
+                schedule.cron,
+                self._next_number(schedule) if schedule.is_waiting and schedule.is_cron else 0,
             )
-            for plan in plans
+            for schedule in schedules
         ]
 
-    def next_rounds(self) -> list[JobInfo]:
+    def next_occurrences(self) -> list[JobInfo]:
         """Describe the next occurrence of each waiting schedule as a delayed job, for listings."""
-        return [self._next_round(plan) for plan in self._waiting_plans()]
+        return [self._describe_next(schedule) for schedule in self._waiting_schedules()]
 
-    def next_round(self, job: JobId) -> JobInfo | None:
-        plan = self._plan_of(job)
-        return None if plan is None else self._next_round(plan)
+    def next_occurrence(self, job: JobId) -> JobInfo | None:
+        schedule = self._schedule_of(job)
+        return None if schedule is None else self._describe_next(schedule)
 
-    def _next_round(self, plan: ScheduleState) -> JobInfo:
-        spec = self._specs[plan.task]
-        number = self._next_number(plan)
+    def _describe_next(self, schedule: ScheduleState) -> JobInfo:
+        spec = self._specs[schedule.task]
+        number = self._next_number(schedule)
         return JobInfo(
-            job=occurrence_id(plan.task, number),
-            task=plan.task,
+            job=occurrence_id(schedule.task, number),
+            task=schedule.task,
             scope=spec.scope,
             state=JobState.DELAYED,
             priority=spec.priority,
             params=NO_PARAMS,
             attempt=0,
             tries=0,
-            enqueued_at_ms=plan.due_at_ms - plan.frequency_ms,
-            run_at_ms=plan.due_at_ms,
+            enqueued_at_ms=schedule.due_at_ms - schedule.frequency_ms,
+            run_at_ms=schedule.due_at_ms,
             started_at_ms=0,
             primary=self._log.shard.home,
             node=None,
@@ -324,13 +338,13 @@ class Schedule:
         Raises:
             Bug: A periodic task has no schedule, or its schedule has a different period.
         """
-        plans = self._plans
+        schedules = self._schedules
         for spec in self._specs.values():
             if not spec.is_periodic:
                 continue
-            plan = plans.get(spec.name)
-            if plan is None:
+            schedule = schedules.get(spec.name)
+            if schedule is None:
                 raise Bug(f"periodic task {spec.name} has no schedule")
-            meant = (CRON_FREQUENCY_MS, False) if spec.cron else (spec.frequency_ms, spec.fixed_rate)
-            if not plan.stopped and (plan.frequency_ms, plan.fixed_rate) != meant:
-                raise Bug(f"{plan} does not match {spec}")
+            expected = (CRON_FREQUENCY_MS, False) if spec.cron else (spec.frequency_ms, spec.fixed_rate)
+            if not schedule.stopped and (schedule.frequency_ms, schedule.fixed_rate) != expected:
+                raise Bug(f"{schedule} does not match {spec}")

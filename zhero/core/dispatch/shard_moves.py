@@ -20,39 +20,39 @@ class ShardMoves:
         moving: The moved shards whose destination has their assignments, but not yet all their other jobs.
     """
 
-    __slots__ = ("moved", "moving")
+    __slots__ = ("destinations", "partial")
 
     def __init__(self) -> None:
-        self.moved: dict[ShardId, ShardId] = {}
-        self.moving: dict[ShardId, None] = {}
+        self.destinations: dict[ShardId, ShardId] = {}
+        self.partial: dict[ShardId, None] = {}
 
     def record(self, source: ShardId, destination: ShardId, *, is_partial: bool) -> ShardId:
         """Remember that `source` has moved into `destination`, and return the shard that has its jobs now."""
-        self.moved[source] = destination
+        self.destinations[source] = destination
         # Another member may already have reported that the destination has moved as well.
-        current = self.latest(source)
+        current = self.resolve(source)
         if is_partial:
-            self.moving[source] = None
+            self.partial[source] = None
         else:
-            self.moving.pop(source, None)
-        if len(self.moved) > MOVES_MAX_COUNT:
-            oldest = next(iter(self.moved))
-            del self.moved[oldest]
-            self.moving.pop(oldest, None)
+            self.partial.pop(source, None)
+        if len(self.destinations) > MOVES_MAX_COUNT:
+            oldest = next(iter(self.destinations))
+            del self.destinations[oldest]
+            self.partial.pop(oldest, None)
         return current
 
-    def latest(self, shard_id: ShardId) -> ShardId:
+    def resolve(self, shard_id: ShardId) -> ShardId:
         """Follow the known moves of a shard and return the last destination, or `shard_id` if it has not moved."""
         seen = {shard_id}
-        while (destination := self.moved.get(shard_id)) is not None and destination not in seen:
+        while (destination := self.destinations.get(shard_id)) is not None and destination not in seen:
             seen.add(destination)
             shard_id = destination
         return shard_id
 
-    def parts_of(self, shard_id: ShardId) -> list[ShardId]:
+    def sources_of(self, shard_id: ShardId) -> list[ShardId]:
         """Return the shards that are known to have moved completely into `shard_id`."""
         return [
             source
-            for source in self.moved
-            if source != shard_id and source not in self.moving and self.latest(source) == shard_id
+            for source in self.destinations
+            if source != shard_id and source not in self.partial and self.resolve(source) == shard_id
         ]

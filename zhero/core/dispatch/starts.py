@@ -16,7 +16,7 @@ from ..schema.effects import Outbox
 from ..schema.values import JobId, Run, ShardId
 
 
-class Starts:
+class StartGate:
     """The component that passes runs to the executor once their entries are in the local journal.
 
     Args:
@@ -26,26 +26,26 @@ class Starts:
         waiting: A `(shard, entry index, runs)` tuple for each waiting group of runs, in order of assignment.
     """
 
-    def __init__(self, outbox: Outbox, receipt_reaches: Callable[[ShardId, int], bool]) -> None:
+    def __init__(self, outbox: Outbox, is_acked: Callable[[ShardId, int], bool]) -> None:
         self._outbox = outbox
-        self._receipt_reaches = receipt_reaches
+        self._is_acked = is_acked
         self.waiting: list[tuple[ShardId, int, list[Run]]] = []
 
-    def begin(self, runs: list[Run], shard_id: ShardId, number: int) -> None:
+    def start(self, runs: list[Run], shard_id: ShardId, index: int) -> None:
         """Start `runs` once entry `index` of the shard is acknowledged, and after the shard's earlier waiting runs."""
-        if self.waiting or (number and not self._receipt_reaches(shard_id, number)):
-            self.waiting.append((shard_id, number, runs))
+        if self.waiting or (index and not self._is_acked(shard_id, index)):
+            self.waiting.append((shard_id, index, runs))
         else:
             self._outbox.start(runs)
 
-    def settle(self) -> None:
+    def process_pending(self) -> None:
         """Start the waiting runs whose entries are now in the journal."""
         waiting, self.waiting = self.waiting, []
-        behind: list[ShardId] = []
-        for shard_id, number, runs in waiting:
-            if shard_id in behind or (number and not self._receipt_reaches(shard_id, number)):
-                behind.append(shard_id)
-                self.waiting.append((shard_id, number, runs))
+        blocked_shards: list[ShardId] = []
+        for shard_id, index, runs in waiting:
+            if shard_id in blocked_shards or (index and not self._is_acked(shard_id, index)):
+                blocked_shards.append(shard_id)
+                self.waiting.append((shard_id, index, runs))
             else:
                 self._outbox.start(runs)
 

@@ -18,13 +18,13 @@ from ..schema.values import Incarnation
 
 STRIDE = 1_000_000
 """The virtual time that one assignment costs a worker with one slot."""
-QUICK_MS = 50
+RESPONSIVE_MS = 50
 """Time after an assignment or a reply during which a worker counts as responsive, so that others wait for it."""
-LEAD_COUNT = 4
+LEAD_MAX_COUNT = 4
 
 
 @dataclass(slots=True)
-class Account:
+class WorkerState:
     """The primary's view of one worker.
 
     Attributes:
@@ -36,45 +36,47 @@ class Account:
         reverses_shards: Whether the worker's next jobs are taken from the delayed shard first.
     """
 
-    turn: int
+    virtual_time: int
     window: int | None = None
-    asked: bool = False
-    offered: bool = False
-    quick_until_ms: int = 0
-    last_first: bool = False
+    is_notified: bool = False
+    has_offered: bool = False
+    responsive_until_ms: int = 0
+    reverses_shards: bool = False
 
 
-class Accounts(dict[Incarnation, Account]):
+class WorkerStates(dict[Incarnation, WorkerState]):
     """The state of each worker. Looking up an unknown worker adds it with the lowest current virtual time."""
 
-    def __missing__(self, life: Incarnation) -> Account:
-        account = self[life] = Account(min((it.turn for it in self.values()), default=0))
-        return account
+    def __missing__(self, worker: Incarnation) -> WorkerState:
+        state = self[worker] = WorkerState(min((other.virtual_time for other in self.values()), default=0))
+        return state
 
-    def next(self, lives: Iterable[Incarnation]) -> Incarnation:
+    def next_worker(self, candidates: Iterable[Incarnation]) -> Incarnation:
         """Return the candidate with the lowest virtual time. There must be at least one candidate."""
-        first, *others = lives
-        for life in others:
-            if (self[life].turn, life) < (self[first].turn, first):
-                first = life
+        first, *others = candidates
+        for worker in others:
+            if (self[worker].virtual_time, worker) < (self[first].virtual_time, first):
+                first = worker
         return first
 
-    def left_behind(self, life: Incarnation, with_room: Container[Incarnation], now_ms: int) -> list[Incarnation]:
+    def lagging_workers(
+        self, worker: Incarnation, with_capacity: Container[Incarnation], now_ms: int
+    ) -> list[Incarnation]:
         """Return the responsive workers without free capacity that are too far behind `worker`."""
-        least = self[life].turn - LEAD_COUNT * STRIDE
+        threshold = self[worker].virtual_time - LEAD_MAX_COUNT * STRIDE
         behind: list[Incarnation] = []
-        for other, account in self.items():
-            if account.turn < least and account.quick_until_ms > now_ms and other not in with_room:
+        for other, state in self.items():
+            if state.virtual_time < threshold and state.responsive_until_ms > now_ms and other not in with_capacity:
                 behind.append(other)
         return behind
 
-    def forgive(self) -> None:
+    def limit_lag(self) -> None:
         """Cap how far any worker is behind, so that one that was busy for long does not get all the turns it missed."""
-        accounts, most = self.values(), 0
-        for account in accounts:
-            if account.turn > most:
-                most = account.turn
-        least = most - 2 * LEAD_COUNT * STRIDE
-        for account in accounts:
-            if account.turn < least:
-                account.turn = least
+        states, maximum = self.values(), 0
+        for state in states:
+            if state.virtual_time > maximum:
+                maximum = state.virtual_time
+        threshold = maximum - 2 * LEAD_MAX_COUNT * STRIDE
+        for state in states:
+            if state.virtual_time < threshold:
+                state.virtual_time = threshold

@@ -30,26 +30,26 @@ from ..schema.values import (
     Status,
     deadline_after,
 )
-from .rounds import drop_overtaken, is_overtaken
+from .rounds import drop_superseded, is_superseded
 from .waiters import Waiters
 
 _CANCELLED = Outcome(Status.CANCELLED)
 
 
-class Verdicts:
+class Dispositions:
     """The component that applies worker reports to the jobs of which this node is the primary."""
 
-    def __init__(self, roster: Roster, waiters: Waiters, outbox: Outbox) -> None:
-        self._roster = roster
+    def __init__(self, member_list: Roster, waiters: Waiters, outbox: Outbox) -> None:
+        self._member_list = member_list
         self._waiters = waiters
         self._outbox = outbox
 
-    def on_started(self, log: ShardLog, executor: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+    def handle_started(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
         """Mark those of `jobs` that are assigned to `worker` as running."""
         started: list[JobRecord] = []
         for job in jobs:
-            held = log.shard.record(job)
-            if held is None or held.worker != executor:
+            assigned = log.shard.record(job)
+            if assigned is None or assigned.worker != worker:
                 continue
             record = log.shard.note_started(job, now_ms)
             if record is not None:
@@ -63,31 +63,31 @@ class Verdicts:
             if self._outbox.listening:
                 self._outbox.emit(JobStarted(record.job, header.task, header.announce, record.attempt, header.key))
 
-    def on_reports(self, log: ShardLog, executor: Incarnation, reports: Sequence[RunReport], now_ms: int) -> None:
+    def handle_reports(self, log: ShardLog, worker: Incarnation, reports: Sequence[RunReport], now_ms: int) -> None:
         """Append the entries for runs that have finished on `worker`, and acknowledge the reports once committed."""
         shard = log.shard
         # listeners need a start event for each job, so skip the fast path
-        claims = {} if self._outbox.listening else shard.claims
+        in_flight_batches = {} if self._outbox.listening else shard.claims
         done: dict[JobId, Outcome] = {}
-        untold: list[JobRecord] = []
+        uncounted: list[JobRecord] = []
         by_task, succeeded = self._waiters.by_task, Disposition.DONE
         for report in reports:
             job = report.job
-            claim = claims.get(job)
+            in_flight = in_flight_batches.get(job)
             if (
-                claim is not None
+                in_flight is not None
                 and report.attempt == 1
                 and report.disposition is succeeded
-                and (claim.worker is executor or claim.worker == executor)
+                and (in_flight.worker is worker or in_flight.worker == worker)
                 and job not in done
             ):
                 done[job] = report.outcome
-                by_task[claim.header.task]["started"] += 1  # fast path: no record is created
+                by_task[in_flight.header.task]["started"] += 1  # fast path: no record is created
                 continue
             record = shard.record(job)
             if (
                 record is None
-                or (record.worker is not executor and record.worker != executor)
+                or (record.worker is not worker and record.worker != worker)
                 or record.attempt != report.attempt
                 or job in done
             ):
@@ -100,79 +100,79 @@ class Verdicts:
             elif report.disposition is Disposition.DONE:
                 done[job] = report.outcome
                 if record.state is JobState.ASSIGNED:
-                    untold.append(record)
+                    uncounted.append(record)
             else:
-                self._act_on(log, record, report, now_ms)
-        if untold:
-            self._count_started(untold)
+                self._apply_disposition(log, record, report, now_ms)
+        if uncounted:
+            self._count_started(uncounted)
         if done:
             log.append(Done(list(done), list(done.values()), now_ms))
-        if executor != self._roster.mine.life:
-            settled = ReportsAcked(log.id, [report.job for report in reports])
-            log.when_committed(log.shard.limits.backups, partial(self._settle, executor, settled))
+        if worker != self._member_list.mine.life:
+            ack = ReportsAcked(log.id, [report.job for report in reports])
+            log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
 
-    def _settle(self, executor: Incarnation, settled: ReportsAcked) -> None:
-        if executor in self._roster:
-            self._outbox.send_reliable(executor, settled, 60 + 20 * len(settled.jobs))
+    def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
+        if worker in self._member_list:
+            self._outbox.send_reliable(worker, ack, 60 + 20 * len(ack.jobs))
 
-    def on_back(self, log: ShardLog, executor: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+    def handle_returned(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
         """Requeue jobs that `worker` returned without starting them, or finish them if they were cancelled."""
-        back: list[JobId] = []
+        returned: list[JobId] = []
         for job in jobs:
             record = log.shard.record(job)
-            if record is None or record.worker != executor or record.state is not JobState.ASSIGNED:
+            if record is None or record.worker != worker or record.state is not JobState.ASSIGNED:
                 continue
             if record.cancel_requested:
                 log.append(Done([job], [_CANCELLED], now_ms))
             else:
-                back.append(job)
-        if back:
-            log.append(Unassigned(back[::-1]))  # in reverse, because each job goes to the front of the queue
-        drop_overtaken(log, back)
+                returned.append(job)
+        if returned:
+            log.append(Unassigned(returned[::-1]))  # in reverse, because each job goes to the front of the queue
+        drop_superseded(log, returned)
 
-    def hear_held_back(self, log: ShardLog, now_ms: int) -> None:
+    def apply_buffered_reports(self, log: ShardLog, now_ms: int) -> None:
         """Apply the reports and returned jobs that were buffered while the shard was frozen."""
-        held_back, log.held_back = log.held_back, {}
-        back: dict[Incarnation, list[JobId]] = {}
-        for job, (executor, report) in held_back.items():
+        buffered, log.held_back = log.held_back, {}
+        returned: dict[Incarnation, list[JobId]] = {}
+        for job, (worker, report) in buffered.items():
             if report is None:
-                back.setdefault(executor, []).append(job)
+                returned.setdefault(worker, []).append(job)
             else:
-                self.on_reports(log, executor, [report], now_ms)
-        for executor, jobs in back.items():
-            self.on_back(log, executor, jobs, now_ms)
+                self.handle_reports(log, worker, [report], now_ms)
+        for worker, jobs in returned.items():
+            self.handle_returned(log, worker, jobs, now_ms)
 
-    def on_not_held(self, log: ShardLog, executor: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
+    def handle_missing(self, log: ShardLog, worker: Incarnation, jobs: Sequence[JobId], now_ms: int) -> None:
         """Handle assigned jobs that `worker` does not have, because they were lost in a change of primary.
 
         The jobs are requeued, unless they were cancelled, may run at most once, or are superseded occurrences.
         """
-        again: list[JobId] = []
+        requeued: list[JobId] = []
         for job in jobs:
             record = log.shard.record(job)
-            if record is None or record.worker != executor:
+            if record is None or record.worker != worker:
                 continue
-            if record.cancel_requested or record.header.once or is_overtaken(log.shard, job):
+            if record.cancel_requested or record.header.once or is_superseded(log.shard, job):
                 status = Status.CANCELLED if record.cancel_requested else Status.LOST
                 log.append(Done([job], [Outcome(status)], now_ms))
             else:
-                again.append(job)
-        if again:
-            log.append(Orphaned(again, []))
+                requeued.append(job)
+        if requeued:
+            log.append(Orphaned(requeued, []))
 
-    def _act_on(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
-        job, verdict, outcome = record.job, report.disposition, report.outcome
-        again = verdict in (Disposition.RETRY, Disposition.SNOOZE)
+    def _apply_disposition(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
+        job, disposition, outcome = record.job, report.disposition, report.outcome
+        runs_again = disposition in (Disposition.RETRY, Disposition.SNOOZE)
         entry: Entry
-        if verdict is Disposition.CANCELLED or (again and record.cancel_requested):
+        if disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
             entry = Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms)
-        elif again:
+        elif runs_again:
             delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
             due_at_ms = deadline_after(now_ms, delay_ms)
-            paces = log.shard.rest(job, due_at_ms) if report.pauses_limits else []
-            entry = RetryAt(job, outcome, due_at_ms, verdict is Disposition.RETRY, paces)
-            self._waiters.by_task[record.header.task]["retried"] += verdict is Disposition.RETRY
-            if self._outbox.listening or verdict is Disposition.RETRY:
+            limiter_states = log.shard.rest(job, due_at_ms) if report.pauses_limits else []
+            entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
+            self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
+            if self._outbox.listening or disposition is Disposition.RETRY:
                 self._outbox.emit(
                     JobRetried(
                         job,
@@ -180,7 +180,7 @@ class Verdicts:
                         record.header.announce,
                         record.attempt,
                         delay_ms,
-                        verdict is Disposition.SNOOZE,
+                        disposition is Disposition.SNOOZE,
                         outcome.failure,
                         record.header.key,
                     )

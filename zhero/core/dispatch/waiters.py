@@ -25,17 +25,17 @@ COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 class Waiters:
     """The callers that wait for job results or cancellations, and the per-task job counters."""
 
-    def __init__(self, roster: Roster, shards: Shards, limits: Limits, outbox: Outbox) -> None:
-        self._roster = roster
+    def __init__(self, member_list: Roster, shards: Shards, limits: Limits, outbox: Outbox) -> None:
+        self._member_list = member_list
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
         self._waiters: dict[JobId, list[tuple[Caller, bool]]] = {}  # job -> (caller, is a cancel request)
-        self._waits_for: dict[Caller, JobId] = {}
+        self._job_by_caller: dict[Caller, JobId] = {}
         # task -> counter name -> count
         self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))
 
-    def on_await(self, asker: Caller, job: JobId, *, planned: bool) -> None:
+    def handle_await(self, caller: Caller, job: JobId, *, is_next_occurrence: bool) -> None:
         """Reply to `caller` with the result of `job`, now or when the job finishes.
 
         `is_next_occurrence` is true if the job does not exist yet because it is the next run of a schedule.
@@ -46,41 +46,41 @@ class Waiters:
             if outcome is None:
                 outcome = shard.dead[job].outcome if shard.state(job) is JobState.DEAD else shard.step_outcome(job)
             if outcome is not None:
-                self._outbox.reply(asker, self._ended(job, outcome, shard.memory.parts(job)))
+                self._outbox.reply(caller, self._build_result(job, outcome, shard.memory.parts(job)))
                 return
-        if not planned and self._shards.holding(job) is None:
-            self._outbox.reply(asker, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+        if not is_next_occurrence and self._shards.holding(job) is None:
+            self._outbox.reply(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
             return
-        self.wait(asker, job, cancel=False)
+        self.wait(caller, job, cancel=False)
 
-    def wait(self, asker: Caller, job: JobId, *, cancel: bool) -> None:
+    def wait(self, caller: Caller, job: JobId, *, cancel: bool) -> None:
         """Register `caller` for a reply when `job` finishes. With `cancel`, the reply is whether it was cancelled.
 
         A repeated request from a client replaces the earlier one.
         """
-        if asker in self._waits_for:
-            self.give_up(asker)
-        if len(self._waits_for) >= self._limits.waiters_max_count:
-            self._outbox.reply(asker, Refused(Refusal.QUEUE_FULL, "too many callers wait for results"))
+        if caller in self._job_by_caller:
+            self.remove(caller)
+        if len(self._job_by_caller) >= self._limits.waiters_max_count:
+            self._outbox.reply(caller, Refused(Refusal.QUEUE_FULL, "too many callers wait for results"))
             return
-        self._waiters.setdefault(job, []).append((asker, cancel))
-        self._waits_for[asker] = job
+        self._waiters.setdefault(job, []).append((caller, cancel))
+        self._job_by_caller[caller] = job
 
-    def give_up(self, asker: Caller) -> None:
+    def remove(self, caller: Caller) -> None:
         """Stop waiting on behalf of `caller`, without a reply."""
-        job = self._waits_for.pop(asker, None)
+        job = self._job_by_caller.pop(caller, None)
         if job is not None:
-            left = [waiter for waiter in self._waiters.pop(job) if waiter[0] != asker]
-            if left:
-                self._waiters[job] = left
+            remaining = [waiter for waiter in self._waiters.pop(job) if waiter[0] != caller]
+            if remaining:
+                self._waiters[job] = remaining
 
-    def waited_for(self, jobs: Sequence[JobId], outcomes: Sequence[Outcome]) -> list[tuple[JobId, Outcome]]:
+    def filter_awaited(self, jobs: Sequence[JobId], outcomes: Sequence[Outcome]) -> list[tuple[JobId, Outcome]]:
         """Return the `(job, outcome)` pairs of those `jobs` for which a caller is waiting."""
         if not self._waiters:
             return []
         return [*compress(zip(jobs, outcomes, strict=True), map(self._waiters.__contains__, jobs))]
 
-    def waits_for(self, job: JobId) -> bool:
+    def is_awaited(self, job: JobId) -> bool:
         """Return whether any caller is waiting for `job`."""
         return job in self._waiters
 
@@ -88,36 +88,40 @@ class Waiters:
         """Remove the callers that wait for jobs of a moved shard, and return `(caller, job, cancel)` tuples."""
         taken: list[tuple[Caller, JobId, bool]] = []
         for job in [job for job in self._waiters if job in log.shard or log.shard.memory.outcome(job)]:
-            taken += [(asker, job, cancel) for asker, cancel in self._waiters[job]]
-        for asker, _, _ in taken:
-            self.give_up(asker)
+            taken += [(caller, job, cancel) for caller, cancel in self._waiters[job]]
+        for caller, _, _ in taken:
+            self.remove(caller)
         return taken
 
-    def forget_member(self, life: Incarnation) -> None:
+    def forget_member(self, member: Incarnation) -> None:
         """Remove all waiting requests that came from `member`."""
-        for asker in [it for it in self._waits_for if isinstance(it, PeerCaller) and it.incarnation == life]:
-            self.give_up(asker)
+        for caller in [
+            waiter for waiter in self._job_by_caller if isinstance(waiter, PeerCaller) and waiter.incarnation == member
+        ]:
+            self.remove(caller)
 
-    def on_skipped(self, job: JobId) -> None:
+    def handle_skipped(self, job: JobId) -> None:
         """Reply "cancelled" to the callers that wait for a scheduled occurrence that will not run."""
-        self.on_ended(job, Outcome(Status.CANCELLED), None)
+        self.handle_job_finished(job, Outcome(Status.CANCELLED), None)
 
-    def on_given(self, job: JobId) -> None:
+    def handle_moved(self, job: JobId) -> None:
         """Reply to the callers that wait for a job that has left this shard with an unknown outcome."""
-        for asker, cancel in self._waiters.pop(job, ()):
-            del self._waits_for[asker]
-            self._outbox.reply(asker, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
+        for caller, cancel in self._waiters.pop(job, ()):
+            del self._job_by_caller[caller]
+            self._outbox.reply(caller, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
-    def on_ended(self, job: JobId, outcome: Outcome, parts: dict[Incarnation, Outcome] | None) -> None:
+    def handle_job_finished(
+        self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
+    ) -> None:
         """Reply to the callers that wait for `job`. Call this once the outcome is committed."""
-        for asker, cancel in self._waiters.pop(job, ()):
-            del self._waits_for[asker]
+        for caller, cancel in self._waiters.pop(job, ()):
+            del self._job_by_caller[caller]
             if cancel:
-                self._outbox.reply(asker, ActionResult(outcome.status is Status.CANCELLED))
+                self._outbox.reply(caller, ActionResult(outcome.status is Status.CANCELLED))
             else:
-                self._outbox.reply(asker, self._ended(job, outcome, parts))
+                self._outbox.reply(caller, self._build_result(job, outcome, child_outcomes))
 
-    def on_cannot_cancel(self, job: JobId) -> None:
+    def handle_cannot_cancel(self, job: JobId) -> None:
         """Reply now to the callers that tried to cancel `job` or its parent, because the run cannot be stopped."""
         for log in self._shards:
             record = log.shard.records.get(job)
@@ -126,24 +130,30 @@ class Waiters:
         self._refuse_cancel(job)
 
     def _refuse_cancel(self, job: JobId) -> None:
-        for asker, cancel in self._waiters.get(job, [])[:]:
+        for caller, cancel in self._waiters.get(job, [])[:]:
             if cancel:
-                self.give_up(asker)
-                self._outbox.reply(asker, ActionResult(False))
+                self.remove(caller)
+                self._outbox.reply(caller, ActionResult(False))
 
-    def _ended(self, job: JobId, outcome: Outcome, parts: dict[Incarnation, Outcome] | None) -> JobResult:
-        if parts is None:
+    def _build_result(
+        self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
+    ) -> JobResult:
+        if child_outcomes is None:
             return JobResult(job, outcome)
-        return JobResult(job, outcome, [ChildResult(self._member(life), part) for life, part in parts.items()])
+        return JobResult(
+            job,
+            outcome,
+            [ChildResult(self._member(member), child_outcome) for member, child_outcome in child_outcomes.items()],
+        )
 
-    def _member(self, life: Incarnation) -> MemberInfo:
+    def _member(self, member: Incarnation) -> MemberInfo:
         """Return the details of a member, or a placeholder with only its id if the member has been forgotten."""
-        found = self._roster.member(life)
-        return MemberInfo(life, life.node.hex()[:8], "", 0, "") if found is None else found
+        found = self._member_list.member(member)
+        return MemberInfo(member, member.node.hex()[:8], "", 0, "") if found is None else found
 
     # --- counters -----------------------------------------------------------------------------------------------------
 
-    def count_ended(self, task: str, status: Status, count: int) -> None:
+    def count_finished(self, task: str, status: Status, count: int) -> None:
         """Add `count` jobs of `task` that finished with `status` to the counters."""
         counters = self.by_task[task]
         if status is Status.SUCCEEDED:
@@ -159,6 +169,8 @@ class Waiters:
         Raises:
             Bug: The maps differ, or there are too many callers.
         """
-        waits_for = {asker: job for job, waiters in self._waiters.items() for asker, _ in waiters}
-        if waits_for != self._waits_for or len(waits_for) > self._limits.waiters_max_count:
-            raise Bug(f"waiter maps differ or are too large: by_job={len(waits_for)} by_caller={len(self._waits_for)}")
+        job_by_caller = {caller: job for job, waiters in self._waiters.items() for caller, _ in waiters}
+        if job_by_caller != self._job_by_caller or len(job_by_caller) > self._limits.waiters_max_count:
+            raise Bug(
+                f"waiter maps differ or are too large: by_job={len(job_by_caller)} by_caller={len(self._job_by_caller)}"
+            )

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import field
 
-from ..dispatch.loans import Loans
+from ..dispatch.loans import Assignments
 from ..lazy_dataclass import dataclass
 from ..membership.roster import Roster
 from ..schema.effects import Outbox
@@ -52,7 +52,7 @@ class Census:
 class Censuses:
     """Sends recovery queries and collects the replies."""
 
-    def __init__(self, roster: Roster, loans: Loans, outbox: Outbox) -> None:
+    def __init__(self, roster: Roster, loans: Assignments, outbox: Outbox) -> None:
         self._roster = roster
         self._loans = loans
         self._outbox = outbox
@@ -79,15 +79,15 @@ class Censuses:
         self._ref += 1
         others = {row.life: None for row in self._roster.others}
         census = Census(shard_id, now_ms, done, late, others)
-        census.loans[self._roster.mine.life] = self._loans.held_of(shard_id)
+        census.loans[self._roster.mine.life] = self._loans.list_for_shard(shard_id)
         census.into = self._moved(shard_id)
         self._censuses[self._ref] = census
         for life in others:
             self._outbox.send_reliable(life, QueryAssignments(self._ref, shard_id, number))
 
     def _moved(self, shard_id: ShardId) -> ShardId | None:
-        into = self._loans.moves.latest(shard_id)
-        return None if into == shard_id or shard_id in self._loans.moves.moving else into
+        into = self._loans.moves.resolve(shard_id)
+        return None if into == shard_id or shard_id in self._loans.moves.partial else into
 
     def cancel(self, shard_id: ShardId) -> None:
         """Drop the query for a shard, and ignore further replies."""
@@ -106,7 +106,7 @@ class Censuses:
         if census is None or sender not in census.open:
             return
         census.loans.setdefault(sender, []).extend(message.assignments)
-        into = message.into and self._loans.moves.latest(message.into)
+        into = message.into and self._loans.moves.resolve(message.into)
         if into is not None and into.primary in self._roster:
             census.into = into
         elif message.has_replica and census.into is None:

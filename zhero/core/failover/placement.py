@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from ..dispatch.dispatcher import Dispatcher
-from ..dispatch.loans import Loans
-from ..dispatch.verdicts import Verdicts
+from ..dispatch.loans import Assignments
+from ..dispatch.verdicts import Dispositions
 from ..limits import Limits
 from ..membership.majority import Majority
 from ..membership.roster import Gone, Roster, Row
@@ -61,10 +61,10 @@ class Placement:
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
-        loans: Loans,
+        loans: Assignments,
         replication: Replication,
         dispatcher: Dispatcher,
-        verdicts: Verdicts,
+        verdicts: Dispositions,
         limits: Limits,
         outbox: Outbox,
         on_owner_changed: Callable[[int], None],
@@ -78,25 +78,25 @@ class Placement:
         self._dispatcher = dispatcher
         self._verdicts = verdicts
         self._on_resumed = on_resumed
-        self.ownership = Ownership(roster, shards, majority, limits, outbox, loans.moves.moved, on_owner_changed)
+        self.ownership = Ownership(roster, shards, majority, limits, outbox, loans.moves.destinations, on_owner_changed)
         self._censuses = Censuses(roster, loans, outbox)
         self.takeover = Takeover(
             *(roster, shards, majority, replicas, loans, self._censuses, outbox),
             self.ownership.begin,
-            verdicts.on_reports,
+            verdicts.handle_reports,
         )
         self.transfer = Transfer(
             *(roster, shards, loans, replication, replicas, self.takeover, outbox),
             self._target_of,
             self.ownership.prepare,
-            dispatcher.take_back,
+            dispatcher.return_unsent,
             on_given,
             self._on_kept,
         )
         self.rejoin = Rejoin(
             *(roster, shards, loans, self._censuses, replication, self.takeover, self.transfer, majority, limits),
             outbox,
-            dispatcher.take_back,
+            dispatcher.return_unsent,
             on_resumed,
         )
         self._doubts = Doubts(roster, shards)
@@ -132,8 +132,8 @@ class Placement:
         self.ownership.on_gone(life, now_ms)
         self.transfer.on_gone(life, now_ms)
         now = self._roster.now(life)
-        self._loans.forget_home(life, now)
-        self._dispatcher.forget(life)
+        self._loans.forget_primary(life, now)
+        self._dispatcher.forget_member(life)
         for log in self._shards:
             if log.frozen:
                 continue
@@ -146,8 +146,8 @@ class Placement:
     def be_reborn(self, before: Incarnation, now_ms: int) -> None:
         """Reset the protocols for this node's new incarnation. The caller must then start `rejoin`."""
         self.takeover.finish(now_ms)
-        self._loans.be_reborn(before)
-        self._dispatcher.be_reborn(before)
+        self._loans.reset_after_rejoin(before)
+        self._dispatcher.reset_after_rejoin(before)
         self.transfer.be_reborn(now_ms)
         self._censuses.be_reborn()
         self.takeover.be_reborn()
@@ -168,7 +168,7 @@ class Placement:
 
     def _on_shard_moved(self, sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
         if message.into == message.shard_id:
-            self._loans.go_on(message.shard_id, sender)
+            self._loans.unfence(message.shard_id, sender)
             return
         # Keep replicas of this node's own earlier shards: it is already verifying them, and the query decides.
         if message.shard_id.primary.node != self._roster.mine.life.node and not message.more:
@@ -176,9 +176,9 @@ class Placement:
         if self.transfer.is_double(sender, message):
             return
         mine = self._shards.get(message.shard_id)
-        self._loans.on_shard_moved(message)
+        self._loans.handle_shard_moved(message)
         if not message.more:
-            self.ownership.on_shard_moved(message.shard_id, self._loans.moves.latest(message.shard_id), now_ms)
+            self.ownership.on_shard_moved(message.shard_id, self._loans.moves.resolve(message.shard_id), now_ms)
         if mine is not None and not mine.frozen:
             # Another node has taken over a shard that this node still serves. Either this node's event loop was
             # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
@@ -188,13 +188,13 @@ class Placement:
     def _on_kept(self, log: ShardLog, now_ms: int) -> None:
         """Resume a shard whose handoff failed."""
         # The workers never knew that the shard was frozen, so they do not repeat their reports.
-        self._verdicts.hear_held_back(log, now_ms)
+        self._verdicts.apply_buffered_reports(log, now_ms)
         self.takeover.orphans(log, now_ms)
         self._on_resumed(log, now_ms)
 
     def _on_ask_loans(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
         if self.rejoin.claim(sender, message):
-            self._loans.answer_loans(sender, message.ref, message.shard_id, message.shard_id, kept=True)
+            self._loans.answer_recovery_query(sender, message.ref, message.shard_id, message.shard_id, has_replica=True)
         else:
             self.takeover.on_ask_loans(sender, message, now_ms)
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ..dispatch.rounds import drop, is_fresh, is_overtaken
+from ..dispatch.rounds import drop_silently, is_superseded, is_unstarted
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import (
@@ -74,9 +74,9 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: 
     _end(log, over, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
     forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
-    drop(log, [job for job in forgotten if shard.state(job) in _UNBEGUN and not _is_part(shard, job)])
+    drop_silently(log, [job for job in forgotten if shard.state(job) in _UNBEGUN and not _is_part(shard, job)])
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
-    drop(log, [it.job for it in chunk.broadcasts if shard.state(it.job) in _WAITS])
+    drop_silently(log, [it.job for it in chunk.broadcasts if shard.state(it.job) in _WAITS])
     for record in chunk.records:
         dead = shard.dead.get(record.job)
         if dead is not None and _has_gone_on(record, dead):
@@ -104,7 +104,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, surely: 
     live = set(fresh.jobs)
     fresh.broadcasts = [_with_ends(log, it, live) for it in fresh.broadcasts]
     fresh.keyed = [job for job in fresh.keyed if job in live]
-    drop(log, [shard.plans[it.task].running for it in chunk.schedules if _is_behind(shard, it)])
+    drop_silently(log, [shard.plans[it.task].running for it in chunk.schedules if _is_behind(shard, it)])
     known = tasks | shard.plans.keys()
     fresh.occurrences = [it for it in chunk.occurrences if (it[0] in live or it[0] in shard) and it[1] in known]
     fresh.occurrences = [it for it in fresh.occurrences if it[0] not in shard.rounds and it[0] not in shard.dead]
@@ -209,7 +209,7 @@ def _merged(shard: Shard, plan: ScheduleState, live: set[JobId]) -> ScheduleStat
     """Merge an imported schedule with the local one for the same task. Return None if the local one is unchanged."""
     ours = shard.plans[plan.task]
     running = ours.running
-    is_late = not ours.is_new and plan.number < ours.number and is_fresh(shard, plan.running)
+    is_late = not ours.is_new and plan.number < ours.number and is_unstarted(shard, plan.running)
     if not running and not is_late and (plan.running in live or shard.state(plan.running) not in _OVER):
         running = plan.running
     if ours.is_new or plan.is_new:  # a newly created schedule does not know which occurrences the other has missed
@@ -226,13 +226,13 @@ def _drop_second_rounds(log: ShardLog, plans: Sequence[ScheduleState]) -> None:
     """Drop an imported occurrence that has not started if its schedule already has another current occurrence."""
     shard = log.shard
     second = [plan.running for plan in plans if plan.running and plan.running != shard.plans[plan.task].running]
-    drop(log, [job for job in second if shard.state(job) is JobState.READY])
+    drop_silently(log, [job for job in second if shard.state(job) is JobState.READY])
 
 
 def _is_behind(shard: Shard, plan: ScheduleState) -> bool:
     """Return whether the imported schedule is ahead of the local one, whose occurrence has not started."""
     ours = shard.plans.get(plan.task)
-    return ours is not None and not plan.is_new and ours.number < plan.number and is_fresh(shard, ours.running)
+    return ours is not None and not plan.is_new and ours.number < plan.number and is_unstarted(shard, ours.running)
 
 
 def _is_part(shard: Shard, job: JobId) -> bool:
@@ -312,7 +312,7 @@ def orphan(log: ShardLog, life: Incarnation, now_ms: int, *, ended: MemberState 
     killed: list[JobId] = []
     for record in [it for it in shard.records.values() if it.worker == life]:
         may_have_killed = ended is MemberState.DEAD and (unseen or record.state is JobState.RUNNING)
-        if record.header.once or record.target == life or is_overtaken(shard, record.job):
+        if record.header.once or record.target == life or is_superseded(shard, record.job):
             log.append(Done([record.job], [_LOST], now_ms))
         elif record.cancel_requested:
             log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))

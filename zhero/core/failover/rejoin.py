@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ..dispatch.loans import Loans
+from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
 from ..limits import Limits
 from ..membership.majority import Majority
@@ -53,7 +53,7 @@ class Rejoin:
         self,
         roster: Roster,
         shards: Shards,
-        loans: Loans,
+        loans: Assignments,
         censuses: Censuses,
         replication: Replication,
         takeover: Takeover,
@@ -147,7 +147,7 @@ class Rejoin:
         log = self._asked.get(census.shard_id)
         if log is None:
             return
-        into = self._loans.moves.latest(
+        into = self._loans.moves.resolve(
             census.into or census.shard_id
         )  # the shard may have moved again since the reply
         heir = self._returned(census.into)
@@ -196,7 +196,7 @@ class Rejoin:
         it waits for former members, because the sender does not wait for them. Otherwise the sender could take over
         from a shorter replica (seed 7100012).
         """
-        mine, shard_id = self._roster.mine.life, self._loans.moves.latest(message.shard_id)
+        mine, shard_id = self._roster.mine.life, self._loans.moves.resolve(message.shard_id)
         if shard_id not in self.reaches or shard_id.primary.boot == mine.boot or sender.node == mine.node:
             return False
         has_all = shard_id != message.shard_id or 0 < message.next_index <= self._reach(shard_id) + 1
@@ -216,13 +216,13 @@ class Rejoin:
         for chunk in returned.chunks:
             log.append(Imported(source, chunk))
         to_be, now_to_be = self.name_to_be(before.id), self.name_to_be(name)
-        for part in self._loans.moves.parts_of(to_be):
+        for part in self._loans.moves.sources_of(to_be):
             log.append(Imported(part, Chunk()))  # record the earlier imports in the journal
         log.append(PrimaryRejoined(self._roster.mine.life, restarted=True))
         if name != before.id:
-            self._loans.on_shard_moved(ShardMoved(before.id, name))
+            self._loans.handle_shard_moved(ShardMoved(before.id, name))
         if to_be != now_to_be:
-            self._loans.on_shard_moved(ShardMoved(to_be, now_to_be))
+            self._loans.handle_shard_moved(ShardMoved(to_be, now_to_be))
         before.let_go()
         self.reaches[name], self._unwritten[name] = returned.number, log.last
         self._again_ms[name] = now_ms + ASK_AGAIN_MS
@@ -266,7 +266,7 @@ class Rejoin:
     def _is_mutual(self, other: Incarnation) -> bool:
         """Return whether this node also took over a shard of the other node, and has the higher node id."""
         mine = self._roster.mine.life
-        moved = self._loans.moves.moved.items()
+        moved = self._loans.moves.destinations.items()
         took = any(before.primary.node == other.node and into.primary.node == mine.node for before, into in moved)
         return took and mine.node > other.node
 

@@ -31,7 +31,7 @@ from dataclasses import field
 from functools import partial
 from itertools import chain
 
-from ..dispatch.loans import Loans
+from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_jobs, export_memory, export_plans, move_out
 from ..lazy_dataclass import dataclass
@@ -131,7 +131,7 @@ class Takeover:
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
-        loans: Loans,
+        loans: Assignments,
         censuses: Censuses,
         outbox: Outbox,
         begin_delayed: Callable[[int], ShardLog],
@@ -201,7 +201,7 @@ class Takeover:
             return (
                 self._roster.of_node(shard_id.primary.node) is None
             )  # a primary that has returned reports its own shard
-        if shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).primary in self._roster:
+        if shard_id in self._loans.moves.partial and self._loans.moves.resolve(shard_id).primary in self._roster:
             return False
         nothing: tuple[int, bool] = (0, False)
         others = [life for life in self._peers(shard_id) if case.said.get(life) != nothing]
@@ -337,7 +337,7 @@ class Takeover:
 
     def _is_at_it(self, shard_id: ShardId, case: _Case) -> bool:
         """Return whether the winner of the election has started to import the shard."""
-        return shard_id in self._loans.moves.moving and self._loans.moves.latest(shard_id).primary == case.waits_for
+        return shard_id in self._loans.moves.partial and self._loans.moves.resolve(shard_id).primary == case.waits_for
 
     # --- import -------------------------------------------------------------------------------------------------------
 
@@ -460,7 +460,7 @@ class Takeover:
         if self._imports.get(it.shard_id) is it:
             took = ShardMoved(it.shard_id, it.target.id)
             self.tell_all(took)
-            self._loans.on_shard_moved(took)
+            self._loans.handle_shard_moved(took)
             self._end(it)
 
     def _end(self, it: _Import) -> None:
@@ -510,8 +510,8 @@ class Takeover:
         shard_id = census.shard_id
         took = ShardMoved(shard_id, target.id, more)
         self.tell_all(took)
-        for source in self._loans.moves.moved:
-            if source.primary in self._roster and self._loans.moves.latest(source) == shard_id:
+        for source in self._loans.moves.destinations:
+            if source.primary in self._roster and self._loans.moves.resolve(source) == shard_id:
                 # its first successor may not have notified it
                 self._outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
         latest: dict[JobId, int] = {}
@@ -523,9 +523,9 @@ class Takeover:
             adopt(target, life, newest, lent.get(life, []), shard_id, now_ms)
         self.orphans(target, now_ms)
         if took.into == shard_id:
-            self._loans.thaw(shard_id)
+            self._loans.resume_shard(shard_id)
         else:
-            self._loans.on_shard_moved(took)
+            self._loans.handle_shard_moved(took)
         for life, loans in census.loans.items():
             reports = [it.report for it in loans if it.report is not None]
             if reports:
@@ -561,7 +561,7 @@ class Takeover:
     def hear_late(self, census: Census, sender: Incarnation, now_ms: int) -> None:
         """Apply a reply to a recovery query that arrived after the shard got its new primary."""
         self.finish(now_ms, census.shard_id)
-        target = self._shards.get(self._loans.moves.latest(census.shard_id))
+        target = self._shards.get(self._loans.moves.resolve(census.shard_id))
         if target is None or target.frozen:
             return
         loans = census.loans.get(sender, [])
@@ -585,10 +585,10 @@ class Takeover:
             further = self._further(sender, message)
             if further is not None:
                 self._return(further, sender, now_ms)
-                self._loans.answer_loans(sender, message.ref, message.shard_id, further, kept=True)
+                self._loans.answer_recovery_query(sender, message.ref, message.shard_id, further, has_replica=True)
                 return
             self.drop(message.shard_id, now_ms)
-            if self.is_to_take(self._loans.moves.latest(message.shard_id)):
+            if self.is_to_take(self._loans.moves.resolve(message.shard_id)):
                 self._asked.append((sender, message))  # reply when the successor shard has a new primary
                 return
         elif self._majority.is_on and home is not None and not home.lagging:
@@ -599,7 +599,7 @@ class Takeover:
             # This node has returned too, and has not yet verified the successor shard.
             before = self._shards.own if heir.name == "own" else self._shards.delayed
             heir, kept = (heir, False) if before is None else (before.id, True)
-        self._loans.answer_loans(sender, message.ref, message.shard_id, heir, kept=kept)
+        self._loans.answer_recovery_query(sender, message.ref, message.shard_id, heir, has_replica=kept)
 
     def _return(self, shard_id: ShardId, home: Incarnation, now_ms: int) -> None:
         """Send the replica, once, to a restarted primary whose journal has fewer entries."""
@@ -622,8 +622,8 @@ class Takeover:
         """
         shard_id = (
             message.shard_id
-            if message.shard_id in self._loans.moves.moving
-            else self._loans.moves.latest(message.shard_id)
+            if message.shard_id in self._loans.moves.partial
+            else self._loans.moves.resolve(message.shard_id)
         )
         replica = self._replicas.get(shard_id)
         if replica is None or not replica.number or not message.next_index:
@@ -648,15 +648,15 @@ class Takeover:
         Args:
             infer: Whether a later incarnation of the shard counts as its successor. False if its primary is asking.
         """
-        into = None if shard_id in self._loans.moves.moving else self._loans.moves.latest(shard_id)
+        into = None if shard_id in self._loans.moves.partial else self._loans.moves.resolve(shard_id)
         if not infers or into is None or (into != shard_id and into.primary in self._roster):
             return (None if into == shard_id else into), False
         for name, replica in self._replicas:
             is_later = name == into != shard_id or _is_later(name, into)
             if is_later and replica.is_whole and replica.number and name.primary not in self._roster:
                 return name, True
-        for name in self._loans.moves.moved:
-            latest = self._loans.moves.latest(name)
+        for name in self._loans.moves.destinations:
+            latest = self._loans.moves.resolve(name)
             if _is_later(name, into) and latest.primary == self._roster.mine.life and name not in self._damaged:
                 return latest, False
         return (None if into == shard_id else into), False

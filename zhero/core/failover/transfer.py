@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import field
 from itertools import chain
 
-from ..dispatch.loans import Loans
+from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_plans
 from ..lazy_dataclass import dataclass
@@ -126,7 +126,7 @@ class Transfer:
         self,
         roster: Roster,
         shards: Shards,
-        loans: Loans,
+        loans: Assignments,
         replication: Replication,
         replicas: Replicas,
         takeover: Takeover,
@@ -204,7 +204,7 @@ class Transfer:
             return
         del self._gifts[message.shard_id]
         self._replication.retire(gift.log)
-        self._loans.on_shard_moved(ShardMoved(message.shard_id, message.into))
+        self._loans.handle_shard_moved(ShardMoved(message.shard_id, message.into))
         self._on_given(gift.log, now_ms)
         gift.ended(message.into, now_ms)
 
@@ -220,20 +220,20 @@ class Transfer:
     def _fail(self, shard_id: ShardId, now_ms: int) -> None:
         gift = self._gifts.pop(shard_id)
         gift.log.frozen = False
-        into = self._loans.moves.latest(shard_id)
+        into = self._loans.moves.resolve(shard_id)
         if into != shard_id and into.primary in self._roster and into.primary not in (gift.to, self._roster.mine.life):
             self.give(gift.log, into.primary, gift.ended, now_ms)  # the successor has passed its shard on
             return
         gift.ended(None, now_ms)
         if not gift.log.frozen:  # otherwise `on_done` has frozen it to verify it again
-            self._loans.thaw(gift.log.id)
+            self._loans.resume_shard(gift.log.id)
             self.rename(gift.log)
             self._on_kept(gift.log, now_ms)
 
     def rename(self, log: ShardLog) -> None:
         """Give a shard a new id if other members may believe that it was merged into a shard that is now gone."""
         before = log.id
-        into = self._loans.moves.latest(before)
+        into = self._loans.moves.resolve(before)
         if into == before:
             return
         self._replication.renew(log)
@@ -241,7 +241,7 @@ class Transfer:
         took = ShardMoved(before, log.id)
         for row in self._roster.others:
             self._outbox.send_reliable(row.life, took)
-        self._loans.on_shard_moved(took)
+        self._loans.handle_shard_moved(took)
 
     # --- successor ----------------------------------------------------------------------------------------------------
 
@@ -353,7 +353,7 @@ class Transfer:
         for row in self._roster.others:
             self._outbox.send_reliable(row.life, ShardMoved(shard_id, into))
         self._takeover.orphans(target, now_ms)
-        self._loans.on_shard_moved(ShardMoved(shard_id, into))
+        self._loans.handle_shard_moved(ShardMoved(shard_id, into))
         staying = sum(not row.leaves for row in self._roster.peers)  # the source may be the only other member
         copies = min(target.shard.limits.backups, staying)
         target.when_committed(copies, lambda: self._confirm(sender, shard_id, into))
@@ -384,12 +384,14 @@ class Transfer:
         The member may come from the other side of a partition or from a restart. It may also still follow an owner
         whose delayed shard was merged into this node's.
         """
-        own, latest = self._shards.own, self._loans.moves.latest
-        known = [it for it in self._loans.moves.moved if it.name == "own"]
+        own, latest = self._shards.own, self._loans.moves.resolve
+        known = [it for it in self._loans.moves.destinations if it.name == "own"]
         taken = [it for it in known if it.primary.node == own.home.node or (latest(it) == own.id and not own.frozen)]
-        taken = [it for it in taken if it not in self._loans.moves.moving]
+        taken = [it for it in taken if it not in self._loans.moves.partial]
         mine = self._roster.mine.life
-        queues = [it for it, into in self._loans.moves.moved.items() if it.name == "delayed" and into.primary == mine]
+        queues = [
+            it for it, into in self._loans.moves.destinations.items() if it.name == "delayed" and into.primary == mine
+        ]
         queue = self._shards.delayed
         if queue is not None and queue.frozen:
             queues = []  # the shard's future id is not known yet
@@ -402,9 +404,9 @@ class Transfer:
         The caller must leave the assignments of such a shard unchanged for now.
         """
         shard_id, into, own = message.shard_id, message.into, self._shards.own.id
-        latest = self._loans.moves.latest(shard_id)
+        latest = self._loans.moves.resolve(shard_id)
         comes = latest.name == "own" and latest != shard_id and self._takeover.is_to_take(latest)
-        if shard_id in (own, into) or not (comes or latest == own) or self._loans.moves.latest(into) == own:
+        if shard_id in (own, into) or not (comes or latest == own) or self._loans.moves.resolve(into) == own:
             return False
         if not comes and self._roster.mine.life > into.primary:
             self._outbox.send_reliable(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
@@ -419,8 +421,8 @@ class Transfer:
         for shard_id, double in list(self._doubles.items()):
             own, into, latest = (
                 self._shards.own,
-                self._loans.moves.latest(double.into),
-                self._loans.moves.latest(shard_id),
+                self._loans.moves.resolve(double.into),
+                self._loans.moves.resolve(shard_id),
             )
             if self._takeover.is_to_take(latest):
                 continue  # it is part of a shard that this node is about to import

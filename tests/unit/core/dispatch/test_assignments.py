@@ -283,7 +283,7 @@ def test_assignments_from_a_fenced_shard_are_returned() -> None:
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     shard_id = a.engine.shards.own.id
-    b.engine._assignments.answer_loans(c.life, 1, shard_id, None, kept=False)  # pyright: ignore[reportPrivateUsage]
+    b.engine._assignments.answer_recovery_query(c.life, 1, shard_id, None, has_replica=False)  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
     assert cluster.said(ReturnJobs)

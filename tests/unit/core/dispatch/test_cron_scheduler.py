@@ -9,7 +9,7 @@ import pytest
 
 from tests.conversations.harness import Node
 from tests.unit.cluster import Cluster
-from zhero.core.dispatch.calendar import AHEAD_MAX_MS, EARLY_MS
+from zhero.core.dispatch.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
 from zhero.core.schema.facts import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
 from zhero.core.schema.requests import (
     Accepted,
@@ -48,7 +48,7 @@ def node_with(*specs: TaskSpec, calendar: Callable[[str, int], int | None] = gri
 
 def go_to(node: Node, instant: int) -> None:
     """Advance the clock to when the occurrence for the given cron time is due."""
-    node.tick(instant + EARLY_MS - node.now_ms)
+    node.tick(instant + CLOCK_MARGIN_MS - node.now_ms)
 
 
 def next_run(node: Node) -> Run:
@@ -134,7 +134,7 @@ def test_jitter_is_bounded_and_deterministic() -> None:
         lates.append([])
         for _ in range(10):
             run = next_run(node)
-            lates[-1].append(node.now_ms - run.number - EARLY_MS)
+            lates[-1].append(node.now_ms - run.number - CLOCK_MARGIN_MS)
             node.finished(run.job)
     assert lates[0] == lates[1]
     assert len(set(lates[0])) == 10
@@ -147,7 +147,7 @@ def test_schedule_keeps_running_with_jitter_longer_than_period() -> None:
     while node.now_ms < FIRST + 60 * MINUTE_MS:
         node.tick_until_due()
         for run in node.starts:
-            assert run.number <= node.now_ms - EARLY_MS <= run.number + 4 * MINUTE_MS
+            assert run.number <= node.now_ms - CLOCK_MARGIN_MS <= run.number + 4 * MINUTE_MS
             numbers.add(run.number)
             node.finished(run.job)
     assert len(numbers) >= 15
@@ -177,8 +177,8 @@ def test_task_can_switch_between_period_and_cron(runs: bool) -> None:
         node.engine.check()
         since_ms = node.now_ms
         run = next_run(node)
-        assert 0 < node.now_ms - since_ms <= period_ms + EARLY_MS
-        assert (run.number == node.now_ms - EARLY_MS) is (spec is REPORT)
+        assert 0 < node.now_ms - since_ms <= period_ms + CLOCK_MARGIN_MS
+        assert (run.number == node.now_ms - CLOCK_MARGIN_MS) is (spec is REPORT)
         node.finished(run.job)
 
 
@@ -207,7 +207,7 @@ def test_schedule_resumes_after_clock_was_far_ahead() -> None:
     node.time_of_day(10 * 365 * 24 * HOUR_MS)
     node.tick(1)
     (run,) = node.starts
-    assert run.number > FIRST + AHEAD_MAX_MS
+    assert run.number > FIRST + CLOCK_ROLLBACK_MAX_MS
     node.finished(run.job)
     node.time_of_day(0)
     go_to(node, FIRST)
@@ -232,7 +232,7 @@ def test_caller_awaiting_a_superseded_occurrence_gets_cancelled_status() -> None
     job = occurrence_id("report", FIRST)
     assert node.ask(AwaitResult(job)) is None
     waiter = node.last_ref
-    node.tick(FIRST + 5 * MINUTE_MS - node.now_ms + EARLY_MS)
+    node.tick(FIRST + 5 * MINUTE_MS - node.now_ms + CLOCK_MARGIN_MS)
     assert node.answers[waiter] == JobResult(job, Outcome(Status.CANCELLED))
 
 
@@ -254,11 +254,11 @@ def test_restarted_cron_schedule_continues_with_next_time() -> None:
 def test_event_and_status_show_the_next_cron_time() -> None:
     node = node_with()
     node.define(REPORT)
-    assert node.facts == [TaskScheduled("report", FIRST + EARLY_MS - START_MS - 1, REPORT.cron, FIRST)]
+    assert node.facts == [TaskScheduled("report", FIRST + CLOCK_MARGIN_MS - START_MS - 1, REPORT.cron, FIRST)]
     status = node.ask(GetStatus())
     assert isinstance(status, ClusterStatus)
     (plan,) = status.schedules
-    assert (plan.cron, plan.next_at_ms, plan.due_in_ms) == (REPORT.cron, FIRST, FIRST + EARLY_MS - START_MS - 1)
+    assert (plan.cron, plan.next_at_ms, plan.due_in_ms) == (REPORT.cron, FIRST, FIRST + CLOCK_MARGIN_MS - START_MS - 1)
 
 
 def test_owner_that_cannot_evaluate_cron_reports_it_and_runs_nothing() -> None:
@@ -339,7 +339,7 @@ def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
 def test_no_cron_time_is_missed_when_owners_die() -> None:
     cluster = formed_by_day("a", "b", "c", "d")
     for minute in range(3):
-        at_ms = FIRST + minute * MINUTE_MS + EARLY_MS
+        at_ms = FIRST + minute * MINUTE_MS + CLOCK_MARGIN_MS
         # while the occurrence is created, while it runs, and after
         cluster.run(at_ms + (1, 4, 20)[minute] - cluster.now_ms)
         owner = next(peer for peer in cluster.peers.values() if peer.running and peer.owns)

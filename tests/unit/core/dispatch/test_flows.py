@@ -9,7 +9,7 @@ import pytest
 from tests.unit.cluster import Cluster, Peer, formed
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
-from zhero.core.dispatch.flows import AT_ONCE_COUNT
+from zhero.core.dispatch.flows import STEPS_PER_ITERATION
 from zhero.core.membership import membership
 from zhero.core.schema.requests import (
     Accepted,
@@ -105,7 +105,7 @@ def test_workflow_is_refused_until_old_members_are_upgraded(monkeypatch: pytest.
 
 
 def test_large_mapped_step_continues_after_failover() -> None:
-    count = 3 * AT_ONCE_COUNT + 1
+    count = 3 * STEPS_PER_ITERATION + 1
 
     def work(run: Run) -> tuple[Disposition, Outcome]:
         params = decode(run.params)
