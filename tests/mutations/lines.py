@@ -56,18 +56,22 @@ LINES: dict[str, Line] = {
     "a takeover merges no jobs": Line(
         "P1",
         "failover.takeover",
-        "it.count += merge(it.target, chunk.shifted(it.behind_ms), it.shard_id, now_ms, surely=surely)",
+        "shard_import.job_count += merge(shard_import.target, chunk.shifted(shard_import.clock_offset_ms), shard_import.shard_id, now_ms, is_source_current=is_source_current)",
         "pass",
         "deaths",
     ),
     "the best replica does not take over": Line(
-        "P1", "failover.takeover", "            if best == self._roster.mine.life:", "            if False:", "deaths"
+        "P1",
+        "failover.takeover",
+        "            if winner == self._member_list.mine.life:",
+        "            if False:",
+        "deaths",
     ),
     "a handoff chunk is dropped": Line(
         "P1", "failover.transfer", "            merge(target, chunk, shard_id, now_ms)", "            pass", "calm"
     ),
     "the jobs of a dead worker are not requeued": Line(
-        "P1", "failover.reconcile", "        log.append(Orphaned(again, killed))", "        pass", "deaths"
+        "P1", "failover.reconcile", "        log.append(Orphaned(requeued, killed))", "        pass", "deaths"
     ),
     "an enqueue is accepted before it is replicated": Line(
         "P1",
@@ -86,15 +90,15 @@ LINES: dict[str, Line] = {
     "a dead primary triggers no takeover": Line(
         "P1",
         "failover.takeover",
-        "            for shard_id in self._replicas.of(life):\n                self.begin(shard_id, now_ms)",
+        "            for shard_id in self._replicas.of(incarnation):\n                self.start(shard_id, now_ms)",
         "            pass",
         "deaths",
     ),
     "a promoted backup imports no jobs": Line(
         "P1",
         "failover.transfer",
-        "chain(export_all(self.copy), (export_plans(self.copy),))",
-        "(export_plans(self.copy),)",
+        "chain(export_all(self.replica), (export_plans(self.replica),))",
+        "(export_plans(self.replica),)",
         "calm",
     ),
     # --- P2: without a fault, every job starts once ---
@@ -104,8 +108,8 @@ LINES: dict[str, Line] = {
     "a recovery query omits the local assignments": Line(
         "P2",
         "failover.census",
-        "census.loans[self._roster.mine.life] = self._loans.list_for_shard(shard_id)",
-        "census.loans[self._roster.mine.life] = []",
+        "query.assignments[self._member_list.mine.life] = self._assignments.list_for_shard(shard_id)",
+        "query.assignments[self._member_list.mine.life] = []",
         "deaths",
     ),
     "a report is forgotten before it is acknowledged": Line(
@@ -114,8 +118,8 @@ LINES: dict[str, Line] = {
     "an at-most-once job is requeued": Line(
         "P2",
         "failover.reconcile",
-        "        if record.header.once or record.target == life or is_superseded",
-        "        if record.target == life or is_superseded",
+        "        if record.header.once or record.target == incarnation or is_superseded",
+        "        if record.target == incarnation or is_superseded",
         "deaths",
     ),
     "returning an unstarted job costs an attempt": Line(
@@ -128,20 +132,20 @@ LINES: dict[str, Line] = {
         "self._dispatcher.is_unconfirmed = False",
     ),
     "an owner resumes immediately after a blocked loop": Line(
-        "P2", "failover.placement", "        self.rejoin.doubt(now_ms)", "        pass", "late"
+        "P2", "failover.placement", "        self.rejoin.verify_ownership(now_ms)", "        pass", "late"
     ),
     "the runs of a rejoined worker are started again": Line(
         "P2",
         "failover.placement",
-        "                follow(log, life, now)",
-        "                orphan(log, life, now_ms, ended=self._roster.how_ended(life))",
+        "                reassign_after_rejoin(log, incarnation, current)",
+        "                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.how_ended(incarnation))",
     ),
     # --- P3: no job starts early ---
     "a takeover uses the wrong clock offset": Line(
-        "P3", "failover.takeover", "chunk.shifted(it.behind_ms)", "chunk.shifted(-20_000)"
+        "P3", "failover.takeover", "chunk.shifted(shard_import.clock_offset_ms)", "chunk.shifted(-20_000)"
     ),
     "a promoted backup uses the wrong clock offset": Line(
-        "P3", "failover.transfer", "(it.shifted(self.behind_ms) for", "(it.shifted(-20_000) for", "calm"
+        "P3", "failover.transfer", "(chunk.shifted(self.clock_offset_ms) for", "(chunk.shifted(-20_000) for", "calm"
     ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": Line(
@@ -151,7 +155,7 @@ LINES: dict[str, Line] = {
         "        number = schedule.number + (schedule.number % 4 > 0)\n        due_at_ms = 0",
     ),
     "merging two schedules keeps the lower number": Line(
-        "P4", "failover.reconcile", "max(ours.number, plan.number)", "min(ours.number, plan.number)"
+        "P4", "failover.reconcile", "max(local.number, schedule.number)", "min(local.number, schedule.number)"
     ),
     "schedules are not taken over": Line(
         "P4", "failover.takeover", "chain(export_all(shard), (export_plans(shard),))", "export_all(shard)", "deaths"
@@ -186,31 +190,31 @@ LINES: dict[str, Line] = {
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": Line(
-        "P6", "failover.owner", "transfer.give(log, known.primary, lambda into, at_ms: None, now_ms)", "pass"
+        "P6", "failover.owner", "transfer.hand_off(log, current.primary, lambda into, at_ms: None, now_ms)", "pass"
     ),
     "a new owner does not announce itself": Line(
         "P6",
         "failover.owner",
-        "            self.tell_all()\n        self._to_open = False",
-        "            pass\n        self._to_open = False",
+        "            self.announce()\n        self._needs_announcement = False",
+        "            pass\n        self._needs_announcement = False",
     ),
     "a returning primary sends no recovery query": Line(
         "P6",
         "failover.rejoin",
-        "self._censuses.begin(shard_id, self._decide, self._takeover.hear_late, now_ms, number)",
+        "self._queries.start(shard_id, self._handle_query_result, self._takeover.handle_late_reply, now_ms, next_index)",
         "pass",
     ),
     "a shard stays frozen after a failed handoff": Line(
         "P6",
         "failover.transfer",
-        "gift = self._gifts.pop(shard_id)\n        gift.log.frozen = False\n",
-        "gift = self._gifts.pop(shard_id)\n",
+        "handoff = self._outgoing.pop(shard_id)\n        handoff.log.frozen = False\n",
+        "handoff = self._outgoing.pop(shard_id)\n",
     ),
     "the ranking of owners is reversed": Line(
         "P6",
         "failover.owner",
-        "return self._rank(one) < self._rank(other)",
-        "return self._rank(one) > self._rank(other)",
+        "return self._rank(shard_id) < self._rank(other)",
+        "return self._rank(shard_id) > self._rank(other)",
     ),
     "a window update is not sent": Line(
         "P6",
@@ -225,13 +229,13 @@ LINES: dict[str, Line] = {
     "a takeover does not requeue the jobs of dead workers": Line(
         "P6",
         "failover.takeover",
-        "        self.orphans(target, now_ms)\n        if took.into == shard_id:",
-        "        if took.into == shard_id:",
+        "        self.requeue_orphans(target, now_ms)\n        if moved.into == shard_id:",
+        "        if moved.into == shard_id:",
     ),
     "a successor does not announce that a shard moved": Line(
         "P6",
         "failover.transfer",
-        "            self._outbox.send_reliable(row.life, ShardMoved(shard_id, into))",
+        "            self._outbox.send_reliable(member.life, ShardMoved(shard_id, into))",
         "            pass",
         "calm",
     ),

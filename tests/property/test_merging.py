@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from zhero.core.dispatch.rounds import drop_superseded
 from zhero.core.dispatch.verdicts import Dispositions
-from zhero.core.failover.reconcile import merge, orphan
+from zhero.core.failover.reconcile import merge, requeue_jobs_of
 from zhero.core.jobs.history import TOMB_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_memory, export_plans
@@ -252,7 +252,7 @@ def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> 
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
     if how == "worker is gone":
-        orphan(log, A, 3_000, ended=MemberState.DEAD, unseen=True)
+        requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD, is_progress_unknown=True)
     else:
         roster = Roster(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
         Dispositions(roster, cast("Waiters", None), Outbox()).handle_missing(log, A, [job], 3_000)

@@ -78,14 +78,14 @@ class Components:
         shards = self.shards = Shards(ShardLog(Shard("own", me.incarnation, 1, limits)))
         self.replication = Replication(
             *(member_list, shards, majority, limits, outbox, self.membership.link.has_room),
-            lambda: placement.takeover.lacking(),
+            lambda: placement.takeover.count_jobs_without_primary(),
         )
         self.replicas = Replicas(shards, limits, outbox)
         self.admission = Admission(
             *(me.name, shards, member_list.specs, majority, limits, outbox),
             lambda: self.replicas.disk_is_full,
             self.replication.full_backup,
-            lambda: placement.takeover.coming(),
+            lambda: placement.takeover.importing_shards(),
             key_of,
             self.replication.knows_all,
             member_list.signatures,
@@ -101,7 +101,7 @@ class Components:
         self.fanout = FanOut(member_list, shards)
         waiters = self.waiters = Waiters(member_list, shards, limits, outbox)
         self.inspection = Inspection(
-            member_list, shards, waiters.by_task, now_ms, lambda: placement.takeover.homeless()
+            member_list, shards, waiters.by_task, now_ms, lambda: placement.takeover.shards_without_primary()
         )
         self.inspection.waits = self.dispatcher.wait_times.by_task
         self.dispositions = Dispositions(member_list, waiters, outbox)
@@ -137,13 +137,13 @@ class Components:
             profile,
             limits,
             outbox,
-            placement.transfer.knows,
+            placement.handoffs.contains_job,
             self.task_tables.refresh,
             self.starts.stop,
         )
         self.flows = WorkflowRunner(
             *(member_list, shards, waiters, limits, values),
-            lambda: not placement.takeover.coming(),
+            lambda: not placement.takeover.importing_shards(),
             self.calls.jobs.cancel_now,
         )
         self.reports = ReportRouter(
@@ -191,7 +191,7 @@ class Components:
             self.replication,
             self.replicas,
             placement.takeover,
-            placement.transfer,
+            placement.handoffs,
             placement.rejoin,
             self.ownership,
             self.journal,
@@ -203,16 +203,16 @@ class Components:
 
     def _handle_joined(self, now_ms: int) -> None:
         """Resume the work that waited for the node to join a cluster or to form one."""
-        self.placement.on_joined(now_ms)
+        self.placement.handle_joined(now_ms)
         self.calls.resume_deferred(now_ms)
 
     def _reset_after_rejoin(self, old_incarnation: Incarnation, now_ms: int) -> None:
         """Continue under a new incarnation after being declared dead, and find out which shards this node still has."""
-        self.placement.be_reborn(old_incarnation, now_ms)
+        self.placement.reset_after_rejoin(old_incarnation, now_ms)
         self.calls.reset_after_rejoin(now_ms)
         for member in self.member_list.others:
             self.membership.show_tasks(member.life)
-        self.placement.rejoin.begin(now_ms)
+        self.placement.rejoin.start_after_rejoin(now_ms)
         self.outbox.emit(Rejoined(self.member_list.mine.member.incarnation))
 
     def apply_member_changes(self, now_ms: int) -> None:
@@ -231,13 +231,13 @@ class Components:
         if member.life in self.member_list:
             if not self.member_list.is_crowd:
                 self.membership.show_tasks(member.life)
-            self.placement.on_arrived(member)
+            self.placement.handle_member_added(member)
             if self.draining.is_active or self.draining.is_recovery_node:
                 self.draining.announce_leaving(member)
 
     def _handle_member_removed(self, departure: Gone, now_ms: int) -> None:
         incarnation = departure.member.incarnation
-        self.placement.on_gone(departure, now_ms)
+        self.placement.handle_member_removed(departure, now_ms)
         self.calls.handle_member_removed(incarnation, now_ms)
         self.draining.handle_member_removed(incarnation)
         self.task_tables.refresh(now_ms)
@@ -245,7 +245,7 @@ class Components:
     # --- changes of primary -------------------------------------------------------------------------------------------
 
     def _handle_owner_changed(self, now_ms: int) -> None:
-        if self.ownership.is_mine and self.ownership.owner == self.member_list.mine.member.incarnation:
+        if self.ownership.is_local and self.ownership.owner == self.member_list.mine.member.incarnation:
             self.scheduler.handle_tasks_changed({}, now_ms)
         self.calls.routing.resend_to_new_owner(now_ms)
 
@@ -261,7 +261,7 @@ class Components:
             )
         else:
             self.shards.lose_delayed()
-            self.ownership.lose(now_ms)
+            self.ownership.relinquish(now_ms)
         log.let_go()
         for caller, job, cancel in waiters:
             self.calls.reroute(caller, job, cancel, now_ms)
@@ -270,6 +270,6 @@ class Components:
 
     def _handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:
         if log.name == "delayed":
-            self.ownership.renew(now_ms)
+            self.ownership.resume(now_ms)
         else:
             self.calls.resume_deferred(now_ms)

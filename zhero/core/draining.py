@@ -23,11 +23,11 @@ from .api.calls import Calls
 from .api.inspection import Inspection
 from .dispatch.dispatcher import Dispatcher
 from .dispatch.loans import Assignments
-from .failover.census import LATE_MS
+from .failover.census import SLOW_MEMBER_TIMEOUT_MS
 from .failover.owner import Ownership
 from .failover.rejoin import Rejoin
 from .failover.takeover import Takeover
-from .failover.transfer import Transfer
+from .failover.transfer import Handoffs
 from .journal.writer import JournalWriter
 from .membership.membership import Membership
 from .membership.roster import Roster, Row
@@ -45,7 +45,7 @@ CLIENT_IDLE_MS = 10_000
 """A client that has been idle for this long is not notified. It moves to another node when its connection closes."""
 LINGER_MS = 200
 """How long the node stays after it has notified a client, so that requests already in transit can arrive."""
-DEADLINE_EXTENSION_MS = LATE_MS + 500
+DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
 """How far the deadline may be extended while the node finds out which shards it still has, or after its loop was
 blocked.
 
@@ -73,7 +73,7 @@ class Draining:
         replication: Replication,
         replicas: Replicas,
         takeover: Takeover,
-        transfer: Transfer,
+        transfer: Handoffs,
         rejoin: Rejoin,
         ownership: Ownership,
         journal: JournalWriter,
@@ -129,7 +129,7 @@ class Draining:
         self._admission.is_draining = True
         if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.
             self._admission.is_closed = True
-        self._takeover.rests = self._journal.keeps
+        self._takeover.skips_graceful_leavers = self._journal.keeps
         self._calls.resume_deferred(now_ms)
         self._replicas.leave()
         for incarnation, active_at_ms in self._clients.items():
@@ -143,7 +143,7 @@ class Draining:
 
     def become_recovery_node(self) -> None:
         """Mark this node as a temporary recovery node, which announces from the start that it is leaving."""
-        self.is_recovery_node = self._takeover.rests = True
+        self.is_recovery_node = self._takeover.skips_graceful_leavers = True
 
     def announce_leaving(self, member: Row) -> None:
         """Notify a member that this node is leaving. The notice is a `ReplicaAck` that refers to no replica."""
@@ -173,7 +173,7 @@ class Draining:
         """Return the next time at which the shutdown can advance, or None if the node is not draining."""
         if not self._callers:
             return None
-        until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._rejoin.is_open else self._until_ms
+        until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._rejoin.is_in_progress else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
         last_start_ms = self._last_start_ms if self._journal.keeps or self._member_list.others else None
@@ -194,14 +194,14 @@ class Draining:
         else:
             self._assignments.close()
         if successor is not None:
-            self._dispatcher.is_closed = self._takeover.closed = self._ownership.closed = True
+            self._dispatcher.is_closed = self._takeover.is_closed = self._ownership.is_closed = True
             for log in list(self._shards):
                 if log.frozen or (_is_empty(log) and log.name != "delayed"):
                     continue
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
                     target = self._caught_up_backup(log) or successor.life
-                    self._transfer.give(log, target, partial(self._handle_handoff_result, target), now_ms)
+                    self._transfer.hand_off(log, target, partial(self._handle_handoff_result, target), now_ms)
         else:  # Other draining members may need a job from this node.
             self._dispatcher.is_closed = self._stop_by_ms is not None
             self._dispatcher.check_often(now_ms)
@@ -210,12 +210,12 @@ class Draining:
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
             self._expects_successor_until_ms = None
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
-        busy = owes_answers or self._transfer.is_giving or self._takeover.is_busy or self._assignments.is_busy
+        busy = owes_answers or self._transfer.has_outgoing or self._takeover.is_busy or self._assignments.is_busy
         busy = busy or self._shards.own.frozen or self._replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
             return
-        if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._rejoin.is_open:
+        if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._rejoin.is_in_progress:
             return
         if self._stop_by_ms is None:
             self._stop_by_ms = now_ms + STOP_MS
@@ -238,7 +238,7 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Send the leave message and reply to the callers that wait for it."""
-        self._admission.is_closed = self._replication.closed = self._transfer.closed = True
+        self._admission.is_closed = self._replication.closed = self._transfer.is_closed = True
         self._calls.resume_deferred(now_ms)
         lost = 0 if self._journal.keeps else self._inspection.count_lost_on_leave()
         for log in self._shards:
@@ -318,7 +318,7 @@ class Draining:
         ):
             return True  # The results of assigned jobs must be recorded here.
         are_others_leaving = any(member.leaves for member in self._member_list.peers)
-        if are_others_leaving and self._ownership.is_mine:
+        if are_others_leaving and self._ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.keeps:
             return self._has_work() and not self._assignments.is_closed

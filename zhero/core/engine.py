@@ -212,11 +212,11 @@ class Engine:
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return pairs of nodes in which the first waits for the second before it can resume one of its shards."""
-        return self._placement.held_up()
+        return self._placement.wait_edges()
 
     def phases(self) -> Iterator[tuple[ShardId, Phase]]:
         """Yield the phase of each known shard (see `failover/phases.py`). Call this only between inputs."""
-        return self._placement.phases(recovers=self._recovery.has_frozen_shards)
+        return self._placement.phases(is_recovering=self._recovery.has_frozen_shards)
 
     @property
     def moved_shards(self) -> Container[ShardId]:
@@ -294,7 +294,7 @@ class Engine:
             return self._defer_processing() if more else self.process_pending(now_ms)
         if self._membership.has_farewells:
             # A leaving member's handoff may have arrived in the same frame.
-            self._placement.transfer.settle(now_ms, waits=False)
+            self._placement.handoffs.process_pending(now_ms, may_wait=False)
             self._membership.hear_farewells(now_ms)
         # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
         may_wait = sender in member_list.rows and not (member_list.arrived or member_list.departed)
@@ -477,7 +477,7 @@ class Engine:
         self._replication.check()
         self._assignments.check()
         self._dispatcher.check()
-        if self._ownership.is_mine:
+        if self._ownership.is_local:
             self._scheduler.check()
         self._waiters.check()
         self._replicas.check()
@@ -502,7 +502,7 @@ class Engine:
         if self._starts.waiting and not self._dispatcher.is_unconfirmed:
             self._starts.process_pending()
         if pending_work.journal:
-            self._journal.flush(self._ownership.known, now_ms)
+            self._journal.flush(self._ownership.delayed_shard_id, now_ms)
         pending_work.cluster = pending_work.cluster and not self._is_steady()
         if outbox.reliable or outbox.unreliable or link.awake:
             link.pack(now_ms)
@@ -522,11 +522,11 @@ class Engine:
             self._calls.resume_deferred(now_ms)
         self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.process_pending(now_ms)
-        self._placement.settle(now_ms)
+        self._placement.process_pending(now_ms)
         for log, refused in self._dispatcher.take_rejected():
             self._dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)
         self._reports.retry_early_reports(now_ms)
-        self._ownership.open(now_ms)
+        self._ownership.announce_if_new(now_ms)
         self._calls.routing.process_pending(now_ms)
         self._dispatcher.is_unconfirmed = self._membership.is_doubtful
         pending_work.dispatch = pending_work.assignments = True
@@ -590,7 +590,7 @@ class Engine:
         This is never true in majority mode, where any input can grant or end the quorum lease.
         """
         return (
-            self._placement.is_at_rest
+            self._placement.is_idle
             and self._recovery.is_idle
             and not (self._draining.is_active or self._majority.is_on)
         )
@@ -632,5 +632,5 @@ class Engine:
         if paused_ms:
             self._pending_work.cluster = True
             self._draining.handle_process_pause(paused_ms, now_ms)
-            if self._placement.on_slept(paused_ms, now_ms):
+            if self._placement.handle_pause(paused_ms, now_ms):
                 self._calls.routing.expect_returning_member(now_ms)

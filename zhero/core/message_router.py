@@ -62,7 +62,7 @@ class MessageRouter:
             SnapshotChunk: replicas.on_copied,
             BackupList: lambda sender, message, now_ms: replicas.on_followers(sender, message),
             DropReplica: lambda sender, message, now_ms: replicas.on_unfollow(sender, message),
-            **components.placement.hear,
+            **components.placement.handlers,
             RecallJobs: lambda sender, message, now_ms: assignments.handle_recall(sender, message),
             RunsObsolete: lambda sender, message, now_ms: assignments.handle_runs_obsolete(sender, message),
             CheckAssignments: lambda sender, message, now_ms: assignments.handle_check(sender, message),

@@ -100,7 +100,7 @@ class Recovery:
             log.home, log.frozen = segment.shard_id.primary, True
             self._shards.begin(log)
             self._journal.place(log, segment)
-            self._rejoin.reaches[log.id] = shard.last - _count_frozen_entries(segment)
+            self._rejoin.last_indexes[log.id] = shard.last - _count_frozen_entries(segment)
             self._has_frozen_shards = True
             job_count += len(shard)
         self._former_peers = contents.metadata.nodes
@@ -109,10 +109,10 @@ class Recovery:
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:
-            self._ownership.waits_for_owner = True
+            self._ownership.awaits_previous_owner = True
         for source, into in self._journal.taken():
             is_own = into not in self._replicas
-            self._assignments.moves.destinations[source] = self._rejoin.name_to_be(into) if is_own else into
+            self._assignments.moves.destinations[source] = self._rejoin.next_shard_id(into) if is_own else into
             if self._replicas.get(source) is not None:
                 self._assignments.moves.partial[source] = None  # The node stopped before the import was complete.
         if contents.segments:
@@ -140,19 +140,19 @@ class Recovery:
             self._until_ms = now_ms + self._limits.solo_after_ms
         nodes = {member.life.node for member in self._member_list.others}
         has_timed_out = now_ms >= self._until_ms
-        if has_timed_out or self._rejoin.is_wanted or all(node in nodes for node in self._former_peers):
+        if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
             # In a minority, wait: the majority may have taken the shards over.
             if self._has_frozen_shards and self._majority.holds:
                 self._has_frozen_shards = False
-                self._rejoin.recover(now_ms)
+                self._rejoin.start_after_restart(now_ms)
             if has_timed_out or not self._former_peers:
-                self._ownership.waits_for_owner = False
+                self._ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):
             if self._resolve_replica(shard_id, has_timed_out=has_timed_out, now_ms=now_ms):
                 self._waiting_replicas.remove(shard_id)
                 self._takeover.expected.pop(shard_id, None)
         if self._ownership.owner is not None:
-            self._ownership.waits_for_owner = False
+            self._ownership.awaits_previous_owner = False
 
     def _resolve_replica(self, shard_id: ShardId, *, has_timed_out: bool, now_ms: int) -> bool:
         """Drop a recovered replica if its primary is alive, or start a takeover if the wait has timed out.
@@ -168,18 +168,18 @@ class Recovery:
             return True
         if has_timed_out:
             replica.followers = [member.life for member in self._member_list.others]
-            self._takeover.begin(shard_id, now_ms)
+            self._takeover.start(shard_id, now_ms)
         return has_timed_out
 
     @property
     def _is_waiting(self) -> bool:
-        return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.waits_for_owner
+        return self._has_frozen_shards or bool(self._waiting_replicas) or self._ownership.awaits_previous_owner
 
     def handle_shard_moved(self, log: ShardLog) -> None:
         """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
         into = self._assignments.moves.destinations.get(log.id)
         if into is not None and log.home != self._member_list.mine.life:
-            name = self._rejoin.name_to_be(log.id)
+            name = self._rejoin.next_shard_id(log.id)
             for source in [source for source, item in self._assignments.moves.destinations.items() if item == name]:
                 self._assignments.moves.destinations[source] = into
 

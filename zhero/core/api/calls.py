@@ -206,7 +206,7 @@ class Calls:
     def _try_locally(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is the owner (`to_owner`) or the job's primary. Return whether it did."""
         if to_owner:
-            if not self._ownership.is_mine:
+            if not self._ownership.is_local:
                 return False
         else:
             job = JobId(getattr(call, "job", 0))

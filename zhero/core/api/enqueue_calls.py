@@ -81,7 +81,7 @@ class EnqueueCalls:
         ):
             size = _relayed_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
-            if not self._ownership.is_mine and size > RELAYED_MAX_BYTES and is_batch:
+            if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
                 text = f"{size} bytes of arguments in one call for the delayed queue, limit {RELAYED_MAX_BYTES}"
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
             else:

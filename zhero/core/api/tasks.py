@@ -77,7 +77,7 @@ class TaskTables:
         member_list.rehash()
         member_list.rematch()
         self._shards.hold(*pauses.some)
-        if self._ownership.is_mine:
+        if self._ownership.is_local:
             self._scheduler.handle_resumed(now_ms)
         active = {(item.task, item.where): item for item in pauses.active}
         for key in [key for key in self._paused if key not in active]:
@@ -100,7 +100,7 @@ class TaskTables:
             self._apply_pauses(now_ms)
         if self._remind_at_ms is not None and now_ms >= self._remind_at_ms:
             self._remind_at_ms = deadline_after(now_ms, REMIND_MS)
-            for pause in self._paused.values() if self._ownership.is_mine else ():
+            for pause in self._paused.values() if self._ownership.is_local else ():
                 self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
@@ -114,7 +114,7 @@ class TaskTables:
         self._shards.follow_limits(
             {item.name: item for spec in self._member_list.specs.values() for item in spec.limits}
         )
-        if self._ownership.is_mine:
+        if self._ownership.is_local:
             self._scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()
         self.may_have_missing_tasks = True

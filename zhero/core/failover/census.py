@@ -19,14 +19,14 @@ from ..schema.effects import Outbox
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
 from ..schema.values import Incarnation, MemberState, ShardId
 
-LATE_MS = 1_000
+SLOW_MEMBER_TIMEOUT_MS = 1_000
 """Time to wait for the reply of a member that is lagging or suspect."""
-GIVE_UP_MS = 10_000
+QUERY_TIMEOUT_MS = 10_000
 """Time to wait for the reply of a healthy member."""
 
 
 @dataclass(slots=True)
-class Census:
+class RecoveryQuery:
     """A recovery query for one shard, and the replies so far.
 
     Attributes:
@@ -39,34 +39,36 @@ class Census:
     """
 
     shard_id: ShardId
-    since_ms: int
-    done: Callable[[Census, int], None]
-    late: Callable[[Census, Incarnation, int], None]
-    open: dict[Incarnation, None]
-    loans: dict[Incarnation, list[ActiveAssignment]] = field(default_factory=dict[Incarnation, list[ActiveAssignment]])
-    into: ShardId | None = None
-    is_between: bool = False
+    started_at_ms: int
+    on_done: Callable[[RecoveryQuery, int], None]
+    on_late_reply: Callable[[RecoveryQuery, Incarnation, int], None]
+    awaiting: dict[Incarnation, None]
+    assignments: dict[Incarnation, list[ActiveAssignment]] = field(
+        default_factory=dict[Incarnation, list[ActiveAssignment]]
+    )
+    moved_into: ShardId | None = None
+    is_successor_rejoining: bool = False
     is_done: bool = False
 
 
-class Censuses:
+class RecoveryQueries:
     """Sends recovery queries and collects the replies."""
 
-    def __init__(self, roster: Roster, loans: Assignments, outbox: Outbox) -> None:
-        self._roster = roster
-        self._loans = loans
+    def __init__(self, member_list: Roster, assignments: Assignments, outbox: Outbox) -> None:
+        self._member_list = member_list
+        self._assignments = assignments
         self._outbox = outbox
-        self._ref = 0
-        self._censuses: dict[int, Census] = {}
-        self._look_at_ms: int | None = None
+        self._last_ref = 0
+        self._queries: dict[int, RecoveryQuery] = {}
+        self._check_at_ms: int | None = None
 
-    def begin(
+    def start(
         self,
         shard_id: ShardId,
-        done: Callable[[Census, int], None],
-        late: Callable[[Census, Incarnation, int], None],
+        on_done: Callable[[RecoveryQuery, int], None],
+        on_late_reply: Callable[[RecoveryQuery, Incarnation, int], None],
         now_ms: int,
-        number: int = 0,
+        next_index: int = 0,
     ) -> None:
         """Query all members about a shard, replacing any earlier query for it.
 
@@ -76,85 +78,87 @@ class Censuses:
             next_index: The index after the last entry that this node has of the shard. See `QueryAssignments`.
         """
         self.cancel(shard_id)
-        self._ref += 1
-        others = {row.life: None for row in self._roster.others}
-        census = Census(shard_id, now_ms, done, late, others)
-        census.loans[self._roster.mine.life] = self._loans.list_for_shard(shard_id)
-        census.into = self._moved(shard_id)
-        self._censuses[self._ref] = census
-        for life in others:
-            self._outbox.send_reliable(life, QueryAssignments(self._ref, shard_id, number))
+        self._last_ref += 1
+        others = {member.life: None for member in self._member_list.others}
+        query = RecoveryQuery(shard_id, now_ms, on_done, on_late_reply, others)
+        query.assignments[self._member_list.mine.life] = self._assignments.list_for_shard(shard_id)
+        query.moved_into = self._known_destination(shard_id)
+        self._queries[self._last_ref] = query
+        for incarnation in others:
+            self._outbox.send_reliable(incarnation, QueryAssignments(self._last_ref, shard_id, next_index))
 
-    def _moved(self, shard_id: ShardId) -> ShardId | None:
-        into = self._loans.moves.resolve(shard_id)
-        return None if into == shard_id or shard_id in self._loans.moves.partial else into
+    def _known_destination(self, shard_id: ShardId) -> ShardId | None:
+        moved_into = self._assignments.moves.resolve(shard_id)
+        return None if moved_into == shard_id or shard_id in self._assignments.moves.partial else moved_into
 
     def cancel(self, shard_id: ShardId) -> None:
         """Drop the query for a shard, and ignore further replies."""
-        self._censuses = {ref: it for ref, it in self._censuses.items() if it.shard_id != shard_id}
+        self._queries = {ref: query for ref, query in self._queries.items() if query.shard_id != shard_id}
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no query is waiting for replies."""
-        return not self._censuses
+        return not self._queries
 
-    def is_open(self, shard_id: ShardId) -> bool:
-        return any(it.shard_id == shard_id and not it.is_done for it in self._censuses.values())
+    def is_in_progress(self, shard_id: ShardId) -> bool:
+        return any(query.shard_id == shard_id and not query.is_done for query in self._queries.values())
 
-    def on_held(self, sender: Incarnation, message: ActiveAssignments, now_ms: int) -> None:
-        census = self._censuses.get(message.ref)
-        if census is None or sender not in census.open:
+    def handle_reply(self, sender: Incarnation, message: ActiveAssignments, now_ms: int) -> None:
+        query = self._queries.get(message.ref)
+        if query is None or sender not in query.awaiting:
             return
-        census.loans.setdefault(sender, []).extend(message.assignments)
-        into = message.into and self._loans.moves.resolve(message.into)
-        if into is not None and into.primary in self._roster:
-            census.into = into
-        elif message.has_replica and census.into is None:
-            census.into = message.into  # a node with a replica of that shard will take it over
-        elif into is not None and into.primary.node != census.shard_id.primary.node:
-            census.is_between = self._roster.of_node(into.primary.node) is not None
+        query.assignments.setdefault(sender, []).extend(message.assignments)
+        moved_into = message.into and self._assignments.moves.resolve(message.into)
+        if moved_into is not None and moved_into.primary in self._member_list:
+            query.moved_into = moved_into
+        elif message.has_replica and query.moved_into is None:
+            query.moved_into = message.into  # a node with a replica of that shard will take it over
+        elif moved_into is not None and moved_into.primary.node != query.shard_id.primary.node:
+            query.is_successor_rejoining = self._member_list.of_node(moved_into.primary.node) is not None
         if message.more:
             return
-        del census.open[sender]
-        if census.is_done:
-            census.late(census, sender, now_ms)
+        del query.awaiting[sender]
+        if query.is_done:
+            query.on_late_reply(query, sender, now_ms)
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Complete the queries for which every member has replied, departed or timed out."""
-        self._look_at_ms = None
-        for ref, census in list(self._censuses.items()):
-            for life in [life for life in census.open if life not in self._roster]:
-                del census.open[life]
-                census.loans.pop(life, None)  # the reply may be incomplete
-            waited_for = [life for life in census.open if self._is_waited_for(census, life, now_ms)]
-            if not census.is_done and not waited_for:
-                census.is_done = True
-                for life in census.open:
-                    census.loans.pop(life, None)
-                census.done(census, now_ms)
-            if census.is_done and not census.open:
-                self._censuses.pop(ref, None)
+        self._check_at_ms = None
+        for ref, query in list(self._queries.items()):
+            for incarnation in [incarnation for incarnation in query.awaiting if incarnation not in self._member_list]:
+                del query.awaiting[incarnation]
+                query.assignments.pop(incarnation, None)  # the reply may be incomplete
+            waited_for = [
+                incarnation for incarnation in query.awaiting if self._should_wait_for(query, incarnation, now_ms)
+            ]
+            if not query.is_done and not waited_for:
+                query.is_done = True
+                for incarnation in query.awaiting:
+                    query.assignments.pop(incarnation, None)
+                query.on_done(query, now_ms)
+            if query.is_done and not query.awaiting:
+                self._queries.pop(ref, None)
 
-    def _is_waited_for(self, census: Census, life: Incarnation, now_ms: int) -> bool:
-        row = self._roster.get(life)
-        if row is None:
+    def _should_wait_for(self, query: RecoveryQuery, incarnation: Incarnation, now_ms: int) -> bool:
+        member = self._member_list.get(incarnation)
+        if member is None:
             return False
-        doubtful = row.lagging or row.standing is not MemberState.ALIVE
-        until_ms = census.since_ms + (LATE_MS if doubtful else GIVE_UP_MS)
+        is_slow = member.lagging or member.standing is not MemberState.ALIVE
+        until_ms = query.started_at_ms + (SLOW_MEMBER_TIMEOUT_MS if is_slow else QUERY_TIMEOUT_MS)
         if now_ms >= until_ms:
             return False
-        self._look_at_ms = until_ms if self._look_at_ms is None else min(self._look_at_ms, until_ms)
+        self._check_at_ms = until_ms if self._check_at_ms is None else min(self._check_at_ms, until_ms)
         return True
 
-    def on_slept(self, span_ms: int, now_ms: int) -> None:
+    def extend_after_pause(self, paused_ms: int, now_ms: int) -> None:
         """Extend the timeouts by the length of a local pause, or restart them after a long pause."""
-        for census in self._censuses.values():
-            census.since_ms = now_ms if span_ms >= LATE_MS else census.since_ms + span_ms
+        for query in self._queries.values():
+            query.started_at_ms = now_ms if paused_ms >= SLOW_MEMBER_TIMEOUT_MS else query.started_at_ms + paused_ms
 
-    def be_reborn(self) -> None:
+    def reset_after_rejoin(self) -> None:
         """Drop all queries: the links have restarted, so no replies will arrive."""
-        self._censuses.clear()
+        self._queries.clear()
 
     def deadline_ms(self) -> int | None:
         """Return the time at which the next member times out, or None."""
-        return self._look_at_ms
+        return self._check_at_ms

@@ -25,7 +25,7 @@ from enum import Enum
 from ...errors import Bug
 from ..schema.values import ShardId
 
-STORY_STEPS = 12
+HISTORY_MAX_COUNT = 12
 
 
 class Phase(Enum):
@@ -54,43 +54,43 @@ class Phase(Enum):
 
 
 P = Phase
-_TAKEN_OVER = {P.AGREEING, P.DEFERRING, P.ASKING, P.FENCED, P.RETURNED, P.ABSORBING}
+_TAKEOVER_PHASES = {P.AGREEING, P.DEFERRING, P.ASKING, P.FENCED, P.RETURNED, P.ABSORBING}
 """The phases of a takeover. A replica can arrive and lose its primary within one loop iteration."""
-_EARLY = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
+_TAKEOVER_EXITS = {P.ABSENT, P.FOLLOWING, P.RECEIVING, P.MOVED}
 """The ways in which a takeover ends early.
 
 The replica is dropped, the primary is alive after all, the primary hands the shard off, or another node takes it over.
 """
-STEPS: dict[Phase, set[Phase]] = {
+TRANSITIONS: dict[Phase, set[Phase]] = {
     P.ABSENT: set(Phase) - {P.ABSENT},
     P.SERVING: {P.GIVING, P.VERIFYING, P.RETIRED, P.MOVED},
     P.RECOVERED: {P.VERIFYING, P.SERVING, P.GIVING, P.RETIRED, P.MOVED},
     P.VERIFYING: {P.SERVING, P.GIVING, P.RETIRED, P.MOVED},
     P.GIVING: {P.MOVED, P.SERVING, P.VERIFYING, P.RETIRED},
     P.RETIRED: set(),
-    P.LOADING: _TAKEN_OVER | _EARLY,
-    P.FOLLOWING: _TAKEN_OVER | _EARLY | {P.LOADING},
-    P.EXPECTING: _TAKEN_OVER | _EARLY | {P.LOADING},
-    P.AGREEING: _TAKEN_OVER | _EARLY,
-    P.DEFERRING: _TAKEN_OVER | _EARLY,
-    P.ASKING: _TAKEN_OVER | _EARLY,
-    P.FENCED: _TAKEN_OVER | _EARLY,  # a node that rejoins repeats its query (seed 100593)
-    P.RETURNED: _TAKEN_OVER | _EARLY,
+    P.LOADING: _TAKEOVER_PHASES | _TAKEOVER_EXITS,
+    P.FOLLOWING: _TAKEOVER_PHASES | _TAKEOVER_EXITS | {P.LOADING},
+    P.EXPECTING: _TAKEOVER_PHASES | _TAKEOVER_EXITS | {P.LOADING},
+    P.AGREEING: _TAKEOVER_PHASES | _TAKEOVER_EXITS,
+    P.DEFERRING: _TAKEOVER_PHASES | _TAKEOVER_EXITS,
+    P.ASKING: _TAKEOVER_PHASES | _TAKEOVER_EXITS,
+    P.FENCED: _TAKEOVER_PHASES | _TAKEOVER_EXITS,  # a node that rejoins repeats its query (seed 100593)
+    P.RETURNED: _TAKEOVER_PHASES | _TAKEOVER_EXITS,
     P.ABSORBING: {P.MOVED},
-    P.RECEIVING: _TAKEN_OVER | _EARLY | {P.LOADING},
-    P.MOVED: _TAKEN_OVER | {P.ABSENT, P.LOADING, P.FOLLOWING, P.RECEIVING},
+    P.RECEIVING: _TAKEOVER_PHASES | _TAKEOVER_EXITS | {P.LOADING},
+    P.MOVED: _TAKEOVER_PHASES | {P.ABSENT, P.LOADING, P.FOLLOWING, P.RECEIVING},
 }
 """The phases that may follow each phase. One observed transition can cover several within a loop iteration."""
 
 
-class Page:
+class PhaseTracker:
     """Tracks the phases of one node's shards, and checks each transition. It keeps a short history for errors."""
 
     def __init__(self) -> None:
         self.phases: dict[ShardId, Phase] = {}
-        self._stories: dict[ShardId, deque[str]] = {}
+        self._histories: dict[ShardId, deque[str]] = {}
 
-    def look(self, rows: Iterable[tuple[ShardId, Phase]], moved: Container[ShardId], now_ms: int) -> None:
+    def observe(self, observed: Iterable[tuple[ShardId, Phase]], moved: Container[ShardId], now_ms: int) -> None:
         """Record the current phases, and check them against those of the previous call.
 
         Args:
@@ -99,29 +99,33 @@ class Page:
         Raises:
             Bug: A shard is in two phases, or made a transition that is not in `TRANSITIONS`.
         """
-        now: dict[ShardId, Phase] = {}
-        for shard_id, phase in rows:
-            if shard_id in now:
-                raise Bug(f"{shard_id} is both {now[shard_id].value} and {phase.value}: {self.story(shard_id)}")
-            now[shard_id] = phase
-        before = self.phases
-        if now == before:
+        current: dict[ShardId, Phase] = {}
+        for shard_id, phase in observed:
+            if shard_id in current:
+                raise Bug(
+                    f"{shard_id} is both {current[shard_id].value} and {phase.value}: {self.describe_history(shard_id)}"
+                )
+            current[shard_id] = phase
+        previous = self.phases
+        if current == previous:
             return
-        for shard_id in before.keys() - now.keys():
-            now[shard_id] = P.MOVED if shard_id in moved else P.ABSENT
-        self.phases = {shard_id: phase for shard_id, phase in now.items() if phase not in (P.MOVED, P.ABSENT)}
-        for shard_id, phase in now.items():
-            last = before.get(shard_id, P.ABSENT)
-            if phase is last:
+        for shard_id in previous.keys() - current.keys():
+            current[shard_id] = P.MOVED if shard_id in moved else P.ABSENT
+        self.phases = {shard_id: phase for shard_id, phase in current.items() if phase not in (P.MOVED, P.ABSENT)}
+        for shard_id, phase in current.items():
+            previous_phase = previous.get(shard_id, P.ABSENT)
+            if phase is previous_phase:
                 continue
-            story = self._stories.setdefault(shard_id, deque(maxlen=STORY_STEPS))
-            story.append(f"{phase.value} at {now_ms} ms")
-            if phase not in STEPS[last]:
-                raise Bug(f"illegal transition {last.value} -> {phase.value} of {shard_id}: {self.story(shard_id)}")
-        for shard_id in self._stories.keys() - self.phases.keys():
-            if len(self._stories) > STORY_STEPS * max(1, len(self.phases)):
-                del self._stories[shard_id]
+            history = self._histories.setdefault(shard_id, deque(maxlen=HISTORY_MAX_COUNT))
+            history.append(f"{phase.value} at {now_ms} ms")
+            if phase not in TRANSITIONS[previous_phase]:
+                raise Bug(
+                    f"illegal transition {previous_phase.value} -> {phase.value} of {shard_id}: {self.describe_history(shard_id)}"
+                )
+        for shard_id in self._histories.keys() - self.phases.keys():
+            if len(self._histories) > HISTORY_MAX_COUNT * max(1, len(self.phases)):
+                del self._histories[shard_id]
 
-    def story(self, shard_id: ShardId) -> str:
+    def describe_history(self, shard_id: ShardId) -> str:
         """Return the recent phases of a shard with their start times, as text."""
-        return ", then ".join(self._stories.get(shard_id, ())) or "new"
+        return ", then ".join(self._histories.get(shard_id, ())) or "new"

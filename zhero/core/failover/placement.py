@@ -36,14 +36,14 @@ from ..schema.messages import (
     ShardMoved,
 )
 from ..schema.values import Incarnation, NodeId, ShardId, earliest
-from .census import Censuses
-from .doubts import Doubts
-from .owner import DOUBTS_MS, Ownership
+from .census import RecoveryQueries
+from .doubts import InDoubtJobs
+from .owner import VERIFY_AFTER_PAUSE_MS, Ownership
 from .phases import Phase
-from .reconcile import follow, orphan
+from .reconcile import reassign_after_rejoin, requeue_jobs_of
 from .rejoin import Rejoin
 from .takeover import Takeover
-from .transfer import Transfer
+from .transfer import Handoffs
 
 
 class Placement:
@@ -57,154 +57,170 @@ class Placement:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
-        loans: Assignments,
+        assignments: Assignments,
         replication: Replication,
         dispatcher: Dispatcher,
-        verdicts: Dispositions,
+        dispositions: Dispositions,
         limits: Limits,
         outbox: Outbox,
         on_owner_changed: Callable[[int], None],
-        on_given: Callable[[ShardLog, int], None],
+        on_handed_off: Callable[[ShardLog, int], None],
         on_resumed: Callable[[ShardLog, int], None],
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._replicas = replicas
-        self._loans = loans
+        self._assignments = assignments
         self._dispatcher = dispatcher
-        self._verdicts = verdicts
+        self._dispositions = dispositions
         self._on_resumed = on_resumed
-        self.ownership = Ownership(roster, shards, majority, limits, outbox, loans.moves.destinations, on_owner_changed)
-        self._censuses = Censuses(roster, loans, outbox)
-        self.takeover = Takeover(
-            *(roster, shards, majority, replicas, loans, self._censuses, outbox),
-            self.ownership.begin,
-            verdicts.handle_reports,
+        self.ownership = Ownership(
+            member_list, shards, majority, limits, outbox, assignments.moves.destinations, on_owner_changed
         )
-        self.transfer = Transfer(
-            *(roster, shards, loans, replication, replicas, self.takeover, outbox),
-            self._target_of,
-            self.ownership.prepare,
+        self._queries = RecoveryQueries(member_list, assignments, outbox)
+        self.takeover = Takeover(
+            *(member_list, shards, majority, replicas, assignments, self._queries, outbox),
+            self.ownership.become_owner,
+            dispositions.handle_reports,
+        )
+        self.handoffs = Handoffs(
+            *(member_list, shards, assignments, replication, replicas, self.takeover, outbox),
+            self._choose_target,
+            self.ownership.prepare_shard,
             dispatcher.return_unsent,
-            on_given,
-            self._on_kept,
+            on_handed_off,
+            self._resume_after_failed_handoff,
         )
         self.rejoin = Rejoin(
-            *(roster, shards, loans, self._censuses, replication, self.takeover, self.transfer, majority, limits),
+            *(
+                member_list,
+                shards,
+                assignments,
+                self._queries,
+                replication,
+                self.takeover,
+                self.handoffs,
+                majority,
+                limits,
+            ),
             outbox,
             dispatcher.return_unsent,
             on_resumed,
         )
-        self._doubts = Doubts(roster, shards)
-        self.hear: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
-            ReplicaPosition: self.takeover.on_replica_reach,
-            QueryAssignments: self._on_ask_loans,
-            ActiveAssignments: self._censuses.on_held,
-            ShardMoved: self._on_shard_moved,
-            OwnerAnnouncement: self.ownership.on_owns,
-            HandoffChunk: self._on_offer,
-            HandoffAccepted: self.transfer.on_taken,
-            HandoffRefused: self.transfer.on_refused,
+        self._in_doubt = InDoubtJobs(member_list, shards)
+        self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
+            ReplicaPosition: self.takeover.handle_replica_position,
+            QueryAssignments: self._handle_recovery_query,
+            ActiveAssignments: self._queries.handle_reply,
+            ShardMoved: self._handle_shard_moved,
+            OwnerAnnouncement: self.ownership.handle_announcement,
+            HandoffChunk: self._handle_chunk,
+            HandoffAccepted: self.handoffs.handle_accepted,
+            HandoffRefused: self.handoffs.handle_refused,
         }
 
     # --- membership changes -------------------------------------------------------------------------------------------
 
-    def on_joined(self, now_ms: int) -> None:
+    def handle_joined(self, now_ms: int) -> None:
         """Run the owner election after this node has become a member."""
-        self.ownership.settle(self.takeover, self.transfer, self._replicas, now_ms)
+        self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
 
-    def on_arrived(self, row: Row) -> None:
+    def handle_member_added(self, member: Row) -> None:
         """Send a new member what it may have missed about the owner and about moved shards."""
-        self.ownership.on_arrived(row)
-        self.transfer.tell_taken(row.life)
+        self.ownership.handle_member_added(member)
+        self.handoffs.announce_imports(member.life)
 
-    def on_gone(self, gone: Gone, now_ms: int) -> None:
+    def handle_member_removed(self, departed: Gone, now_ms: int) -> None:
         """Handle the end of a member's incarnation.
 
         Its jobs are requeued, unless the same process has already rejoined and still runs them. Takeovers of its shards
         start.
         """
-        life = gone.member.incarnation
-        self.ownership.on_gone(life, now_ms)
-        self.transfer.on_gone(life, now_ms)
-        now = self._roster.now(life)
-        self._loans.forget_primary(life, now)
-        self._dispatcher.forget_member(life)
+        incarnation = departed.member.incarnation
+        self.ownership.handle_member_removed(incarnation, now_ms)
+        self.handoffs.handle_member_removed(incarnation, now_ms)
+        current = self._member_list.now(incarnation)
+        self._assignments.forget_primary(incarnation, current)
+        self._dispatcher.forget_member(incarnation)
         for log in self._shards:
             if log.frozen:
                 continue
-            if now is None:
-                orphan(log, life, now_ms, ended=self._roster.how_ended(life))
+            if current is None:
+                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.how_ended(incarnation))
             else:
-                follow(log, life, now)
-        self.takeover.on_gone(gone, now_ms)
+                reassign_after_rejoin(log, incarnation, current)
+        self.takeover.handle_member_removed(departed, now_ms)
 
-    def be_reborn(self, before: Incarnation, now_ms: int) -> None:
+    def reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
         """Reset the protocols for this node's new incarnation. The caller must then start `rejoin`."""
-        self.takeover.finish(now_ms)
-        self._loans.reset_after_rejoin(before)
-        self._dispatcher.reset_after_rejoin(before)
-        self.transfer.be_reborn(now_ms)
-        self._censuses.be_reborn()
-        self.takeover.be_reborn()
+        self.takeover.finish_imports(now_ms)
+        self._assignments.reset_after_rejoin(previous)
+        self._dispatcher.reset_after_rejoin(previous)
+        self.handoffs.reset_after_rejoin(now_ms)
+        self._queries.reset_after_rejoin()
+        self.takeover.reset_after_rejoin()
 
-    def on_slept(self, late_ms: int, now_ms: int) -> bool:
+    def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
         """Handle a pause of the local process.
 
         Returns:
             Whether this node was the owner and now has to verify that it was not superseded.
         """
-        self._censuses.on_slept(late_ms, now_ms)
-        if late_ms < DOUBTS_MS or not self.ownership.is_mine:
+        self._queries.extend_after_pause(paused_ms, now_ms)
+        if paused_ms < VERIFY_AFTER_PAUSE_MS or not self.ownership.is_local:
             return False
-        self.rejoin.doubt(now_ms)
+        self.rejoin.verify_ownership(now_ms)
         return True
 
     # --- shards -------------------------------------------------------------------------------------------------------
 
-    def _on_shard_moved(self, sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
+    def _handle_shard_moved(self, sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
         if message.into == message.shard_id:
-            self._loans.unfence(message.shard_id, sender)
+            self._assignments.unfence(message.shard_id, sender)
             return
         # Keep replicas of this node's own earlier shards: it is already verifying them, and the query decides.
-        if message.shard_id.primary.node != self._roster.mine.life.node and not message.more:
+        if message.shard_id.primary.node != self._member_list.mine.life.node and not message.more:
             self.takeover.drop(message.shard_id, now_ms)  # else this node asks already whose it is, and all will tell
-        if self.transfer.is_double(sender, message):
+        if self.handoffs.detect_duplicate(sender, message):
             return
-        mine = self._shards.get(message.shard_id)
-        self._loans.handle_shard_moved(message)
+        local_log = self._shards.get(message.shard_id)
+        self._assignments.handle_shard_moved(message)
         if not message.more:
-            self.ownership.on_shard_moved(message.shard_id, self._loans.moves.resolve(message.shard_id), now_ms)
-        if mine is not None and not mine.frozen:
+            self.ownership.handle_shard_moved(
+                message.shard_id, self._assignments.moves.resolve(message.shard_id), now_ms
+            )
+        if local_log is not None and not local_log.frozen:
             # Another node has taken over a shard that this node still serves. Either this node's event loop was
             # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
             # newer.
-            self.transfer.give(mine, message.into.primary, lambda into, at_ms: None, now_ms)
+            self.handoffs.hand_off(local_log, message.into.primary, lambda into, at_ms: None, now_ms)
 
-    def _on_kept(self, log: ShardLog, now_ms: int) -> None:
+    def _resume_after_failed_handoff(self, log: ShardLog, now_ms: int) -> None:
         """Resume a shard whose handoff failed."""
         # The workers never knew that the shard was frozen, so they do not repeat their reports.
-        self._verdicts.apply_buffered_reports(log, now_ms)
-        self.takeover.orphans(log, now_ms)
+        self._dispositions.apply_buffered_reports(log, now_ms)
+        self.takeover.requeue_orphans(log, now_ms)
         self._on_resumed(log, now_ms)
 
-    def _on_ask_loans(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
-        if self.rejoin.claim(sender, message):
-            self._loans.answer_recovery_query(sender, message.ref, message.shard_id, message.shard_id, has_replica=True)
+    def _handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
+        if self.rejoin.claim_shard(sender, message):
+            self._assignments.answer_recovery_query(
+                sender, message.ref, message.shard_id, message.shard_id, has_replica=True
+            )
         else:
-            self.takeover.on_ask_loans(sender, message, now_ms)
+            self.takeover.handle_recovery_query(sender, message, now_ms)
 
-    def _on_offer(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
+    def _handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
         if message.last_index:
-            self.rejoin.returns.on_offer(sender, message)
+            self.rejoin.returned_shards.handle_chunk(sender, message)
         else:
-            self.transfer.on_offer(sender, message, now_ms)
+            self.handoffs.handle_chunk(sender, message, now_ms)
 
-    def _target_of(self, shard_id: ShardId, prepared: ShardLog | None) -> ShardLog | None:
+    def _choose_target(self, shard_id: ShardId, prepared: ShardLog | None) -> ShardLog | None:
         """Return the local shard into which a handoff is merged, or None if this node cannot accept it.
 
         Args:
@@ -212,11 +228,11 @@ class Placement:
         """
         if shard_id.name == "own":
             return self._shards.own
-        if self._shards.delayed is None and self.ownership.known not in (None, shard_id):
+        if self._shards.delayed is None and self.ownership.delayed_shard_id not in (None, shard_id):
             return None
-        return self.ownership.begin(shard_id.term + 1, prepared)
+        return self.ownership.become_owner(shard_id.term + 1, prepared)
 
-    def phases(self, *, recovers: bool) -> Iterator[tuple[ShardId, Phase]]:
+    def phases(self, *, is_recovering: bool) -> Iterator[tuple[ShardId, Phase]]:
         """Yield each shard that this node knows, with its phase.
 
         Args:
@@ -225,55 +241,55 @@ class Placement:
         for log in self._shards:
             if not log.frozen:
                 yield log.id, Phase.SERVING
-            elif self.transfer.gives(log.id):
+            elif self.handoffs.is_handing_off(log.id):
                 yield log.id, Phase.GIVING
-            elif self.rejoin.asks(log.id):
+            elif self.rejoin.is_verifying(log.id):
                 yield log.id, Phase.VERIFYING
             else:
-                is_from_journal = recovers and log.home.boot != self._roster.mine.life.boot
+                is_from_journal = is_recovering and log.home.boot != self._member_list.mine.life.boot
                 yield log.id, Phase.RECOVERED if is_from_journal else Phase.RETIRED
         for shard_id, replica in self._replicas:
-            following = Phase.FOLLOWING if replica.is_whole else Phase.LOADING
-            yield shard_id, self.takeover.phase(shard_id) or following
-        for shard_id in self.transfer.receiving:
+            replica_phase = Phase.FOLLOWING if replica.is_whole else Phase.LOADING
+            yield shard_id, self.takeover.phase(shard_id) or replica_phase
+        for shard_id in self.handoffs.receiving:
             if shard_id not in self._replicas:  # otherwise it was reported above as a replica
                 yield shard_id, Phase.RECEIVING
 
     # --- time -----------------------------------------------------------------------------------------------------
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Advance all protocols after a change. The caller must then call `Ownership.announce_if_new`."""
-        self.ownership.settle(self.takeover, self.transfer, self._replicas, now_ms)
-        self.takeover.settle(now_ms)
-        self.rejoin.settle(now_ms)
-        self._censuses.settle(now_ms)
-        self.transfer.settle(now_ms)
-        self._doubts.settle(now_ms)
+        self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
+        self.takeover.process_pending(now_ms)
+        self.rejoin.process_pending(now_ms)
+        self._queries.process_pending(now_ms)
+        self.handoffs.process_pending(now_ms)
+        self._in_doubt.process_pending(now_ms)
 
-    def held_up(self) -> list[tuple[NodeId, NodeId]]:
+    def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return pairs (waiting node, awaited node) for shards that cannot resume yet. They must not form a cycle."""
-        mine = self._roster.mine.life.node
-        ahead = [(mine, other) for other in self.rejoin.waits_for()]
-        return ahead + [(other, mine) for other in self.takeover.holds_up()]
+        local_node = self._member_list.mine.life.node
+        outgoing = [(local_node, other) for other in self.rejoin.awaited_nodes()]
+        return outgoing + [(other, local_node) for other in self.takeover.blocked_nodes()]
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether every shard has its primary, so that `process_pending` has nothing to do."""
         return (
-            self.ownership.is_at_rest
-            and self.takeover.is_at_rest
-            and self.transfer.is_at_rest
-            and self._censuses.is_at_rest
-            and self._doubts.is_at_rest
-            and not self.rejoin.is_open
+            self.ownership.is_idle
+            and self.takeover.is_idle
+            and self.handoffs.is_idle
+            and self._queries.is_idle
+            and self._in_doubt.is_idle
+            and not self.rejoin.is_in_progress
         )
 
     def deadline_ms(self) -> int | None:
         return earliest(
-            self._censuses.deadline_ms(),
+            self._queries.deadline_ms(),
             self.takeover.deadline_ms(),
             self.ownership.deadline_ms(),
-            self.transfer.deadline_ms(),
+            self.handoffs.deadline_ms(),
             self.rejoin.deadline_ms(),
-            self._doubts.deadline_ms(),
+            self._in_doubt.deadline_ms(),
         )

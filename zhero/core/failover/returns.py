@@ -21,61 +21,63 @@ from ..schema.records import Chunk
 from ..schema.validation import are_valid_numbers, is_valid_chunk
 from ..schema.values import Incarnation, ShardId
 
-OFFER_BYTES = 128 * 1024
+CHUNK_ESTIMATE_BYTES = 128 * 1024
 
 
-def offer(outbox: Outbox, to: Incarnation, shard_id: ShardId, shard: Shard, now_ms: int, number: int = 0) -> None:
+def send_shard(
+    outbox: Outbox, to: Incarnation, shard_id: ShardId, shard: Shard, now_ms: int, last_index: int = 0
+) -> None:
     """Send a whole shard in chunks, to a successor or back to its primary. See `HandoffChunk` for `last_index`."""
     for chunk in export_all(shard):
-        outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, number), OFFER_BYTES)
-    outbox.send_reliable(to, HandoffChunk(shard_id, export_plans(shard), True, now_ms, number))
+        outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, last_index), CHUNK_ESTIMATE_BYTES)
+    outbox.send_reliable(to, HandoffChunk(shard_id, export_plans(shard), True, now_ms, last_index))
 
 
 @dataclass(slots=True)
-class Returned:
+class ReturnedShard:
     """A complete replica that a backup has sent back, with the index of its last entry."""
 
-    number: int
+    last_index: int
     chunks: list[Chunk]
 
 
-class Returns:
+class ReturnedShards:
     """Collects the replicas that backups send back to this node, and keeps the longest one of each shard."""
 
-    def __init__(self, roster: Roster, limits: Limits) -> None:
-        self._roster = roster
+    def __init__(self, member_list: Roster, limits: Limits) -> None:
+        self._member_list = member_list
         self._limits = limits
-        self._pieces: dict[tuple[Incarnation, ShardId], list[Chunk]] = {}
-        self._whole: dict[ShardId, Returned] = {}
+        self._chunks: dict[tuple[Incarnation, ShardId], list[Chunk]] = {}
+        self._complete: dict[ShardId, ReturnedShard] = {}
 
-    def on_offer(self, sender: Incarnation, message: HandoffChunk) -> None:
+    def handle_chunk(self, sender: Incarnation, message: HandoffChunk) -> None:
         """Store one chunk of a returned replica.
 
         Raises:
             ValueError: The chunks do not form a valid shard. They are discarded.
         """
         shard_id = message.shard_id
-        if shard_id.primary.node != self._roster.mine.life.node:
+        if shard_id.primary.node != self._member_list.mine.life.node:
             return
-        chunks = self._pieces.setdefault((sender, shard_id), [])
+        chunks = self._chunks.setdefault((sender, shard_id), [])
         chunks.append(message.chunk)
         if not message.last:
             return
-        del self._pieces[sender, shard_id]
+        del self._chunks[sender, shard_id]
         if not (are_valid_numbers(message.last_index) and all(map(is_valid_chunk, chunks))):
             raise ValueError("the returned chunks do not form a valid shard")
-        tried = Shard(shard_id.name, shard_id.primary, 0, self._limits, is_claimed=False)
+        trial_shard = Shard(shard_id.name, shard_id.primary, 0, self._limits, is_claimed=False)
         for chunk in chunks:
-            tried.take_in(chunk)  # fail now, before the primary depends on this replica
-        known = self._whole.get(shard_id)
-        if known is None or known.number < message.last_index:
-            self._whole[shard_id] = Returned(message.last_index, chunks)
+            trial_shard.take_in(chunk)  # fail now, before the primary depends on this replica
+        best = self._complete.get(shard_id)
+        if best is None or best.last_index < message.last_index:
+            self._complete[shard_id] = ReturnedShard(message.last_index, chunks)
 
-    def take(self, shard_id: ShardId | None) -> Returned | None:
+    def pop(self, shard_id: ShardId | None) -> ReturnedShard | None:
         """Remove and return the returned replica of a shard, or None if no complete one has arrived."""
-        return None if shard_id is None else self._whole.pop(shard_id, None)
+        return None if shard_id is None else self._complete.pop(shard_id, None)
 
     def clear(self) -> None:
         """Discard all returned replicas, including incomplete ones."""
-        self._pieces.clear()
-        self._whole.clear()
+        self._chunks.clear()
+        self._complete.clear()

@@ -45,33 +45,33 @@ from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.validation import misbehavior_event
 from ..schema.values import Incarnation, JobId, JobState, MemberState, NodeId, RunReport, ShardId, earliest
-from .census import GIVE_UP_MS, Census, Censuses
-from .doubts import doubtful
+from .census import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
+from .doubts import jobs_in_doubt
 from .phases import Phase
-from .reconcile import adopt, follow, merge, orphan, pinned
-from .returns import offer
+from .reconcile import adopt_reported, merge, pinned_members, reassign_after_rejoin, requeue_jobs_of
+from .returns import send_shard
 
-AGREE_MS = 500
+ELECTION_TIMEOUT_MS = 500
 """Time to wait for the other backups to report the positions of their replicas."""
-AGAIN_MS = 2_500
+REELECTION_MS = 2_500
 """Time after which the backups repeat the election if the winner has not taken over."""
-RETURN_MS = 10_000
+RETURN_TIMEOUT_MS = 10_000
 """Time that a restarted primary has to resume before the takeover starts again.
 
 A primary of an earlier release does not understand a returned replica, and never resumes from it.
 """
-PIECE_FACTOR = 4
+JOB_CHUNK_FACTOR = 4
 """Size of a chunk of jobs relative to other chunks. Importing one takes a few milliseconds."""
-PATIENCE_MS = 50
+RESULT_CHUNK_WAIT_MS = 50
 """Maximum time to wait for a chunk of stored results to be replicated before the next one is imported.
 
 The wait keeps other entries from queueing up behind the results.
 """
-REPORT = Callable[[ShardLog, Incarnation, list[RunReport], int], None]
+ReportHandler = Callable[[ShardLog, Incarnation, list[RunReport], int], None]
 
 
 @dataclass(slots=True)
-class _Case:
+class _PendingTakeover:
     """The progress of one takeover.
 
     Attributes:
@@ -86,13 +86,13 @@ class _Case:
     """
 
     since_ms: int
-    supersedes: bool = False
-    said: dict[Incarnation, tuple[int, bool]] = field(default_factory=dict[Incarnation, tuple[int, bool]])
-    waits_for: Incarnation | None = None
+    is_superseding: bool = False
+    positions: dict[Incarnation, tuple[int, bool]] = field(default_factory=dict[Incarnation, tuple[int, bool]])
+    elected: Incarnation | None = None
     returned_to: Incarnation | None = None
     sent_to: Incarnation | None = None
-    known: Census | None = None
-    take_at_ms: int = 0
+    query_result: RecoveryQuery | None = None
+    import_at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -109,12 +109,12 @@ class _Import:
 
     shard_id: ShardId
     target: ShardLog
-    behind_ms: int
-    pieces: Iterator[Chunk]
-    count: int = 0
-    after: int = 0
-    until_ms: int = 0
-    is_in: bool = False
+    clock_offset_ms: int
+    chunks: Iterator[Chunk]
+    job_count: int = 0
+    awaited_index: int = 0
+    next_at_ms: int = 0
+    is_fully_merged: bool = False
 
 
 class Takeover:
@@ -127,377 +127,437 @@ class Takeover:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
-        loans: Assignments,
-        censuses: Censuses,
+        assignments: Assignments,
+        queries: RecoveryQueries,
         outbox: Outbox,
-        begin_delayed: Callable[[int], ShardLog],
-        on_reports: REPORT,
+        become_owner: Callable[[int], ShardLog],
+        on_reports: ReportHandler,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._majority = majority
         self._replicas = replicas
-        self._loans = loans
-        self._censuses = censuses
+        self._assignments = assignments
+        self._queries = queries
         self._outbox = outbox
-        self._begin_delayed = begin_delayed
+        self._become_owner = become_owner
         self._on_reports = on_reports
-        self._cases: dict[ShardId, _Case] = {}
+        self._pending: dict[ShardId, _PendingTakeover] = {}
         self._imports: dict[ShardId, _Import] = {}
-        self._lent: dict[ShardId, dict[Incarnation, list[JobId]]] = {}  # kept for members that reply late
-        self._again_ms = AGAIN_MS + (GIVE_UP_MS + majority.takeover_ms if majority.is_on else 0)
-        self._asked: list[tuple[Incarnation, QueryAssignments]] = []
-        self.closed = False  # this node is leaving
-        self.rests = False  # this node is leaving, and its journal keeps the replicas of members that left
+        self._assigned_at_import: dict[ShardId, dict[Incarnation, list[JobId]]] = {}  # kept for members that reply late
+        self._reelection_ms = REELECTION_MS + (QUERY_TIMEOUT_MS + majority.takeover_ms if majority.is_on else 0)
+        self._deferred_queries: list[tuple[Incarnation, QueryAssignments]] = []
+        self.is_closed = False  # this node is leaving
+        self.skips_graceful_leavers = (
+            False  # this node is leaving, and its journal keeps the replicas of members that left
+        )
         self._damaged: dict[ShardId, None] = {}  # imported from a damaged replica; at most one per journal segment
         self.expected: dict[ShardId, None] = {}  # replicas from the journal whose primaries may return
 
     @property
     def is_busy(self) -> bool:
         """Whether a takeover is in progress, so that this node may hold the only copy of a shard."""
-        return bool(self._cases)
+        return bool(self._pending)
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no replica waits for a primary, no query is deferred, and this node is not leaving."""
-        return not (self._cases or self._imports or self._asked or self.expected or self.closed)
+        return not (self._pending or self._imports or self._deferred_queries or self.expected or self.is_closed)
 
-    def knows(self, job: JobId) -> bool:
+    def contains_job(self, job: JobId) -> bool:
         """Return whether the job is in a local replica whose takeover, by any node, has not finished."""
         return any(
             (replica := self._replicas.get(shard_id)) is not None and job in replica.shard
-            for shard_id in (*self._cases, *self.expected)
+            for shard_id in (*self._pending, *self.expected)
         )
 
-    def coming(self) -> list[Shard]:
+    def importing_shards(self) -> list[Shard]:
         """Return the replicas that are being imported. Their job ids must not be reused in the meantime."""
-        found = [self._replicas.get(shard_id) for shard_id in self._imports] if self._imports else ()
-        return [replica.shard for replica in found if replica is not None]
+        replicas = [self._replicas.get(shard_id) for shard_id in self._imports] if self._imports else ()
+        return [replica.shard for replica in replicas if replica is not None]
 
-    def is_open(self, name: str) -> bool:
+    def is_pending(self, name: str) -> bool:
         """Return whether a replica of a shard with this name is waiting for a primary."""
-        return any(shard_id.name == name for shard_id in (*self._cases, *self.expected))
+        return any(shard_id.name == name for shard_id in (*self._pending, *self.expected))
 
-    def homeless(self) -> Iterator[Shard]:
+    def shards_without_primary(self) -> Iterator[Shard]:
         """Yield the replicas without a primary whose jobs this node must include in listings and counts.
 
         Only one backup reports each shard: the one that is importing it or, before that, the lowest incarnation. Jobs
         that are already imported have been removed from the replica.
         """
-        for shard_id in dict.fromkeys((*self._cases, *self.expected)):
+        for shard_id in dict.fromkeys((*self._pending, *self.expected)):
             replica = self._replicas.get(shard_id)
-            if replica is None or shard_id.primary in self._roster:
+            if replica is None or shard_id.primary in self._member_list:
                 continue
-            if shard_id in self._imports or self._speaks_for(shard_id):
+            if shard_id in self._imports or self._is_reporter_for(shard_id):
                 yield replica.shard
 
-    def _speaks_for(self, shard_id: ShardId) -> bool:
-        case = self._cases.get(shard_id)
-        if case is None:
+    def _is_reporter_for(self, shard_id: ShardId) -> bool:
+        pending = self._pending.get(shard_id)
+        if pending is None:
             return (
-                self._roster.of_node(shard_id.primary.node) is None
+                self._member_list.of_node(shard_id.primary.node) is None
             )  # a primary that has returned reports its own shard
-        if shard_id in self._loans.moves.partial and self._loans.moves.resolve(shard_id).primary in self._roster:
+        if (
+            shard_id in self._assignments.moves.partial
+            and self._assignments.moves.resolve(shard_id).primary in self._member_list
+        ):
             return False
-        nothing: tuple[int, bool] = (0, False)
-        others = [life for life in self._peers(shard_id) if case.said.get(life) != nothing]
-        return all(self._roster.mine.life < life for life in others)
+        no_replica: tuple[int, bool] = (0, False)
+        others = [
+            incarnation
+            for incarnation in self._other_backups(shard_id)
+            if pending.positions.get(incarnation) != no_replica
+        ]
+        return all(self._member_list.mine.life < incarnation for incarnation in others)
 
-    def lacking(self) -> int:
+    def count_jobs_without_primary(self) -> int:
         """Count the jobs that have one copy fewer because their primary is gone."""
-        return sum(map(len, self.homeless()))
+        return sum(map(len, self.shards_without_primary()))
 
     # --- election -----------------------------------------------------------------------------------------------------
 
-    def on_gone(self, gone: Gone, now_ms: int) -> None:
+    def handle_member_removed(self, departed: Gone, now_ms: int) -> None:
         """Start takeovers for the shards of a departed member."""
-        life = gone.member.incarnation
+        incarnation = departed.member.incarnation
         # A leaving node still takes over, because it may have the only replica. The exception is a primary that left
         # without finding a successor: then all nodes are stopping, and a takeover would put its jobs into several
         # journals.
-        if not (self.rests and gone.standing is MemberState.LEFT):
-            for shard_id in self._replicas.of(life):
-                self.begin(shard_id, now_ms)
-        for case in self._cases.values():
-            case.said.pop(life, None)
+        if not (self.skips_graceful_leavers and departed.standing is MemberState.LEFT):
+            for shard_id in self._replicas.of(incarnation):
+                self.start(shard_id, now_ms)
+        for pending in self._pending.values():
+            pending.positions.pop(incarnation, None)
 
-    def begin(self, shard_id: ShardId, now_ms: int) -> None:
+    def start(self, shard_id: ShardId, now_ms: int) -> None:
         """Start the election for a shard whose primary is gone or blocked."""
-        if shard_id in self._cases:
+        if shard_id in self._pending:
             return
         replica = self._replicas.get(shard_id)
         if replica is None:  # no usable replica
             self._replicas.drop(shard_id)
             return
-        self._cases[shard_id] = _Case(now_ms, shard_id.primary in self._roster)
-        for life in self._peers(shard_id):
-            self._outbox.send_reliable(life, self._replicas.reach(shard_id))
+        self._pending[shard_id] = _PendingTakeover(now_ms, shard_id.primary in self._member_list)
+        for incarnation in self._other_backups(shard_id):
+            self._outbox.send_reliable(incarnation, self._replicas.reach(shard_id))
 
-    def _peers(self, shard_id: ShardId) -> list[Incarnation]:
+    def _other_backups(self, shard_id: ShardId) -> list[Incarnation]:
         replica = self._replicas.get(shard_id)
-        mine = self._roster.mine.life
-        return [] if replica is None else [it for it in replica.followers if it != mine and it in self._roster]
+        local = self._member_list.mine.life
+        return (
+            []
+            if replica is None
+            else [backup for backup in replica.followers if backup != local and backup in self._member_list]
+        )
 
-    def on_replica_reach(self, sender: Incarnation, message: ReplicaPosition, now_ms: int) -> None:
-        case = self._cases.get(message.shard_id)
-        if case is not None:
-            case.said[sender] = _reach(message)
+    def handle_replica_position(self, sender: Incarnation, message: ReplicaPosition, now_ms: int) -> None:
+        pending = self._pending.get(message.shard_id)
+        if pending is not None:
+            pending.positions[sender] = _position_of(message)
         elif message.next_index:  # do not answer a message that is itself the reply of a node without a replica
             self._outbox.send_reliable(sender, self._replicas.reach(message.shard_id))
 
-    def settle(self, now_ms: int) -> None:
+    def process_pending(self, now_ms: int) -> None:
         """Import the next chunks, retry deferred queries, and advance each takeover as far as possible."""
-        if self.closed:
-            self.finish(now_ms)
-        for it in [it for it in self._imports.values() if not it.is_in]:
-            if now_ms >= it.until_ms or 0 < it.after <= it.target.committed(it.target.shard.limits.backups):
-                self._step(it, now_ms)
-        asked, self._asked = self._asked, []
-        for sender, message in asked:
-            if sender in self._roster:
-                self.on_ask_loans(sender, message, now_ms)
+        if self.is_closed:
+            self.finish_imports(now_ms)
+        for shard_import in [
+            shard_import for shard_import in self._imports.values() if not shard_import.is_fully_merged
+        ]:
+            if now_ms >= shard_import.next_at_ms or 0 < shard_import.awaited_index <= shard_import.target.committed(
+                shard_import.target.shard.limits.backups
+            ):
+                self._advance_import(shard_import, now_ms)
+        deferred, self._deferred_queries = self._deferred_queries, []
+        for sender, message in deferred:
+            if sender in self._member_list:
+                self.handle_recovery_query(sender, message, now_ms)
         if not self._majority.holds:
             return
-        for shard_id, case in list(self._cases.items()):
-            if self._censuses.is_open(shard_id) or shard_id in self._imports:
+        for shard_id, pending in list(self._pending.items()):
+            if self._queries.is_in_progress(shard_id) or shard_id in self._imports:
                 continue
             if shard_id not in self._replicas:
-                self._give_up(shard_id)
+                self._abandon(shard_id)
                 continue
-            if case.returned_to is not None:
-                if case.returned_to in self._roster and now_ms < case.since_ms + RETURN_MS:
+            if pending.returned_to is not None:
+                if pending.returned_to in self._member_list and now_ms < pending.since_ms + RETURN_TIMEOUT_MS:
                     continue
-                case.returned_to, case.since_ms = None, now_ms
-            home = self._roster.get(shard_id.primary)
-            if home is not None and not home.lagging and case.known is None:
-                if case.supersedes:
-                    self._step_back(shard_id)
+                pending.returned_to, pending.since_ms = None, now_ms
+            primary = self._member_list.get(shard_id.primary)
+            if primary is not None and not primary.lagging and pending.query_result is None:
+                if pending.is_superseding:
+                    self._cancel_supersession(shard_id)
                 else:
                     self.drop(shard_id, now_ms)  # the replica came from the journal, and its primary is now a member
                 continue
-            heir, kept = self._heir(shard_id, infers=True)
-            if kept or (heir is not None and heir.primary == self._roster.mine.life):
+            successor, has_replica = self._find_successor(shard_id, infer=True)
+            if has_replica or (successor is not None and successor.primary == self._member_list.mine.life):
                 self.drop(shard_id, now_ms)
                 continue
-            if case.known is not None:
-                if now_ms >= case.take_at_ms and not self._must_wait(shard_id):
-                    self._import(case.known, now_ms)
+            if pending.query_result is not None:
+                if now_ms >= pending.import_at_ms and not self._must_wait(shard_id):
+                    self._start_import(pending.query_result, now_ms)
                 continue
-            if case.waits_for is not None:
-                is_in_time = now_ms < case.since_ms + self._again_ms or self._is_at_it(shard_id, case)
-                if case.waits_for in self._roster and is_in_time:
+            if pending.elected is not None:
+                is_in_time = now_ms < pending.since_ms + self._reelection_ms or self._has_elected_started(
+                    shard_id, pending
+                )
+                if pending.elected in self._member_list and is_in_time:
                     continue
-                case.said.pop(case.waits_for, None)
-                case.since_ms, case.waits_for = now_ms, None
-            missing = [life for life in self._peers(shard_id) if life not in case.said]
-            if missing and now_ms < case.since_ms + AGREE_MS:
+                pending.positions.pop(pending.elected, None)
+                pending.since_ms, pending.elected = now_ms, None
+            missing = [
+                incarnation for incarnation in self._other_backups(shard_id) if incarnation not in pending.positions
+            ]
+            if missing and now_ms < pending.since_ms + ELECTION_TIMEOUT_MS:
                 continue
-            case.said[self._roster.mine.life] = _reach(self._replicas.reach(shard_id))
-            here = {life: reach for life, reach in case.said.items() if life in self._roster}
-            furthest = max(here.values())
-            best = min(life for life, reach in here.items() if reach == furthest)
-            if best == self._roster.mine.life:
-                self._censuses.begin(
-                    shard_id, self._take, self.hear_late, now_ms, self._replicas.reach(shard_id).next_index
+            pending.positions[self._member_list.mine.life] = _position_of(self._replicas.reach(shard_id))
+            live_positions = {
+                incarnation: position
+                for incarnation, position in pending.positions.items()
+                if incarnation in self._member_list
+            }
+            furthest = max(live_positions.values())
+            winner = min(incarnation for incarnation, position in live_positions.items() if position == furthest)
+            if winner == self._member_list.mine.life:
+                self._queries.start(
+                    shard_id,
+                    self._handle_query_result,
+                    self.handle_late_reply,
+                    now_ms,
+                    self._replicas.reach(shard_id).next_index,
                 )
             else:
-                case.waits_for = best
+                pending.elected = winner
 
     def _must_wait(self, shard_id: ShardId) -> bool:
         """Return whether the import must wait although the recovery query has finished."""
-        row = self._roster.of_node(shard_id.primary.node)
-        if self._majority.is_on and row is not None and row.life.boot == shard_id.primary.boot:
+        member = self._member_list.of_node(shard_id.primary.node)
+        if self._majority.is_on and member is not None and member.life.boot == shard_id.primary.boot:
             return True  # the primary has rejoined and will verify the shard; a new process might not
-        into = self._shards.own if shard_id.name == "own" else self._shards.delayed
+        target = self._shards.own if shard_id.name == "own" else self._shards.delayed
         # A frozen target may be about to move, and jobs imported into it now would be lost.
-        return into is not None and into.frozen
+        return target is not None and target.frozen
 
     def phase(self, shard_id: ShardId) -> Phase | None:
         """Return the takeover phase of a local replica, or None if its primary is alive."""
-        case = self._cases.get(shard_id)
+        pending = self._pending.get(shard_id)
         if shard_id in self._imports:
             return Phase.ABSORBING
-        if case is None:
+        if pending is None:
             return Phase.EXPECTING if shard_id in self.expected else None
-        if case.returned_to is not None or case.sent_to is not None:
+        if pending.returned_to is not None or pending.sent_to is not None:
             return Phase.RETURNED
-        if case.known is not None:
+        if pending.query_result is not None:
             return Phase.FENCED
-        if self._censuses.is_open(shard_id):
+        if self._queries.is_in_progress(shard_id):
             return Phase.ASKING
-        return Phase.AGREEING if case.waits_for is None else Phase.DEFERRING
+        return Phase.AGREEING if pending.elected is None else Phase.DEFERRING
 
-    def holds_up(self) -> list[NodeId]:
+    def blocked_nodes(self) -> list[NodeId]:
         """Return the nodes whose shards this node has to import but cannot import yet."""
-        return [it.primary.node for it, case in self._cases.items() if case.known is not None and self._must_wait(it)]
+        return [
+            shard_id.primary.node
+            for shard_id, pending in self._pending.items()
+            if pending.query_result is not None and self._must_wait(shard_id)
+        ]
 
-    def _is_at_it(self, shard_id: ShardId, case: _Case) -> bool:
+    def _has_elected_started(self, shard_id: ShardId, pending: _PendingTakeover) -> bool:
         """Return whether the winner of the election has started to import the shard."""
-        return shard_id in self._loans.moves.partial and self._loans.moves.resolve(shard_id).primary == case.waits_for
+        return (
+            shard_id in self._assignments.moves.partial
+            and self._assignments.moves.resolve(shard_id).primary == pending.elected
+        )
 
     # --- import -------------------------------------------------------------------------------------------------------
 
-    def _take(self, census: Census, now_ms: int) -> None:
+    def _handle_query_result(self, query: RecoveryQuery, now_ms: int) -> None:
         """Act on a finished recovery query: import the shard now, or once the old primary must have stopped."""
-        case = self._cases.get(census.shard_id)
-        is_on = self._majority.is_on
-        if case is not None and census.into == census.shard_id:  # the restarted primary has claimed the shard
-            home = self._roster.of_node(census.shard_id.primary.node)
-            case.returned_to, case.since_ms = None if home is None else home.life, now_ms
+        pending = self._pending.get(query.shard_id)
+        is_majority_mode = self._majority.is_on
+        if pending is not None and query.moved_into == query.shard_id:  # the restarted primary has claimed the shard
+            primary = self._member_list.of_node(query.shard_id.primary.node)
+            pending.returned_to, pending.since_ms = None if primary is None else primary.life, now_ms
             return
-        if case is None or census.into is not None or not (is_on or self._must_wait(census.shard_id)):
-            self._import(census, now_ms)
-        elif not is_on or self._majority.is_enough(census.loans):
-            case.known, case.take_at_ms = census, now_ms + (self._majority.takeover_ms if is_on else 0)
+        if pending is None or query.moved_into is not None or not (is_majority_mode or self._must_wait(query.shard_id)):
+            self._start_import(query, now_ms)
+        elif not is_majority_mode or self._majority.is_enough(query.assignments):
+            pending.query_result, pending.import_at_ms = (
+                query,
+                now_ms + (self._majority.takeover_ms if is_majority_mode else 0),
+            )
         else:
-            case.said.clear()
-            case.since_ms = now_ms
+            pending.positions.clear()
+            pending.since_ms = now_ms
 
-    def _give_up(self, shard_id: ShardId) -> None:
+    def _abandon(self, shard_id: ShardId) -> None:
         """Drop a takeover and its replica. If the primary is alive, direct the members to follow it again."""
-        self._cases.pop(shard_id, None)
+        self._pending.pop(shard_id, None)
         self._replicas.drop(shard_id)
-        if shard_id.primary in self._roster:
-            self.tell_all(ShardMoved(shard_id, shard_id))
+        if shard_id.primary in self._member_list:
+            self.broadcast(ShardMoved(shard_id, shard_id))
 
-    def _step_back(self, shard_id: ShardId) -> None:
+    def _cancel_supersession(self, shard_id: ShardId) -> None:
         """Cancel the takeover from a primary whose event loop runs again, and keep the replica."""
-        home = self._roster.get(shard_id.primary)
-        if home is not None:
-            home.age_ms = 0  # its next heartbeat will confirm this
-        if self._cases.pop(shard_id, None) is not None:
-            self._censuses.cancel(shard_id)
-            self.tell_all(ShardMoved(shard_id, shard_id))
+        primary = self._member_list.get(shard_id.primary)
+        if primary is not None:
+            primary.age_ms = 0  # its next heartbeat will confirm this
+        if self._pending.pop(shard_id, None) is not None:
+            self._queries.cancel(shard_id)
+            self.broadcast(ShardMoved(shard_id, shard_id))
 
-    def _import(self, census: Census, now_ms: int) -> None:
+    def _start_import(self, query: RecoveryQuery, now_ms: int) -> None:
         """Start importing a replica. A small one is imported completely in this call."""
-        shard_id = census.shard_id
+        shard_id = query.shard_id
         replica = self._replicas.get(shard_id)
-        if replica is None or census.into is not None:
-            self._give_up(shard_id)
+        if replica is None or query.moved_into is not None:
+            self._abandon(shard_id)
             return
-        target = self._shards.own if shard_id.name == "own" else self._begin_delayed(shard_id.term + 1)
-        behind_ms = self._roster.behind_ms(shard_id.primary)
-        shard, here = replica.shard, target.shard
-        told = {loan.run.job for loans in census.loans.values() for loan in loans}
-        first = {job for job in chain(shard.rounds, told) if job in shard} | shard.common(here)
-        first.update([job for job in shard.dead if job in here])
-        lent: dict[Incarnation, list[JobId]] = {}
+        target = self._shards.own if shard_id.name == "own" else self._become_owner(shard_id.term + 1)
+        clock_offset_ms = self._member_list.behind_ms(shard_id.primary)
+        shard, target_shard = replica.shard, target.shard
+        reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
+        first_batch = {job for job in chain(shard.rounds, reported) if job in shard} | shard.common(target_shard)
+        first_batch.update([job for job in shard.dead if job in target_shard])
+        assigned_by_worker: dict[Incarnation, list[JobId]] = {}
         for record in shard.records.values():
             if record.worker is not None:
-                lent.setdefault(record.worker, []).append(record.job)
-            elif not _only_waits(record):
-                first.add(record.job)
-        first.update(*lent.values())
+                assigned_by_worker.setdefault(record.worker, []).append(record.job)
+            elif not _is_unassigned(record):
+                first_batch.add(record.job)
+        first_batch.update(*assigned_by_worker.values())
         limits = shard.limits
-        is_small = len(shard) - len(first) + len(shard.memory) <= limits.at_once_count
+        is_small = len(shard) - len(first_batch) + len(shard.memory) <= limits.at_once_count
         # Import at-most-once jobs in one step. If this node died during a gradual import, another backup would take
         # over jobs that had already started here.
         is_small = is_small or any(header.once for header in shard.headers.from_number(0))
-        it = _Import(shard_id, target, replica.behind_ms if behind_ms is None else behind_ms, iter(()))
+        shard_import = _Import(
+            shard_id, target, replica.behind_ms if clock_offset_ms is None else clock_offset_ms, iter(())
+        )
         chunks: Iterable[Chunk] = chain(export_all(shard), (export_plans(shard),))
         if not is_small:
-            ended = [job for job in here.live() if job in shard.memory]
-            chunks = [*export_jobs(shard, first), *export_memory(shard, ended), export_plans(shard)]
-            shard.leave_out(first)
-            it.pieces = chain(
-                move_out(shard, PIECE_FACTOR * limits.chunk_bytes),
+            ended = [job for job in target_shard.live() if job in shard.memory]
+            chunks = [*export_jobs(shard, first_batch), *export_memory(shard, ended), export_plans(shard)]
+            shard.leave_out(first_batch)
+            shard_import.chunks = chain(
+                move_out(shard, JOB_CHUNK_FACTOR * limits.chunk_bytes),
                 export_memory(shard, shard.memory.jobs(), limits.chunk_bytes),
             )
-        replica.is_still, self._imports[shard_id], it.until_ms = True, it, now_ms + 1
+        replica.is_still, self._imports[shard_id], shard_import.next_at_ms = True, shard_import, now_ms + 1
         if not replica.number:
             self._damaged[shard_id] = None
         for chunk in chunks:
-            self._put_in(it, chunk, now_ms)
-        is_over = is_small and self._is_copied_soon(target)
-        self.take_loans(target, census, lent, now_ms, more=not is_over)
-        if is_over:
-            self._end(it)
+            self._merge_chunk(shard_import, chunk, now_ms)
+        is_done = is_small and self._is_replicated_soon(target)
+        self.adopt_assignments(target, query, assigned_by_worker, now_ms, more=not is_done)
+        if is_done:
+            self._complete_import(shard_import)
         elif is_small:
             shard.leave_out([*shard.live(), *shard.dead])
 
-    def _is_copied_soon(self, log: ShardLog) -> bool:
+    def _is_replicated_soon(self, log: ShardLog) -> bool:
         """Return whether the shard's backups will receive an import before its announcement.
 
         This is not the case while a backup is loading a snapshot, or is about to load a large one.
         """
-        followers = [it for life, it in log.followers.items() if life in self._roster]
-        if followers:
-            return all(it.loading is None for it in followers)
-        return not self._roster.peers or len(log.shard) <= log.shard.limits.at_once_count
+        backups = [backup for incarnation, backup in log.followers.items() if incarnation in self._member_list]
+        if backups:
+            return all(backup.loading is None for backup in backups)
+        return not self._member_list.peers or len(log.shard) <= log.shard.limits.at_once_count
 
-    def _put_in(self, it: _Import, chunk: Chunk, now_ms: int) -> None:
+    def _merge_chunk(self, shard_import: _Import, chunk: Chunk, now_ms: int) -> None:
         try:
             # If the primary only became unreachable, it may still start its at-most-once jobs, so they are in doubt.
-            surely = self._roster.ended_in_sight(it.shard_id.primary)
-            it.count += merge(it.target, chunk.shifted(it.behind_ms), it.shard_id, now_ms, surely=surely)
+            is_source_current = self._member_list.ended_in_sight(shard_import.shard_id.primary)
+            shard_import.job_count += merge(
+                shard_import.target,
+                chunk.shifted(shard_import.clock_offset_ms),
+                shard_import.shard_id,
+                now_ms,
+                is_source_current=is_source_current,
+            )
         except Exception as error:  # one invalid chunk must not stop the import of the others
-            self._outbox.emit(misbehavior_event(it.shard_id.primary, chunk, error))
+            self._outbox.emit(misbehavior_event(shard_import.shard_id.primary, chunk, error))
 
-    def _put_in_next(self, it: _Import, now_ms: int) -> bool:
-        chunk = next(it.pieces, None)
+    def _merge_next_chunk(self, shard_import: _Import, now_ms: int) -> bool:
+        chunk = next(shard_import.chunks, None)
         if chunk is None:
             return False
         if chunk != Chunk(epoch=chunk.epoch):
-            self._put_in(it, chunk, now_ms)
-        it.after, it.until_ms = 0, now_ms + 1
+            self._merge_chunk(shard_import, chunk, now_ms)
+        shard_import.awaited_index, shard_import.next_at_ms = 0, now_ms + 1
         if not chunk.jobs:
-            it.after, it.until_ms = it.target.last, now_ms + PATIENCE_MS
+            shard_import.awaited_index, shard_import.next_at_ms = (
+                shard_import.target.last,
+                now_ms + RESULT_CHUNK_WAIT_MS,
+            )
         return True
 
-    def _step(self, it: _Import, now_ms: int) -> None:
+    def _advance_import(self, shard_import: _Import, now_ms: int) -> None:
         """Merge the next chunk. After the last one, announce the import as soon as it is committed."""
-        if not self._put_in_next(it, now_ms):
-            it.is_in = True
+        if not self._merge_next_chunk(shard_import, now_ms):
+            shard_import.is_fully_merged = True
             # The other backups drop their replicas on the announcement, so it must wait for the new replicas.
-            it.target.when_committed(it.target.shard.limits.backups, partial(self._tell_end, it))
+            shard_import.target.when_committed(
+                shard_import.target.shard.limits.backups, partial(self._announce_import, shard_import)
+            )
 
-    def _tell_end(self, it: _Import) -> None:
-        if self._imports.get(it.shard_id) is it:
-            took = ShardMoved(it.shard_id, it.target.id)
-            self.tell_all(took)
-            self._loans.handle_shard_moved(took)
-            self._end(it)
+    def _announce_import(self, shard_import: _Import) -> None:
+        if self._imports.get(shard_import.shard_id) is shard_import:
+            moved = ShardMoved(shard_import.shard_id, shard_import.target.id)
+            self.broadcast(moved)
+            self._assignments.handle_shard_moved(moved)
+            self._complete_import(shard_import)
 
-    def _end(self, it: _Import) -> None:
-        del self._imports[it.shard_id]
-        self._cases.pop(it.shard_id, None)
-        self._replicas.drop(it.shard_id)
-        if it.count:
-            self._outbox.emit(TakeoverCompleted(self._roster.name_of(it.shard_id.primary), it.count))
-        doubted = doubtful(it.target.shard, it.shard_id.primary.node)
-        if doubted:
-            self._outbox.emit(JobsInDoubt(self._roster.name_of(it.shard_id.primary), len(doubted)))
+    def _complete_import(self, shard_import: _Import) -> None:
+        del self._imports[shard_import.shard_id]
+        self._pending.pop(shard_import.shard_id, None)
+        self._replicas.drop(shard_import.shard_id)
+        if shard_import.job_count:
+            self._outbox.emit(
+                TakeoverCompleted(self._member_list.name_of(shard_import.shard_id.primary), shard_import.job_count)
+            )
+        in_doubt = jobs_in_doubt(shard_import.target.shard, shard_import.shard_id.primary.node)
+        if in_doubt:
+            self._outbox.emit(JobsInDoubt(self._member_list.name_of(shard_import.shard_id.primary), len(in_doubt)))
 
-    def finish(self, now_ms: int, shard_id: ShardId | None = None) -> None:
+    def finish_imports(self, now_ms: int, shard_id: ShardId | None = None) -> None:
         """Finish all running imports at once, or only the import of `shard_id` if it is given."""
-        for its, it in list(self._imports.items()):
-            if shard_id in (None, its):
-                while self._put_in_next(it, now_ms):
+        for source_id, shard_import in list(self._imports.items()):
+            if shard_id in (None, source_id):
+                while self._merge_next_chunk(shard_import, now_ms):
                     pass
-                self._tell_end(it)
+                self._announce_import(shard_import)
 
-    def knows_all(self, shard_id: ShardId) -> bool:
+    def has_query_result(self, shard_id: ShardId) -> bool:
         """Return whether the recovery query for the shard has finished and the import is waiting to start."""
-        case = self._cases.get(shard_id)
-        return case is not None and case.known is not None
+        pending = self._pending.get(shard_id)
+        return pending is not None and pending.query_result is not None
 
-    def take_in(self, shard_id: ShardId, now_ms: int) -> None:
+    def start_waiting_import(self, shard_id: ShardId, now_ms: int) -> None:
         """Start an import that was waiting for the local shard to resume."""
-        case = self._cases.get(shard_id)
-        if case is not None and case.known is not None:
-            self._import(case.known, now_ms)
+        pending = self._pending.get(shard_id)
+        if pending is not None and pending.query_result is not None:
+            self._start_import(pending.query_result, now_ms)
 
-    def is_to_take(self, shard_id: ShardId) -> bool:
+    def awaits_takeover(self, shard_id: ShardId) -> bool:
         """Return whether this node has a replica of the shard and its primary is gone."""
-        return (shard_id in self._cases or shard_id in self.expected) and shard_id.primary not in self._roster
+        return (shard_id in self._pending or shard_id in self.expected) and shard_id.primary not in self._member_list
 
-    def take_loans(
-        self, target: ShardLog, census: Census, lent: dict[Incarnation, list[JobId]], now_ms: int, *, more: bool = False
+    def adopt_assignments(
+        self,
+        target: ShardLog,
+        query: RecoveryQuery,
+        assigned_by_worker: dict[Incarnation, list[JobId]],
+        now_ms: int,
+        *,
+        more: bool = False,
     ) -> None:
         """Announce that a shard is now part of `target`, and apply the results of its recovery query.
 
@@ -507,38 +567,44 @@ class Takeover:
             assigned_by_worker: The jobs that the shard shows as assigned to each worker.
             more: Whether unassigned jobs remain to be imported.
         """
-        shard_id = census.shard_id
-        took = ShardMoved(shard_id, target.id, more)
-        self.tell_all(took)
-        for source in self._loans.moves.destinations:
-            if source.primary in self._roster and self._loans.moves.resolve(source) == shard_id:
+        shard_id = query.shard_id
+        moved = ShardMoved(shard_id, target.id, more)
+        self.broadcast(moved)
+        for source in self._assignments.moves.destinations:
+            if source.primary in self._member_list and self._assignments.moves.resolve(source) == shard_id:
                 # its first successor may not have notified it
                 self._outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
-        latest: dict[JobId, int] = {}
-        for loans in census.loans.values():
-            for it in loans:
-                latest[it.run.job] = max(it.run.attempt, latest.get(it.run.job, 0))
-        for life, loans in census.loans.items():
-            newest = [it for it in loans if it.run.attempt == latest[it.run.job]]
-            adopt(target, life, newest, lent.get(life, []), shard_id, now_ms)
-        self.orphans(target, now_ms)
-        if took.into == shard_id:
-            self._loans.resume_shard(shard_id)
+        latest_attempts: dict[JobId, int] = {}
+        for assignments in query.assignments.values():
+            for assignment in assignments:
+                latest_attempts[assignment.run.job] = max(
+                    assignment.run.attempt, latest_attempts.get(assignment.run.job, 0)
+                )
+        for incarnation, assignments in query.assignments.items():
+            newest = [
+                assignment
+                for assignment in assignments
+                if assignment.run.attempt == latest_attempts[assignment.run.job]
+            ]
+            adopt_reported(target, incarnation, newest, assigned_by_worker.get(incarnation, []), shard_id, now_ms)
+        self.requeue_orphans(target, now_ms)
+        if moved.into == shard_id:
+            self._assignments.resume_shard(shard_id)
         else:
-            self._loans.handle_shard_moved(took)
-        for life, loans in census.loans.items():
-            reports = [it.report for it in loans if it.report is not None]
+            self._assignments.handle_shard_moved(moved)
+        for incarnation, assignments in query.assignments.items():
+            reports = [assignment.report for assignment in assignments if assignment.report is not None]
             if reports:
-                self._on_reports(target, life, reports, now_ms)
-        if census.open:
-            self._lent[shard_id] = lent
+                self._on_reports(target, incarnation, reports, now_ms)
+        if query.awaiting:
+            self._assigned_at_import[shard_id] = assigned_by_worker
 
-    def tell_all(self, took: ShardMoved) -> None:
+    def broadcast(self, moved: ShardMoved) -> None:
         """Send the new location of a shard to all other members."""
-        for row in self._roster.others:
-            self._outbox.send_reliable(row.life, took)
+        for member in self._member_list.others:
+            self._outbox.send_reliable(member.life, moved)
 
-    def orphans(self, target: ShardLog, now_ms: int, *, of: NodeId | None = None) -> None:
+    def requeue_orphans(self, target: ShardLog, now_ms: int, *, only_node: NodeId | None = None) -> None:
         """Requeue or finish the jobs in a shard that are assigned or pinned to departed members.
 
         Reports that those members sent while the shard was frozen are applied first, so finished jobs do not run again.
@@ -546,100 +612,118 @@ class Takeover:
         Args:
             only_node: If given, handle only the incarnations of this node.
         """
-        held_back, target.held_back = target.held_back, {}
-        for executor, report in held_back.values():
-            if report is not None and executor not in self._roster:  # live workers send their reports again
-                self._on_reports(target, executor, [report], now_ms)
-        members = pinned(target.shard) | target.shard.lent.keys()
-        for life in sorted(it for it in members if it not in self._roster and of in (None, it.node)):
-            now = self._roster.now(life)
-            if now is None:
-                orphan(target, life, now_ms, ended=self._roster.how_ended(life), unseen=True)
+        buffered, target.held_back = target.held_back, {}
+        for worker, report in buffered.values():
+            if report is not None and worker not in self._member_list:  # live workers send their reports again
+                self._on_reports(target, worker, [report], now_ms)
+        members = pinned_members(target.shard) | target.shard.lent.keys()
+        for incarnation in sorted(
+            member for member in members if member not in self._member_list and only_node in (None, member.node)
+        ):
+            current = self._member_list.now(incarnation)
+            if current is None:
+                requeue_jobs_of(
+                    target,
+                    incarnation,
+                    now_ms,
+                    final_state=self._member_list.how_ended(incarnation),
+                    is_progress_unknown=True,
+                )
             else:
-                follow(target, life, now)
+                reassign_after_rejoin(target, incarnation, current)
 
-    def hear_late(self, census: Census, sender: Incarnation, now_ms: int) -> None:
+    def handle_late_reply(self, query: RecoveryQuery, sender: Incarnation, now_ms: int) -> None:
         """Apply a reply to a recovery query that arrived after the shard got its new primary."""
-        self.finish(now_ms, census.shard_id)
-        target = self._shards.get(self._loans.moves.resolve(census.shard_id))
+        self.finish_imports(now_ms, query.shard_id)
+        target = self._shards.get(self._assignments.moves.resolve(query.shard_id))
         if target is None or target.frozen:
             return
-        loans = census.loans.get(sender, [])
-        lent = self._lent.get(census.shard_id, {}).get(sender, [])
-        adopt(target, sender, loans, lent, census.shard_id, now_ms)
-        reports = [it.report for it in loans if it.report is not None]
+        assignments = query.assignments.get(sender, [])
+        assigned_by_worker = self._assigned_at_import.get(query.shard_id, {}).get(sender, [])
+        adopt_reported(target, sender, assignments, assigned_by_worker, query.shard_id, now_ms)
+        reports = [assignment.report for assignment in assignments if assignment.report is not None]
         if reports:
             self._on_reports(target, sender, reports, now_ms)
-        if not census.open:
-            self._lent.pop(census.shard_id, None)
+        if not query.awaiting:
+            self._assigned_at_import.pop(query.shard_id, None)
 
     # --- queries from other nodes -------------------------------------------------------------------------------------
 
-    def on_ask_loans(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
+    def handle_recovery_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
         """Reply to a node that is taking over a shard or verifying its own, or defer the reply."""
-        self.finish(now_ms, message.shard_id)
-        home = self._roster.get(message.shard_id.primary)
+        self.finish_imports(now_ms, message.shard_id)
+        primary = self._member_list.get(message.shard_id.primary)
         if sender == message.shard_id.primary:
-            self._step_back(message.shard_id)
+            self._cancel_supersession(message.shard_id)
         elif sender.node == message.shard_id.primary.node:
-            further = self._further(sender, message)
-            if further is not None:
-                self._return(further, sender, now_ms)
-                self._loans.answer_recovery_query(sender, message.ref, message.shard_id, further, has_replica=True)
+            longer_replica = self._find_longer_replica(sender, message)
+            if longer_replica is not None:
+                self._return_replica(longer_replica, sender, now_ms)
+                self._assignments.answer_recovery_query(
+                    sender, message.ref, message.shard_id, longer_replica, has_replica=True
+                )
                 return
             self.drop(message.shard_id, now_ms)
-            if self.is_to_take(self._loans.moves.resolve(message.shard_id)):
-                self._asked.append((sender, message))  # reply when the successor shard has a new primary
+            if self.awaits_takeover(self._assignments.moves.resolve(message.shard_id)):
+                self._deferred_queries.append((sender, message))  # reply when the successor shard has a new primary
                 return
-        elif self._majority.is_on and home is not None and not home.lagging:
-            self._asked.append((sender, message))  # reply when the primary no longer counts as alive here
+        elif self._majority.is_on and primary is not None and not primary.lagging:
+            self._deferred_queries.append((sender, message))  # reply when the primary no longer counts as alive here
             return
-        heir, kept = self._heir(message.shard_id, infers=sender.node != message.shard_id.primary.node)
-        if heir is not None and heir.primary == self._roster.mine.life and self._shards.get(heir) is None:
+        successor, has_replica = self._find_successor(
+            message.shard_id, infer=sender.node != message.shard_id.primary.node
+        )
+        if (
+            successor is not None
+            and successor.primary == self._member_list.mine.life
+            and self._shards.get(successor) is None
+        ):
             # This node has returned too, and has not yet verified the successor shard.
-            before = self._shards.own if heir.name == "own" else self._shards.delayed
-            heir, kept = (heir, False) if before is None else (before.id, True)
-        self._loans.answer_recovery_query(sender, message.ref, message.shard_id, heir, has_replica=kept)
+            frozen_log = self._shards.own if successor.name == "own" else self._shards.delayed
+            successor, has_replica = (successor, False) if frozen_log is None else (frozen_log.id, True)
+        self._assignments.answer_recovery_query(
+            sender, message.ref, message.shard_id, successor, has_replica=has_replica
+        )
 
-    def _return(self, shard_id: ShardId, home: Incarnation, now_ms: int) -> None:
+    def _return_replica(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> None:
         """Send the replica, once, to a restarted primary whose journal has fewer entries."""
-        self.begin(shard_id, now_ms)
-        case, replica = self._cases[shard_id], self._replicas.get(shard_id)
-        if case.sent_to == home or replica is None:
+        self.start(shard_id, now_ms)
+        pending, replica = self._pending[shard_id], self._replicas.get(shard_id)
+        if pending.sent_to == primary or replica is None:
             return
-        if case.known is not None or self._censuses.is_open(shard_id):
-            self._censuses.cancel(shard_id)
-            self.tell_all(ShardMoved(shard_id, shard_id))
-        case.known = case.waits_for = None
-        case.returned_to = case.sent_to = home
-        case.since_ms = now_ms
-        offer(self._outbox, home, shard_id, replica.shard, now_ms, replica.number)
+        if pending.query_result is not None or self._queries.is_in_progress(shard_id):
+            self._queries.cancel(shard_id)
+            self.broadcast(ShardMoved(shard_id, shard_id))
+        pending.query_result = pending.elected = None
+        pending.returned_to = pending.sent_to = primary
+        pending.since_ms = now_ms
+        send_shard(self._outbox, primary, shard_id, replica.shard, now_ms, replica.number)
 
-    def _further(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
+    def _find_longer_replica(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
         """Return the id of a local replica that is ahead of the restarted primary's journal, or None.
 
         The replica may belong to a later incarnation of the shard, which the primary's journal does not know.
         """
         shard_id = (
             message.shard_id
-            if message.shard_id in self._loans.moves.partial
-            else self._loans.moves.resolve(message.shard_id)
+            if message.shard_id in self._assignments.moves.partial
+            else self._assignments.moves.resolve(message.shard_id)
         )
         replica = self._replicas.get(shard_id)
         if replica is None or not replica.number or not message.next_index:
             return None
         if shard_id == message.shard_id:
-            is_further = message.next_index <= replica.number
+            is_longer = message.next_index <= replica.number
         else:
-            is_further = shard_id.primary.node == sender.node and shard_id.primary not in self._roster
-        if not is_further:
+            is_longer = shard_id.primary.node == sender.node and shard_id.primary not in self._member_list
+        if not is_longer:
             return None
         if shard_id in self.expected:
             # The backups listed in a replica from the journal may be gone, so include all members in the election.
-            replica.followers = [row.life for row in self._roster.others]
+            replica.followers = [member.life for member in self._member_list.others]
         return shard_id
 
-    def _heir(self, shard_id: ShardId, *, infers: bool) -> tuple[ShardId | None, bool]:
+    def _find_successor(self, shard_id: ShardId, *, infer: bool) -> tuple[ShardId | None, bool]:
         """Return the shard into which a shard has been merged, or None, and whether it is an orphaned local replica.
 
         A node finishes with an earlier incarnation of its shard before it starts a later one. A complete replica of the
@@ -648,71 +732,78 @@ class Takeover:
         Args:
             infer: Whether a later incarnation of the shard counts as its successor. False if its primary is asking.
         """
-        into = None if shard_id in self._loans.moves.partial else self._loans.moves.resolve(shard_id)
-        if not infers or into is None or (into != shard_id and into.primary in self._roster):
+        into = None if shard_id in self._assignments.moves.partial else self._assignments.moves.resolve(shard_id)
+        if not infer or into is None or (into != shard_id and into.primary in self._member_list):
             return (None if into == shard_id else into), False
-        for name, replica in self._replicas:
-            is_later = name == into != shard_id or _is_later(name, into)
-            if is_later and replica.is_whole and replica.number and name.primary not in self._roster:
-                return name, True
-        for name in self._loans.moves.destinations:
-            latest = self._loans.moves.resolve(name)
-            if _is_later(name, into) and latest.primary == self._roster.mine.life and name not in self._damaged:
+        for other_id, replica in self._replicas:
+            is_later = other_id == into != shard_id or _is_later(other_id, into)
+            if is_later and replica.is_whole and replica.number and other_id.primary not in self._member_list:
+                return other_id, True
+        for other_id in self._assignments.moves.destinations:
+            latest = self._assignments.moves.resolve(other_id)
+            if (
+                _is_later(other_id, into)
+                and latest.primary == self._member_list.mine.life
+                and other_id not in self._damaged
+            ):
                 return latest, False
         return (None if into == shard_id else into), False
 
     def drop(self, shard_id: ShardId, now_ms: int) -> None:
         """Drop the replica and the takeover of a shard that has another primary now."""
-        self.finish(now_ms, shard_id)
+        self.finish_imports(now_ms, shard_id)
         self._replicas.drop(shard_id)
-        self._cases.pop(shard_id, None)
+        self._pending.pop(shard_id, None)
         self.expected.pop(shard_id, None)
-        self._censuses.cancel(shard_id)
+        self._queries.cancel(shard_id)
 
-    def be_reborn(self) -> None:
+    def reset_after_rejoin(self) -> None:
         """Restart all takeovers and drop the replicas of live primaries, because the links have restarted."""
-        self._asked.clear()
-        for case in self._cases.values():
-            case.waits_for = case.known = case.returned_to = case.sent_to = None
+        self._deferred_queries.clear()
+        for pending in self._pending.values():
+            pending.elected = pending.query_result = pending.returned_to = pending.sent_to = None
         for shard_id, _ in list(self._replicas):
-            if shard_id.primary in self._roster:
+            if shard_id.primary in self._member_list:
                 self._replicas.drop(shard_id)
 
     # --- time -----------------------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int | None:
         """Return the time of the next election timeout or import step, or None."""
-        least = min((it.until_ms for it in self._imports.values() if not it.is_in), default=None)
-        for shard_id, case in self._cases.items():
-            if self._censuses.is_open(shard_id) or shard_id in self._imports or not self._majority.holds:
+        earliest_ms = min(
+            (shard_import.next_at_ms for shard_import in self._imports.values() if not shard_import.is_fully_merged),
+            default=None,
+        )
+        for shard_id, pending in self._pending.items():
+            if self._queries.is_in_progress(shard_id) or shard_id in self._imports or not self._majority.holds:
                 continue
-            if case.returned_to is not None:
-                least = earliest(least, case.since_ms + RETURN_MS)
+            if pending.returned_to is not None:
+                earliest_ms = earliest(earliest_ms, pending.since_ms + RETURN_TIMEOUT_MS)
                 continue
-            if case.known is not None and self._must_wait(shard_id):
+            if pending.query_result is not None and self._must_wait(shard_id):
                 continue
-            if case.known is not None:
-                at_ms = case.take_at_ms
-                least = at_ms if least is None else min(least, at_ms)
+            if pending.query_result is not None:
+                at_ms = pending.import_at_ms
+                earliest_ms = at_ms if earliest_ms is None else min(earliest_ms, at_ms)
                 continue
-            if self._is_at_it(shard_id, case):
+            if self._has_elected_started(shard_id, pending):
                 continue
-            at_ms = case.since_ms + (AGREE_MS if case.waits_for is None else self._again_ms)
-            if least is None or at_ms < least:
-                least = at_ms
-        return least
+            at_ms = pending.since_ms + (ELECTION_TIMEOUT_MS if pending.elected is None else self._reelection_ms)
+            if earliest_ms is None or at_ms < earliest_ms:
+                earliest_ms = at_ms
+        return earliest_ms
 
 
-def _only_waits(record: JobRecord) -> bool:
+def _is_unassigned(record: JobRecord) -> bool:
     """Return whether the job is waiting, is not pinned to a member, and has no parent job."""
     return record.state in (JobState.READY, JobState.DELAYED) and record.target is None and not record.parent
 
 
-def _is_later(one: ShardId, other: ShardId) -> bool:
+def _is_later(shard_id: ShardId, other: ShardId) -> bool:
     """Return whether the first shard is a later incarnation or term of the other shard, on the same node."""
-    same = (one.name, one.primary.node) == (other.name, other.primary.node)
-    return same and (one.primary, one.term) > (other.primary, other.term)
+    is_same_origin = (shard_id.name, shard_id.primary.node) == (other.name, other.primary.node)
+    return is_same_origin and (shard_id.primary, shard_id.term) > (other.primary, other.term)
 
 
-def _reach(have: ReplicaPosition) -> tuple[int, bool]:
-    return have.next_index, have.complete
+def _position_of(message: ReplicaPosition) -> tuple[int, bool]:
+    return message.next_index, message.complete

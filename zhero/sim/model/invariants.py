@@ -20,7 +20,7 @@ from typing import Protocol
 
 from ...core.draining import LINGER_MS, STOP_MS
 from ...core.engine import Engine
-from ...core.failover.phases import Page
+from ...core.failover.phases import PhaseTracker
 from ...core.jobs.shard import Shard
 from ...core.jobs.snapshot import export_all, export_plans
 from ...core.limits import Limits
@@ -111,13 +111,13 @@ class Phases:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._page = Page()
+        self._page = PhaseTracker()
 
     def after(self, step: Step) -> None:
         if step.more:
             return
         try:
-            self._page.look(self._engine.phases(), self._engine.moved_shards, step.now_ms)
+            self._page.observe(self._engine.phases(), self._engine.moved_shards, step.now_ms)
         except Bug as bug:
             raise BrokenPromise(f"invalid shard phase: {bug}") from bug
 

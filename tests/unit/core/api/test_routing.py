@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cluster import TICK, Cluster, Peer, T, formed
 from zhero.core.api.routing import UNSURE_MS
-from zhero.core.failover.owner import DOUBTS_MS
+from zhero.core.failover.owner import VERIFY_AFTER_PAUSE_MS
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.schema.requests import (
     AbandonRequest,
@@ -313,7 +313,7 @@ def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
     (job,) = a.put("t", delay_ms=30_000)
     cluster.run(500)
     a.age_from_ms = b.age_from_ms = cluster.now_ms
-    cluster.run(DOUBTS_MS + 1_000)
+    cluster.run(VERIFY_AFTER_PAUSE_MS + 1_000)
     a.age_from_ms = None
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None

@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.cluster import TICK, Cluster, Peer, T, formed
 from zhero.core.draining import Draining
-from zhero.core.failover.transfer import Transfer
+from zhero.core.failover.transfer import Handoffs
 from zhero.core.jobs import snapshot
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Effect, Send
@@ -982,8 +982,8 @@ def test_successor_serves_large_delayed_shard_only_when_complete(
     assert not live_jobs(cluster)
 
 
-def transfer(peer: Peer) -> Transfer:
-    return peer.engine._placement.transfer
+def transfer(peer: Peer) -> Handoffs:
+    return peer.engine._placement.handoffs
 
 
 @pytest.mark.parametrize("visits", [True, False])

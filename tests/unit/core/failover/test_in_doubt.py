@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from tests.unit.cluster import Cluster, Peer, formed
-from zhero.core.failover.doubts import BRINGS_MS
+from zhero.core.failover.doubts import HANDOFF_WAIT_MS
 from zhero.core.schema.facts import JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.messages import Frame
@@ -114,9 +114,9 @@ def test_jobs_in_doubt_unknown_to_returned_primary_are_lost() -> None:
     node = cluster.peers["a"].life.node
     cluster.peers["a"].running = False
     cluster.start("a", "b", "c", node=node)
-    cluster.run(BRINGS_MS // 2)
+    cluster.run(HANDOFF_WAIT_MS // 2)
     assert state(heir, jobs[0]) is JobState.DOUBTFUL
-    cluster.run(BRINGS_MS)
+    cluster.run(HANDOFF_WAIT_MS)
     assert heir.outcomes(jobs) == {"lost": 3}
     assert not cluster.runs_of(jobs)
 

@@ -215,10 +215,12 @@ def test_late_announcement_from_former_owner_is_ignored() -> None:
     gave, took = member(2), member(3)
     _, moved, ownership = hearer(gave, took)
     before, into = ShardId("delayed", gave.incarnation, 1), ShardId("delayed", took.incarnation, 1)
-    ownership.on_owns(took.incarnation, OwnerAnnouncement(into), 1)
+    ownership.handle_announcement(took.incarnation, OwnerAnnouncement(into), 1)
     moved[before] = into
-    ownership.on_shard_moved(before, into, 2)
-    ownership.on_owns(gave.incarnation, OwnerAnnouncement(before), 3)  # this shard would otherwise win the comparison
+    ownership.handle_shard_moved(before, into, 2)
+    ownership.handle_announcement(
+        gave.incarnation, OwnerAnnouncement(before), 3
+    )  # this shard would otherwise win the comparison
     assert ownership.owner == took.incarnation
 
 
@@ -226,11 +228,11 @@ def test_losing_owner_remains_owner_if_winner_dies_first() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     roster, _, ownership = hearer(best, other)
-    ownership.on_owns(best.incarnation, OwnerAnnouncement(ShardId("delayed", best.incarnation, 2)), 1)
-    ownership.on_owns(other.incarnation, OwnerAnnouncement(ShardId("delayed", other.incarnation, 1)), 2)
+    ownership.handle_announcement(best.incarnation, OwnerAnnouncement(ShardId("delayed", best.incarnation, 2)), 1)
+    ownership.handle_announcement(other.incarnation, OwnerAnnouncement(ShardId("delayed", other.incarnation, 1)), 2)
     assert ownership.owner == best.incarnation
     row = roster.get(best.incarnation)
     assert row is not None
     roster.remove(row, MemberState.DEAD, 3)
-    ownership.on_gone(best.incarnation, 3)
+    ownership.handle_member_removed(best.incarnation, 3)
     assert ownership.owner == other.incarnation

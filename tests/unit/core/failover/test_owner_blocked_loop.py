@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.cluster import TICK, Cluster, Peer, formed
 from zhero.core.draining import DEADLINE_EXTENSION_MS
-from zhero.core.failover.owner import DOUBTS_MS, SUPERSEDED_MS
+from zhero.core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero.core.failover.takeover import Takeover
 from zhero.core.schema.entries import Done
 from zhero.core.schema.messages import ShardMoved
@@ -29,9 +29,9 @@ def wake(*peers: Peer) -> None:
 def test_superseded_owner_changes_nothing_before_verifying() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
-    (job,) = a.put("t", delay_ms=SUPERSEDED_MS + 2_000)
+    (job,) = a.put("t", delay_ms=SUPERSEDE_AFTER_MS + 2_000)
     cluster.run(500)
-    block(cluster, SUPERSEDED_MS + 5_000, a)
+    block(cluster, SUPERSEDE_AFTER_MS + 5_000, a)
     assert len(cluster.runs_of([job])) == 1
     stale = a.engine.shards.delayed
     assert stale is not None
@@ -57,7 +57,7 @@ def test_unverified_owner_records_results_before_immediate_leave() -> None:
     a = cluster.peers["a"]
     jobs = a.put("t", 6, delay_ms=100)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
-    block(cluster, DOUBTS_MS + 500, a)
+    block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
@@ -74,7 +74,7 @@ def test_results_of_worker_leaving_during_owner_block_are_kept() -> None:
     jobs = a.put("t", 9, delay_ms=100)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
     assert cluster.shares(jobs)["b"]
-    block(cluster, DOUBTS_MS, a)
+    block(cluster, VERIFY_AFTER_PAUSE_MS, a)
     b.hear(Leave(0))
     cluster.kill("b")
     block(cluster, 500, a)
@@ -89,7 +89,7 @@ def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
     a, b, c = cluster.peers.values()
     jobs = a.put("t", 9, delay_ms=100)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
-    block(cluster, DOUBTS_MS, a, c)
+    block(cluster, VERIFY_AFTER_PAUSE_MS, a, c)
     b.hear(Leave(0))
     cluster.kill("b")
     block(cluster, 500, a)
@@ -105,12 +105,12 @@ def test_results_survive_leave_of_owner_while_peer_is_blocked() -> None:
 def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a = cluster.peers["a"]
-    jobs = a.put("t", 5, delay_ms=DOUBTS_MS + 3_000)
+    jobs = a.put("t", 5, delay_ms=VERIFY_AFTER_PAUSE_MS + 3_000)
     cluster.run(500)
     log = a.engine.shards.delayed
     assert log is not None
     name, receipts = log.id, {life: it.receipt for life, it in log.followers.items()}
-    block(cluster, DOUBTS_MS + 500, a)
+    block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     cluster.run(1)
     assert log.frozen
@@ -126,7 +126,7 @@ def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
 def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
     cluster = formed("a", "b", "c", works_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
-    block(cluster, DOUBTS_MS + 500, a)
+    block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     a.do(a.engine.tick)
     log = a.engine.shards.delayed
@@ -146,7 +146,7 @@ def test_owner_resumes_with_new_term_if_successor_died() -> None:
     queue = a.engine.shards.delayed
     assert queue is not None
     name = queue.id
-    block(cluster, SUPERSEDED_MS + 5_000, a)
+    block(cluster, SUPERSEDE_AFTER_MS + 5_000, a)
     assert b.owns
     block(cluster, 500, c)
     cluster.kill("b")
@@ -159,11 +159,11 @@ def test_owner_resumes_with_new_term_if_successor_died() -> None:
 
 
 def test_results_reported_during_verification_are_sent_again() -> None:
-    cluster = formed("a", "b", "c", works_ms=DOUBTS_MS + 1_000)
+    cluster = formed("a", "b", "c", works_ms=VERIFY_AFTER_PAUSE_MS + 1_000)
     a, c = cluster.peers["a"], cluster.peers["c"]
     jobs = a.put("t", 12, delay_ms=10)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 12)
-    block(cluster, DOUBTS_MS + 500, a, c)
+    block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a, c)
     wake(a)
     cluster.run(900)  # all runs have finished, but the owner still waits for c
     assert a.engine.shards.delayed is not None
@@ -197,4 +197,4 @@ def test_blocked_backup_reads_messages_before_superseding_owner(sleeps_ms: int) 
 def _is_taking_over(peer: Peer) -> bool:
     takeover = peer.engine._placement.takeover  # pyright: ignore[reportPrivateUsage]
     assert isinstance(takeover, Takeover)
-    return takeover.is_open("delayed")
+    return takeover.is_pending("delayed")

@@ -10,8 +10,8 @@ import pytest
 from tests.unit.cluster import ALL, ONCE, Cluster, Peer, T, formed
 from tests.unit.journals import A, B, journal_of, slice_of
 from zhero.core.failover.rejoin import Rejoin
-from zhero.core.failover.returns import Returns
-from zhero.core.failover.takeover import RETURN_MS, Takeover
+from zhero.core.failover.returns import ReturnedShards
+from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
 from zhero.core.jobs.snapshot import export_all, export_plans
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import Roster
@@ -108,17 +108,17 @@ def test_primary_dying_before_it_resumes_is_taken_over() -> None:
 def test_old_release_primary_ignoring_returned_replica_is_taken_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Returns, "on_offer", lambda *args: None)
-    monkeypatch.setattr(Rejoin, "claim", lambda *args: False)
+    monkeypatch.setattr(ReturnedShards, "handle_chunk", lambda *args: None)
+    monkeypatch.setattr(Rejoin, "claim_shard", lambda *args: False)
     cluster, a, b, jobs = home_with_less()
-    cluster.until(lambda: homes(cluster, jobs) == {"b"}, RETURN_MS + 5_000)
+    cluster.until(lambda: homes(cluster, jobs) == {"b"}, RETURN_TIMEOUT_MS + 5_000)
     assert len(b.told(TakeoverCompleted)) == 1
     a.works_ms = b.works_ms = 20
     assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
 def test_old_release_backup_takes_over_instead_of_returning_replica(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Takeover, "_return", lambda self, shard_id, home, now_ms: self.begin(shard_id, now_ms))
+    monkeypatch.setattr(Takeover, "_return_replica", lambda self, shard_id, home, now_ms: self.start(shard_id, now_ms))
     cluster, a, b, jobs = home_with_less()
     cluster.until(lambda: homes(cluster, jobs) == {"b"}, 10_000)
     a.works_ms = b.works_ms = 20
@@ -161,11 +161,11 @@ def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
     assert a.engine.shards.jobs_count + b.engine.shards.jobs_count >= 25
 
 
-def returned(pieces: list[HandoffChunk]) -> Returns:
+def returned(pieces: list[HandoffChunk]) -> ReturnedShards:
     """Return the state of a node that has received these chunks."""
-    returns = Returns(Roster(MemberInfo(replace_boot(A), "a", "", 1, "0")), Limits())
+    returns = ReturnedShards(Roster(MemberInfo(replace_boot(A), "a", "", 1, "0")), Limits())
     for piece in pieces:
-        returns.on_offer(B, piece)
+        returns.handle_chunk(B, piece)
     return returns
 
 
@@ -177,12 +177,12 @@ def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
     shard, shard_id = slice_of(A, 1, 3), ShardId("own", A, 1)
     piece = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
     last = replace(piece, chunk=export_plans(shard), last=True)
-    assert returned([piece]).take(shard_id) is None
-    whole = returned([piece, last]).take(shard_id)
+    assert returned([piece]).pop(shard_id) is None
+    whole = returned([piece, last]).pop(shard_id)
     assert whole is not None
-    assert (whole.number, [it.jobs for it in whole.chunks]) == (3, [[1, 2, 3], []])
-    assert returned([piece, last]).take(ShardId("own", B, 1)) is None
+    assert (whole.last_index, [it.jobs for it in whole.chunks]) == (3, [[1, 2, 3], []])
+    assert returned([piece, last]).pop(ShardId("own", B, 1)) is None
     with pytest.raises(Exception, match="already in this shard"):
         returned([piece, piece, last])
     with pytest.raises(ValueError, match="do not form a valid shard"):
-        returned([piece, replace(last, number=-1)])
+        returned([piece, replace(last, last_index=-1)])

@@ -51,7 +51,7 @@ def test_jobs_results_and_heartbeats_skip_failover(names, disks, monkeypatch):
     first.put("t")  # The first job sets the requested number of backups.
     cluster.run(50)
     asked = []
-    monkeypatch.setattr(Placement, "settle", lambda self, now_ms: asked.append(now_ms))
+    monkeypatch.setattr(Placement, "process_pending", lambda self, now_ms: asked.append(now_ms))
     (job,) = first.put("t")
     assert isinstance(last.hear(AwaitResult(job)), JobResult)
     cluster.run(2_000)

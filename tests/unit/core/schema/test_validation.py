@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.cluster import ALL, ONCE, TICK, T, formed
 from zhero.codec import frames as wire
-from zhero.core.failover.reconcile import adopt
+from zhero.core.failover.reconcile import adopt_reported
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import (
     BACKUPS_MAX,
@@ -99,5 +99,5 @@ def test_job_known_only_to_its_worker_is_adopted_if_valid(priority: int, count: 
     home, executor = (Incarnation(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
     log = ShardLog(Shard("own", home, 1, Limits()))
     run = Run(JobId(7), replace(HEADER, priority=priority), NO_PARAMS, 1, 1, 1, 0)
-    adopt(log, executor, [ActiveAssignment(run, started=True)], [], ShardId("own", executor, 1), 0)
+    adopt_reported(log, executor, [ActiveAssignment(run, started=True)], [], ShardId("own", executor, 1), 0)
     assert len(log.shard) == count
