@@ -42,10 +42,10 @@ class Line:
 LINES: dict[str, Line] = {
     # --- P1: an accepted job is never lost ---
     "an ack counts for later entries too": Line(
-        "P1", "replication.home", "follower.receipt = message.last_index", "follower.receipt = log.last", "far"
+        "P1", "replication.home", "follower.receipt = message.last_index", "follower.receipt = log.last_index", "far"
     ),
     "a snapshot chunk is not applied": Line(
-        "P1", "replication.backup", "replica.shard.take_in(message.chunk)", "pass", "deaths"
+        "P1", "replication.backup", "replica.shard.import_chunk(message.chunk)", "pass", "deaths"
     ),
     "entries are not applied to a replica": Line(
         "P1", "replication.backup", "            replica.shard.apply(entry)", "            pass", "deaths"
@@ -76,15 +76,15 @@ LINES: dict[str, Line] = {
     "an enqueue is accepted before it is replicated": Line(
         "P1",
         "replication.log",
-        "return not self.waits.get(copies) and self.committed(copies) >= self.shard.last",
+        "return not self.waits.get(copies) and self.committed(copies) >= self.shard.last_index",
         "return True",
         "far",
     ),
     "a job starts before it is replicated": Line(
         "P1",
         "replication.log",
-        "self.shard.release(self.committed)",
-        "self.shard.release(lambda copies: self.shard.last)",
+        "self.shard.release_committed(self.committed)",
+        "self.shard.release_committed(lambda copies: self.shard.last_index)",
         "far",
     ),
     "a dead primary triggers no takeover": Line(
@@ -97,8 +97,8 @@ LINES: dict[str, Line] = {
     "a promoted backup imports no jobs": Line(
         "P1",
         "failover.transfer",
-        "chain(export_all(self.replica), (export_plans(self.replica),))",
-        "(export_plans(self.replica),)",
+        "chain(export_all(self.replica), (export_schedules(self.replica),))",
+        "(export_schedules(self.replica),)",
         "calm",
     ),
     # --- P2: without a fault, every job starts once ---
@@ -158,7 +158,7 @@ LINES: dict[str, Line] = {
         "P4", "failover.reconcile", "max(local.number, schedule.number)", "min(local.number, schedule.number)"
     ),
     "schedules are not taken over": Line(
-        "P4", "failover.takeover", "chain(export_all(shard), (export_plans(shard),))", "export_all(shard)", "deaths"
+        "P4", "failover.takeover", "chain(export_all(shard), (export_schedules(shard),))", "export_all(shard)", "deaths"
     ),
     "a cron time is skipped after each occurrence": Line(
         "P4",
@@ -268,19 +268,19 @@ LINES: dict[str, Line] = {
     ),
     # --- limits ---
     "an assignment needs no free permit": Line(
-        "P3", "jobs.limited", "if full is None and not place.is_free(job, self._now_ms):", "if False:", "limited"
+        "P3", "jobs.limited", "if full_pool is None and not pool.has_permit(job, self._now_ms):", "if False:", "limited"
     ),
     "a job that waits for a retry is overtaken": Line(
-        "P3", "jobs.limited", "if comes_back and place.limit.in_order:", "if False:", "limited"
+        "P3", "jobs.limited", "if will_retry and pool.limit.in_order:", "if False:", "limited"
     ),
     "a released permit is not reused": Line(
-        "P1", "jobs.limited", "            self._fill(place)", "            pass", "limited"
+        "P1", "jobs.limited", "            self._admit_waiting(pool)", "            pass", "limited"
     ),
     "rate limits are not enforced": Line(
-        "P3", "jobs.places", "self.ahead_us = self._since_us(now_ms) + self.share_us", "pass", "limited"
+        "P3", "jobs.places", "self.next_start_us = self._base_us(now_ms) + self.interval_us", "pass", "limited"
     ),
     "a new owner loses the rate limiter state": Line(
-        "P3", "jobs.limited", "place.ahead_us = 1_000 * self._paces.get(key, 0)", "pass", "limited"
+        "P3", "jobs.limited", "pool.next_start_us = 1_000 * self._limiter_states.get(key, 0)", "pass", "limited"
     ),
     # --- workflows ---
     "a step does not wait for its dependencies": Line(
@@ -289,8 +289,8 @@ LINES: dict[str, Line] = {
     "a workflow misses the success of a step": Line(
         "P1",
         "jobs.shard",
-        "        self.steps.note(record)\n        told = JobRecord(",
-        "        told = JobRecord(",
+        "        self.steps.update(record)\n        snapshot = JobRecord(",
+        "        snapshot = JobRecord(",
         "flowing",
     ),
     "a failed workflow never finishes": Line(

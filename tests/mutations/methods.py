@@ -19,9 +19,9 @@ from zhero.core.dispatch.fanout import FanOut
 from zhero.core.dispatch.loans import Assignments
 from zhero.core.dispatch.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
-from zhero.core.jobs.history import History
+from zhero.core.jobs.history import ResultStore
 from zhero.core.jobs.ready import ReadyQueue
-from zhero.core.jobs.schedules import Schedules
+from zhero.core.jobs.schedules import ScheduleTable
 from zhero.core.jobs.shard import Shard
 from zhero.core.membership.detector import FailureDetector
 from zhero.core.membership.joining import Joining
@@ -66,14 +66,14 @@ def forget_to_number(lend: Any, shard: Shard, entry: Assigned) -> None:
         shard.records[job].attempt -= 1
 
 
-def forget_the_rest_of_a_plan(ended: Any, plans: Schedules, job: Any, at_ms: int) -> None:
+def forget_the_rest_of_a_plan(ended: Any, plans: ScheduleTable, job: Any, at_ms: int) -> None:
     due_at_ms = {task: plan.due_at_ms for task, plan in plans.schedules.items()}
     ended(plans, job, at_ms)
     for task, plan in plans.schedules.items():
         plan.due_at_ms = due_at_ms[task]
 
 
-def lose_a_plan(ended: Any, plans: Schedules, job: Any, at_ms: int) -> None:
+def lose_a_plan(ended: Any, plans: ScheduleTable, job: Any, at_ms: int) -> None:
     task, _ = plans.rounds.get(job, ("", 0))
     ended(plans, job, at_ms)
     if task == "tick":
@@ -127,7 +127,7 @@ def lend_one_too_many(room: Any, dispatcher: Dispatcher, row: Any) -> int:
 
 def lose_a_dead_letter(die: Any, shard: Shard, entry: Any) -> None:
     die(shard, entry)
-    shard._drop(DeadLetterRemoved(entry.job))
+    shard._apply_dead_letter_removed(DeadLetterRemoved(entry.job))
 
 
 def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
@@ -185,11 +185,11 @@ BROKEN: dict[str, Patch] = {
     "waiters get the wrong outcome": wrap(
         Waiters, "_ended", lambda ended, query, job, outcome, parts: ended(query, job, SUCCEEDED, parts)
     ),
-    "results are forgotten at once": wrap(History, "keep", lambda keep, memory, *args: None),
+    "results are forgotten at once": wrap(ResultStore, "keep", lambda keep, memory, *args: None),
     "a running job is reported as cancelled": wrap(JobCalls, "cancel", cancel_what_runs),
     "a dead letter is lost": wrap(Shard, "_die", lose_a_dead_letter),
-    "a schedule skips its delay after a run": wrap(Schedules, "ended", forget_the_rest_of_a_plan),
-    "a schedule is lost": wrap(Schedules, "ended", lose_a_plan),
+    "a schedule skips its delay after a run": wrap(ScheduleTable, "ended", forget_the_rest_of_a_plan),
+    "a schedule is lost": wrap(ScheduleTable, "ended", lose_a_plan),
     "an occurrence is created twice": wrap(Scheduler, "_advance", double_a_round),
     "every missed period gets an occurrence": wrap(Scheduler, "_advance", count_every_missed_period),
     "a stopped task keeps running": wrap(Scheduler, "stop", stop_nothing),

@@ -15,7 +15,7 @@ import pytest
 from hypothesis.stateful import rule
 
 from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_plans
+from zhero.core.jobs.snapshot import export_schedules
 from zhero.core.journal import compaction
 from zhero.core.journal.compaction import Compaction
 from zhero.core.replication.log import ShardLog
@@ -63,10 +63,10 @@ class Kept:
     def again(self) -> Shard:
         """Return the shard that a restart would rebuild from the chunks."""
         shard = self.log.shard
-        again = Shard(shard.name, shard.home, shard.epoch, LIMITS)
-        chunk, plans = merge_chunks(reversed(self.portions.values()), shard.dead), export_plans(shard)
+        again = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
+        chunk, plans = merge_chunks(reversed(self.portions.values()), shard.dead), export_schedules(shard)
         chunk.headers, chunk.schedules, chunk.occurrences = shard.headers.from_number(0), plans.plans, plans.rounds
-        again.take_in(chunk)
+        again.import_chunk(chunk)
         return again
 
     @property

@@ -264,7 +264,7 @@ class Jobs(RuleBasedStateMachine):
     @invariant()
     def a_copy_made_of_entries_alone_is_equal(self) -> None:
         for shard, copy in self.copies:
-            copy.endings.clear()
+            copy.finished.clear()
             copy.check()
             assert look(shard) == look(copy)
 
@@ -272,7 +272,7 @@ class Jobs(RuleBasedStateMachine):
 def copy_by_entries(log: ShardLog) -> Shard:
     """Return a replica that receives every future entry of the log."""
     shard = log.shard
-    copy = Shard(shard.name, shard.home, shard.epoch, LIMITS)
+    copy = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
 
     def tap(number: int, entry: Entry) -> None:
         assert number == log.last
@@ -288,7 +288,7 @@ def look(shard: Shard) -> dict[str, Any]:
         name: getattr(shard, name)
         for name in ("ready", "delayed", "broadcasts", "schedules", "occurrences", "keyed", "bytes")
     }
-    for name, records in (("records", shard.peek()), ("dead", shard.dead)):
+    for name, records in (("records", shard.peek_records()), ("dead", shard.dead)):
         seen[name] = [
             replace(
                 record, started_at_ms=0, state=JobState.ASSIGNED if record.state is JobState.RUNNING else record.state

@@ -21,9 +21,9 @@ from hypothesis import strategies as st
 from zhero.core.dispatch.rounds import drop_superseded
 from zhero.core.dispatch.verdicts import Dispositions
 from zhero.core.failover.reconcile import merge, requeue_jobs_of
-from zhero.core.jobs.history import TOMB_MS
+from zhero.core.jobs.history import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_jobs, export_memory, export_plans
+from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import Roster
 from zhero.core.replication.log import ShardLog
@@ -84,7 +84,7 @@ def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) ->
     """Return the entries that the job's current state allows."""
     state, info = shard.state(job), shard.info(job)
     if info is None:
-        if job in shard.memory or job not in IDS:
+        if job in shard.results or job not in IDS:
             return []
         return [Put(HEADERS[job % 3], [(job, b"12")], at_ms, at_ms + 50 if flag else 0, keyed=job == 1)]
     whole = info.scope == "all" and not info.parent
@@ -105,7 +105,7 @@ def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) ->
             CancelRequested(job),
         ],
         JobState.BROADCAST: [CancelRequested(job)]
-        if shard.parts.get(job, NONE).pending
+        if shard.broadcasts.get(job, NONE).pending
         else [Done([job], [SUCCEEDED], at_ms)],
         JobState.DEAD: [DeadLetterRemoved(job)] if info.parent else [DeadLetterRemoved(job), Revived(job)],
     }
@@ -115,18 +115,18 @@ def entries_of(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) ->
 def live_through(log: ShardLog, said: Said, at_ms: int) -> None:
     shard = log.shard
     for number, (which, choice, flag) in enumerate(said):
-        jobs = [*IDS, *(part for parts in shard.parts.values() for part in parts.pending)]
+        jobs = [*IDS, *(part for parts in shard.broadcasts.values() for part in parts.pending)]
         entries = entries_of(shard, jobs[which % len(jobs)], choice, flag, at_ms + number)
         if entries:
             log.append(entries[choice % len(entries)])
-    shard.endings.clear()
+    shard.finished.clear()
     shard.check()
 
 
 def copy_of(shard: Shard, home: Incarnation) -> ShardLog:
     copy = Shard("own", home, 1, LIMITS)
-    for chunk in (*export_all(shard), export_plans(shard)):
-        copy.take_in(chunk)
+    for chunk in (*export_all(shard), export_schedules(shard)):
+        copy.import_chunk(chunk)
     return ShardLog(copy)
 
 
@@ -147,10 +147,14 @@ def test_exported_chunks_reproduce_the_shard(said: Said) -> None:
     copy = copy_of(log.shard, A).shard
     copy.check()
     assert seen(copy) == seen(log.shard)
-    assert (copy.keyed, copy.bytes, copy.lent) == (log.shard.keyed, log.shard.bytes, log.shard.lent)
+    assert (copy.keyed, copy.bytes, copy.assigned_counts) == (
+        log.shard.keyed,
+        log.shard.bytes,
+        log.shard.assigned_counts,
+    )
     for job in IDS:
-        assert copy.memory.outcome(job) == log.shard.memory.outcome(job)
-        assert (job in copy.memory) is (job in log.shard.memory)
+        assert copy.results.outcome(job) == log.shard.results.outcome(job)
+        assert (job in copy.results) is (job in log.shard.results)
 
 
 @given(steps, steps, steps)
@@ -167,11 +171,11 @@ def test_diverged_shards_merge_without_losing_jobs(
     live_through(one, of_one, 2_000)
     live_through(other, of_other, 2_000)
     before = {"one": seen(one.shard), "other": seen(other.shard)}
-    ended = {name: {job for job in IDS if job in it.shard.memory} for name, it in (("one", one), ("other", other))}
+    ended = {name: {job for job in IDS if job in it.shard.results} for name, it in (("one", one), ("other", other))}
     follower = copy_of(other.shard, C).shard
     entries: list[Entry] = []
     other.tap = lambda number, entry: entries.append(entry)
-    chunks: list[Chunk] = [*export_all(one.shard), export_plans(one.shard)]
+    chunks: list[Chunk] = [*export_all(one.shard), export_schedules(one.shard)]
     for chunk in chunks:
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     shard = other.shard
@@ -187,7 +191,7 @@ def test_diverged_shards_merge_without_losing_jobs(
         states = [None if it is None else it[0] for it in was]
         is_live = [it is not None and it is not JobState.DEAD for it in states]
         if any(is_live) and not any(over):
-            by_its_parts = JobState.BROADCAST in states and job in shard.memory
+            by_its_parts = JobState.BROADCAST in states and job in shard.results
             assert by_its_parts or job in after, (job, states)
             assert by_its_parts or after[job][0] is not JobState.DEAD
         if any(over) and not any(is_live):
@@ -221,20 +225,20 @@ def test_unstarted_occurrence_is_dropped_for_a_schedule_that_is_ahead(
     (number, state), behind = max(first, second), min(first, second)
     for into, other in ((first, second), (second, first)):
         log, given_one = with_round(A, *into), with_round(B, *other)
-        for chunk in (*export_all(given_one.shard), export_plans(given_one.shard)):
+        for chunk in (*export_all(given_one.shard), export_schedules(given_one.shard)):
             merge(log, chunk, ShardId("delayed", B, 1), 3_000)
         shard = log.shard
         shard.check()
-        assert shard.plans["tick"].number == number
+        assert shard.schedules["tick"].number == number
         if behind[1] == "waiting" and behind[0] < number:
             goes_on = [] if state == "finished" else [occurrence_id("tick", number)]
             assert list(shard.live()) == goes_on
-            assert shard.plans["tick"].running == (goes_on or [NO_JOB])[0]
+            assert shard.schedules["tick"].running == (goes_on or [NO_JOB])[0]
 
 
 def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
     log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
-    for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
+    for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
     assert list(log.shard.live()) == [job]  # The job may have started.
@@ -242,13 +246,13 @@ def test_outdated_occurrence_is_dropped_when_returned_unstarted() -> None:
     drop_superseded(log, [job])
     log.shard.check()
     assert list(log.shard.live()) == []
-    assert log.shard.plans["tick"].number == 4
+    assert log.shard.schedules["tick"].number == 4
 
 
 @pytest.mark.parametrize("how", ["worker is gone", "worker lacks the job"])
 def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> None:
     log, ahead = with_round(A, 2, "started"), with_round(B, 4, "finished")
-    for chunk in (*export_all(ahead.shard), export_plans(ahead.shard)):
+    for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
     if how == "worker is gone":
@@ -258,7 +262,7 @@ def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> 
         Dispositions(roster, cast("Waiters", None), Outbox()).handle_missing(log, A, [job], 3_000)
     log.shard.check()
     assert list(log.shard.live()) == []
-    outcome = log.shard.memory.outcome(job)
+    outcome = log.shard.results.outcome(job)
     assert outcome is not None
     assert outcome.status is Status.LOST
 
@@ -272,15 +276,15 @@ def test_job_finished_elsewhere_does_not_run_even_without_its_result(keyed: bool
     other = copy_of(one.shard, B)
     one.append(Assigned([IDS[0]], A))
     one.append(Done([IDS[0]], [SUCCEEDED], put_ms))
-    now_ms = put_ms + (TOMB_MS + 1 if keyed else 1)
-    one.shard.memory.forget(now_ms)
+    now_ms = put_ms + (TOMBSTONE_MIN_MS + 1 if keyed else 1)
+    one.shard.results.expire(now_ms)
     if not waits:
         other.append(Assigned([IDS[0]], B))
-    for chunk in (*export_all(one.shard), export_plans(one.shard)):
+    for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), now_ms)
     other.shard.check()
     assert list(other.shard.live()) == ([] if waits else IDS[:1])  # A running job stays until its report arrives.
-    assert other.shard.given == (IDS[:1] if waits else [])
+    assert other.shard.moved_jobs == (IDS[:1] if waits else [])
 
 
 @pytest.mark.parametrize("keyed", [False, True])
@@ -290,7 +294,7 @@ def test_job_retried_on_the_other_side_stays_live(keyed: bool) -> None:
     other = copy_of(one.shard, B)
     for entry in (Assigned([IDS[0]], A), DeadLettered(IDS[0], FAILED, 1_001), Revived(IDS[0])):
         one.append(entry)
-    for chunk in (*export_all(one.shard), export_plans(one.shard)):
+    for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 1_002)
     assert list(other.shard.live()) == IDS[:1]
 
@@ -306,11 +310,11 @@ def test_dead_letter_retried_on_either_side_runs_again(retried: str, far: bool) 
     (one if retried == "one" else other).append(Revived(job))
     if far:
         (one if retried == "one" else other).append(Assigned([job], C))
-    for chunk in (*export_jobs(one.shard, [job]), *export_memory(one.shard, [job]), export_plans(one.shard)):
+    for chunk in (*export_jobs(one.shard, [job]), *export_results(one.shard, [job]), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
     assert other.shard.state(job) is (JobState.ASSIGNED if far else JobState.READY)
-    assert other.shard.memory.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
+    assert other.shard.results.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
 def test_dead_letter_wins_over_a_stale_assignment() -> None:
@@ -321,7 +325,7 @@ def test_dead_letter_wins_over_a_stale_assignment() -> None:
     other.append(DeadLettered(IDS[0], FAILED, 1_010))
     for source, target in ((one, other), (other, one)):
         into = copy_of(target.shard, B)
-        for chunk in (*export_all(source.shard), export_plans(source.shard)):
+        for chunk in (*export_all(source.shard), export_schedules(source.shard)):
             merge(into, chunk, ShardId("own", A, 1), 3_000)
         into.shard.check()
         assert into.shard.state(IDS[0]) is JobState.DEAD
@@ -332,9 +336,9 @@ def test_broadcast_split_on_the_other_side_keeps_its_child_jobs() -> None:
     one.append(Put(Header("clean", "all"), [(IDS[0], b"12")], 1_000))
     other = copy_of(one.shard, B)
     one.append(BroadcastStarted(IDS[0], [A, B], [], 1_010))
-    (part, *_) = one.shard.parts[IDS[0]].pending
+    (part, *_) = one.shard.broadcasts[IDS[0]].pending
     one.append(Assigned([part], A))
-    for chunk in (*export_all(one.shard), export_plans(one.shard)):
+    for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
     assert other.shard.state(IDS[0]) is JobState.BROADCAST

@@ -40,8 +40,8 @@ class Telling:
 
     def __post_init__(self) -> None:
         self.seen = deepcopy(in_order(self.log.shard))
-        self.snapshot = Snapshot(self.log.shard, PIECE_BYTES, self.log.shard.memory.jobs())
-        self.pieces = self.snapshot.pieces()
+        self.snapshot = Snapshot(self.log.shard, PIECE_BYTES, self.log.shard.results.jobs())
+        self.pieces = self.snapshot.chunks()
 
     def tell(self) -> bool:
         """Read the next chunk, and return whether there was one."""
@@ -53,10 +53,10 @@ class Telling:
     def copy(self) -> Shard:
         """Return the replica that a backup would build from the chunks."""
         shard = self.log.shard
-        copy = Shard(shard.name, shard.home, shard.epoch, LIMITS, is_claimed=False)
-        for piece in (*self.told, self.snapshot.plans):
+        copy = Shard(shard.name, shard.primary, shard.epoch, LIMITS, can_dispatch=False)
+        for piece in (*self.told, self.snapshot.schedules_chunk):
             assert is_valid_chunk(piece)
-            copy.take_in(piece)
+            copy.import_chunk(piece)
         return copy
 
 
@@ -72,7 +72,7 @@ class Snapshots(Jobs):
         """Let the open snapshots preserve the old state, then apply the entry."""
         for it in self.telling:
             if it.log is log:
-                it.snapshot.before(entry)
+                it.snapshot.preserve_before(entry)
         take(entry)
 
     @rule()
@@ -97,10 +97,10 @@ def in_order(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard, with the records sorted by id because a replica may reorder them."""
     seen = look(shard)
     queued = {
-        queue: [(job, shard.headers.of(held), held[4:]) for job, held in seen.pop(queue).items()]
+        queue: [(job, shard.headers.header_of(held), held[4:]) for job, held in seen.pop(queue).items()]
         for queue in ("ready", "delayed")
     }
-    remembered = {job: (shard.memory.outcome(job), shard.memory.parts(job)) for job in shard.memory.jobs()}
+    remembered = {job: (shard.results.outcome(job), shard.results.child_outcomes(job)) for job in shard.results.jobs()}
     return seen | queued | {"records": sorted(seen["records"], key=attrgetter("job")), "results": remembered}
 
 

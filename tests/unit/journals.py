@@ -44,9 +44,9 @@ def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
         Roster(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_on=True
     )
     for job, held in own.ready.items():
-        shards.own.append(Put(own.headers.of(held), [(job, NO_PARAMS)], 1_000 + job))
-    shard_id = ShardId("own", copied.home, 1)
-    replicas.on_follow(copied.home, StartReplica(shard_id, copied.last, 1_000), 1_000)
-    replicas.on_copied(copied.home, SnapshotChunk(shard_id, next(export_all(copied)), True), 1_000)
+        shards.own.append(Put(own.headers.header_of(held), [(job, NO_PARAMS)], 1_000 + job))
+    shard_id = ShardId("own", copied.primary, 1)
+    replicas.on_follow(copied.primary, StartReplica(shard_id, copied.last_index, 1_000), 1_000)
+    replicas.on_copied(copied.primary, SnapshotChunk(shard_id, next(export_all(copied)), True), 1_000)
     journal.flush(None, 1_000)
     return [effect for effect in outbox.drain() if isinstance(effect, Persist)]

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.cluster import ALL, ONCE, TICK, WRITES_MS, Cluster, Peer, T, formed
 from zhero.core.failover.phases import Phase
 from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_jobs, export_memory
+from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import Roster
@@ -101,7 +101,7 @@ def test_only_unfinished_jobs_run_after_a_crash() -> None:
     jobs = node.put("t", 40)
     later = node.put("t", 2, delay_ms=5_000)
     cluster.run(60)
-    ended = [job for job in jobs if job in node.engine.shards.own.shard.memory]
+    ended = [job for job in jobs if job in node.engine.shards.own.shard.results]
     cluster.run(10)
     assert 4 <= len(ended) < 40
     crash(cluster, "a")
@@ -244,7 +244,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 30)]
     later = cluster.peers["b"].put("t", 3, delay_ms=4_000)
     cluster.run(100)
-    ended = {job for peer in cluster.peers.values() for job in jobs if job in peer.engine.shards.own.shard.memory}
+    ended = {job for peer in cluster.peers.values() for job in jobs if job in peer.engine.shards.own.shard.results}
     cluster.run(10)
     crash(cluster, *"abc")
     cluster.run(50)
@@ -464,7 +464,7 @@ class Keeper:
         self.header = Header("t", result_ttl_ms=60_000)
         self.shard = Shard("own", Incarnation(NodeId(b"h" * 16), 1, 0), 1, Limits())
         self.shard.apply(Put(self.header, [(JobId(1), NO_PARAMS)], 1_000))
-        self.shard_id = ShardId("own", self.shard.home, 1)
+        self.shard_id = ShardId("own", self.shard.primary, 1)
         self.disk, self.outbox = Disk(NodeId(b"k" * 16)), Outbox()
         me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
         shards = Shards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
@@ -473,7 +473,7 @@ class Keeper:
         self.journal = JournalWriter(
             Roster(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_on=True
         )
-        self.replicas.on_follow(self.shard.home, StartReplica(self.shard_id, self.shard.last, 1_000), 1_000)
+        self.replicas.on_follow(self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000)
 
     def write(self) -> None:
         """Write the pending journal operations to the disk."""
@@ -484,13 +484,15 @@ class Keeper:
 def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None:
     it = Keeper()
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.replicas.on_entries(
-        it.shard.home, AppendEntries(it.shard_id, 2, [Put(it.header, [(JobId(2), NO_PARAMS)], 1_001, more=more)]), 1_000
+        it.shard.primary,
+        AppendEntries(it.shard_id, 2, [Put(it.header, [(JobId(2), NO_PARAMS)], 1_001, more=more)]),
+        1_000,
     )
     it.journal.flush(None, 1_001)
     it.replicas.on_entries(
-        it.shard.home, AppendEntries(it.shard_id, 3, [Put(it.header, [(JobId(3), NO_PARAMS)], 1_002)]), 1_000
+        it.shard.primary, AppendEntries(it.shard_id, 3, [Put(it.header, [(JobId(3), NO_PARAMS)], 1_002)]), 1_000
     )
     it.journal.flush(None, 1_002)
     it.write()
@@ -498,8 +500,8 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
     peer = cluster.start("keeper", disk=it.disk)
     assert peer.told(Recovered) == [Recovered(0, 1)]
     (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
-    rebuilt = Shard("own", it.shard.home, 1, Limits())
-    rebuilt.take_in(found.contents)
+    rebuilt = Shard("own", it.shard.primary, 1, Limits())
+    rebuilt.import_chunk(found.contents)
     for entry in found.entries:
         rebuilt.apply(entry)
     assert [*rebuilt.live()] == [1, 2, 3]
@@ -509,12 +511,12 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
 def test_late_result_replaces_the_live_job_in_a_replica() -> None:
     it = Keeper()
     for chunk in export_jobs(it.shard, it.shard.live()):
-        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True, True), 1_000)
+        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True, True), 1_000)
     it.journal.flush(None, 1_000)
     it.shard.apply(done := Done([JobId(1)], [SUCCEEDED], 1_001))
-    (ended,) = export_memory(it.shard, [JobId(1)])
-    it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, ended, False), 1_000)
-    it.replicas.on_entries(it.shard.home, AppendEntries(it.shard_id, 2, [done]), 1_000)
+    (ended,) = export_results(it.shard, [JobId(1)])
+    it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, ended, False), 1_000)
+    it.replicas.on_entries(it.shard.primary, AppendEntries(it.shard_id, 2, [done]), 1_000)
     it.journal.flush(None, 1_001)
     it.write()
     (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
@@ -528,8 +530,8 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
     it = Keeper()
     source = ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1)
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
-    it.replicas.on_entries(it.shard.home, AppendEntries(it.shard_id, 2, [Imported(source, Chunk())]), 1_000)
+        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+    it.replicas.on_entries(it.shard.primary, AppendEntries(it.shard_id, 2, [Imported(source, Chunk())]), 1_000)
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
@@ -540,7 +542,7 @@ def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None
     it = Keeper()
     it.parts.append(source := ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1))
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
@@ -552,11 +554,11 @@ def test_dead_letter_order_survives_a_restart() -> None:
     it = Keeper()
     failed = Outcome(Status.FAILED)
     it.shard.apply(Put(it.header, [(JobId(2), NO_PARAMS)], 1_001))
-    it.shard.apply(Assigned([JobId(1), JobId(2)], it.shard.home))
+    it.shard.apply(Assigned([JobId(1), JobId(2)], it.shard.primary))
     it.shard.apply(DeadLettered(JobId(2), failed, 1_002))
     it.shard.apply(DeadLettered(JobId(1), failed, 1_003))
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.home, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_003)
     it.write()
     (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)

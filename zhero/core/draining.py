@@ -314,7 +314,7 @@ class Draining:
     def _should_wait(self) -> bool:
         """Return whether the node should keep waiting, because a job may still finish or a successor may appear."""
         if self._assignments.is_busy or any(
-            incarnation in self._member_list for log in self._shards for incarnation in log.shard.lent
+            incarnation in self._member_list for log in self._shards for incarnation in log.shard.assigned_counts
         ):
             return True  # The results of assigned jobs must be recorded here.
         are_others_leaving = any(member.leaves for member in self._member_list.peers)
@@ -331,7 +331,7 @@ class Draining:
         return local.has_workers and any(
             task in local.specs and task not in self._member_list.pauses.tasks
             for log in self._shards
-            for (task, _), count in (*log.shard.waiting_tasks().items(), *log.shard.limited_tasks().items())
+            for (task, _), count in (*log.shard.waiting_work().items(), *log.shard.blocked_work().items())
             if count
         )
 
@@ -339,4 +339,4 @@ class Draining:
 def _is_empty(log: ShardLog) -> bool:
     """Return whether the shard has no jobs, dead letters, schedules or stored results."""
     shard = log.shard
-    return not (len(shard) or shard.dead or shard.plans or len(shard.memory))
+    return not (len(shard) or shard.dead or shard.schedules or len(shard.results))

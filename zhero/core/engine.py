@@ -40,7 +40,7 @@ from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
 from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
 from .failover.phases import Phase
-from .jobs.limited import ReadParam, no_param
+from .jobs.limited import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
 from .membership.pauses import Matches
 from .membership.pauses import never as matches_never
@@ -85,7 +85,7 @@ class Engine:
         journal: bool = False,
         calendar: NextCronTime = no_cron_times,
         matches: Matches = matches_never,
-        read_param: ReadParam = no_param,
+        read_param: ReadParam = read_no_param,
         key_of: KeyOf = key_of_bytes,
         values: ValueCodec = NO_VALUE_CODEC,
     ) -> None:
@@ -419,7 +419,7 @@ class Engine:
             return self.process_pending(now_ms)  # Only link or failure detector timers were due.
         self._components.apply_member_changes(now_ms)
         for log in self._shards:
-            log.shard.memory.forget(now_ms)
+            log.shard.results.expire(now_ms)
         self._admission.expire(now_ms)
         self._task_tables.tick(now_ms)
         self._scheduler.tick(now_ms, run_schedules=self._runs_schedules)
@@ -448,7 +448,7 @@ class Engine:
         """Return the earliest deadline of all components except membership and the journal."""
         job_deadline_ms = earliest(
             self._scheduler.deadline_ms(run_schedules=self._runs_schedules),
-            *[log.shard.memory.deadline_ms() for log in self._shards],
+            *[log.shard.results.deadline_ms() for log in self._shards],
             self._calls.deadline_ms(),
             self._task_tables.deadline_ms(),
             self._dispatcher.deadline_ms(),
@@ -536,10 +536,10 @@ class Engine:
         pending_work, shards, dispatcher = self._pending_work, self._shards, self._dispatcher
         is_single = False
         if not pending_work.cluster:  # While the cluster changes, it is not known yet which backups count.
-            if shards.own.shard.withheld.lines and not pending_work.dispatch:
+            if shards.own.shard.uncommitted.queues and not pending_work.dispatch:
                 is_single = dispatcher.dispatch_single(now_ms)
             for log in shards.logs:
-                if log.waits or log.shard.withheld.lines:
+                if log.waits or log.shard.uncommitted.queues:
                     log.release()  # Commit first, so that newly committed jobs are assigned with the rest.
         has_progressed = True
         while has_progressed:
@@ -548,17 +548,17 @@ class Engine:
                 self._reports.handle_local_reports(self._assignments.take_local_reports(), now_ms)
             for log in shards.logs:
                 shard = log.shard
-                if shard.steps.news or shard.steps.late:
+                if shard.steps.changed or shard.steps.deferred:
                     self._flows.process_pending(log, now_ms)
-                if shard.has_line or (shard.withheld.lines and not is_single):
+                if shard.has_queued or (shard.uncommitted.queues and not is_single):
                     pending_work.dispatch = True
             if pending_work.dispatch and not dispatcher.is_unconfirmed:
                 self._fanout.process_pending(now_ms)
                 dispatcher.process_pending(now_ms)
             for log in shards.logs:
-                if log.shard.endings or log.shard.given:
+                if log.shard.finished or log.shard.moved_jobs:
                     has_progressed |= self._reports.process_pending(log, now_ms)
-                if log.shard.copies_asked != log.copies_chosen:  # A job requests a new number of backups.
+                if log.shard.requested_replica_counts != log.copies_chosen:  # A job requests a new number of backups.
                     pending_work.cluster = True
             if pending_work.cluster:
                 has_progressed |= self._replication.settle(now_ms)
@@ -568,7 +568,7 @@ class Engine:
                     self._replication.flush(log, now_ms)
                 if log.kept_entries:
                     pending_work.journal = True
-                if log.shard.withheld.lines:
+                if log.shard.uncommitted.queues:
                     has_progressed |= log.release()
         if pending_work.assignments:
             self._assignments.process_pending(self._assignments.has_waiting_primaries and dispatcher.has_local_work)

@@ -80,7 +80,7 @@ class Recovery:
         for segment in contents.segments:
             shard = rebuild_shard(segment, self._limits)
             if segment.is_replica:
-                replica = Replica(shard, shard.last, segment.behind_ms, True, written=shard.last)
+                replica = Replica(shard, shard.last_index, segment.behind_ms, True, written=shard.last_index)
                 self._replicas.put(segment.shard_id, replica)
                 if segment.is_damaged:
                     replica.pieces = list(export_all(shard))  # The replica is not stored in any segment yet.
@@ -100,7 +100,7 @@ class Recovery:
             log.home, log.frozen = segment.shard_id.primary, True
             self._shards.begin(log)
             self._journal.place(log, segment)
-            self._rejoin.last_indexes[log.id] = shard.last - _count_frozen_entries(segment)
+            self._rejoin.last_indexes[log.id] = shard.last_index - _count_frozen_entries(segment)
             self._has_frozen_shards = True
             job_count += len(shard)
         self._former_peers = contents.metadata.nodes
@@ -203,10 +203,10 @@ def _count_frozen_entries(segment: StoredSegment) -> int:
 def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     """Rebuild the shard that a segment stores. For a damaged segment, skip the entries that cannot be applied."""
     shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, limits)
-    shard.take_in(segment.contents)
+    shard.import_chunk(segment.contents)
     shard.epoch = segment.epoch
-    shard.last = max(0, segment.last_index)
-    shard.copies_asked.update(segment.backup_counts)
+    shard.last_index = max(0, segment.last_index)
+    shard.requested_replica_counts.update(segment.backup_counts)
     for entry in segment.entries:
         try:
             shard.apply(entry)
@@ -214,7 +214,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
             if not segment.is_damaged:
                 raise
     if segment.is_damaged:
-        shard.last = 0
-    shard.endings.clear()
-    shard.given.clear()
+        shard.last_index = 0
+    shard.finished.clear()
+    shard.moved_jobs.clear()
     return shard

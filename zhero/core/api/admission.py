@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from operator import itemgetter
 
-from ..jobs.batches import in_parts
-from ..jobs.history import TOMB_MS
+from ..jobs.batches import split_batch
+from ..jobs.history import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
 from ..membership.majority import Majority
@@ -92,7 +92,7 @@ class Admission:
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
         """Remember a shard that was handed off, so that repeated enqueues of its jobs are still recognized."""
-        self._handed_off.append((now_ms + TOMB_MS, shard))
+        self._handed_off.append((now_ms + TOMBSTONE_MIN_MS, shard))
         if len(self._handed_off) > HANDED_OFF_MAX_COUNT:
             self._handed_off.popleft()
 
@@ -172,7 +172,7 @@ class Admission:
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         # A returning primary may bring an at-most-once job back much later, so remember its id.
         keyed = call.keyed or header.once
-        batches = [new] if count == 1 else in_parts(new, size)
+        batches = [new] if count == 1 else split_batch(new, size)
         for batch in batches:
             log.append(Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]))
         if self._outbox.listening:
@@ -245,7 +245,7 @@ class Admission:
             self._handed_off or self._outbox.pending_work.cluster
         ):  # Fast path: no shard is moving.
             for log in self._shards.logs:
-                if jobs[0][0] in log.shard or jobs[0][0] in log.shard.memory:
+                if jobs[0][0] in log.shard or jobs[0][0] in log.shard.results:
                     return []
             return jobs[:]
         new = dict(jobs)
@@ -263,7 +263,7 @@ class Admission:
             *[shard for _, shard in self._handed_off],
             *self._incoming_shards(),
         ]
-        return [job for shard in shards for job in shard.known(jobs)]
+        return [job for shard in shards for job in shard.known_jobs(jobs)]
 
     def _header(self, call: Enqueue) -> Header:
         definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition

@@ -211,7 +211,7 @@ class Calls:
         else:
             job = JobId(getattr(call, "job", 0))
             log = self._shards.holding(job)
-            is_known = log is not None or any(item.shard.memory.outcome(job) is not None for item in self._shards)
+            is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
             if (log is not None and log.frozen) or not (is_known or self._scheduler.next_occurrence(job) is not None):
                 return False
             if isinstance(call, SaveCheckpoint) and log is not None and self._replication.has_unknown_backup(log):

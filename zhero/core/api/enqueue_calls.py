@@ -131,7 +131,7 @@ class EnqueueCalls:
 
         A job that enqueues its successor is refused if it was replaced or cancelled in the meantime.
         """
-        previous, (job, _) = log.shard.named(call.key), call.jobs[0]
+        previous, (job, _) = log.shard.find_schedule_job(call.key), call.jobs[0]
         if (call.follows and previous not in (call.follows, job)) or (
             previous is not None and previous == call.follows and log.shard.records[previous].cancel_requested
         ):

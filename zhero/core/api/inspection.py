@@ -92,7 +92,7 @@ class Inspection:
 
     def _find(self, job: JobId) -> JobInfo | None:
         for log in self._shards:
-            info = None if job in log.shard.steps.kept else log.shard.info(job)
+            info = None if job in log.shard.steps.completed else log.shard.info(job)
             if info is not None:
                 return info
         return next((info for shard in self._orphaned_shards() if (info := shard.info(job)) is not None), None)
@@ -107,13 +107,13 @@ class Inspection:
         }:
             job = keyed_id(task, key)
             info = self._find(job)
-            finished_in = next((shard for shard in shards if job in shard.memory), None) if info is None else None
+            finished_in = next((shard for shard in shards if job in shard.results), None) if info is None else None
             if finished_in is not None:
                 info = _finished_info(job, task, key, finished_in)
             if info is not None:
                 found[job] = info
         for shard in shards:
-            schedule_job = shard.named(key)
+            schedule_job = shard.find_schedule_job(key)
             if schedule_job is not None and (info := shard.info(schedule_job)) is not None:
                 found[schedule_job] = info
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
@@ -135,7 +135,7 @@ class Inspection:
         for shard in self._all_shards():
             for state, queue in QUEUE_BY_STATE.items():
                 queues[queue.value] += shard.count(state)
-            queues[Queue.DELAYED.value] -= len(shard.steps.kept)  # Completed workflow steps count as finished.
+            queues[Queue.DELAYED.value] -= len(shard.steps.completed)  # Completed workflow steps count as finished.
         queues[Queue.DELAYED.value] += upcoming_count
         return JobCounts(queues)
 
@@ -178,15 +178,17 @@ class Inspection:
             uptime_ms=now_ms - self._since_ms,
             mixed=sorted(self._member_list.mixed),
             pauses=self._member_list.pauses.active,
-            waits_ms=max((shard.waits_ms(now_ms) for shard in self._all_shards()), default=0),
-            limited={name: count for log in self._shards for name, count in log.shard.waiting_for().items()},
+            waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
+            limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
         )
 
     def count_lost_on_leave(self) -> int:
         """Count the unfinished jobs that would be lost if this node left. A broadcast counts as one job."""
         unreplicated = [log.shard for log in self._shards if not any(map(self._is_safe_backup, log.followers.items()))]
         return sum(
-            len(shard) - sum(len(broadcast.pending) for broadcast in shard.parts.values()) - shard.over_count()
+            len(shard)
+            - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
+            - shard.finished_step_count()
             for shard in unreplicated
         )
 
@@ -202,7 +204,7 @@ class Inspection:
         """Return an upper bound of the number of ready jobs for each task that no member has."""
         missing: dict[str, int] = {}
         for log in self._shards:
-            for (task, _), count in log.shard.waiting_tasks().items():
+            for (task, _), count in log.shard.waiting_work().items():
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
         return missing
@@ -210,7 +212,7 @@ class Inspection:
 
 def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
     """Describe a finished job, of which only the id and the outcome remain."""
-    outcome = shard.memory.outcome(job)
+    outcome = shard.results.outcome(job)
     return JobInfo(
         job=job,
         task=task,
@@ -223,7 +225,7 @@ def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
         enqueued_at_ms=0,
         run_at_ms=0,
         started_at_ms=0,
-        primary=shard.home,
+        primary=shard.primary,
         node=None,
         parent=NO_JOB,
         number=0,

@@ -76,7 +76,7 @@ class JobCalls:
         """Wait for a job's result. In the common case the job was just enqueued here, and needs no routing."""
         job, own = call.job, self._shards.own
         shard = own.shard
-        is_fresh = (job in shard.ready or job in shard.claims) and job not in shard.memory
+        is_fresh = (job in shard.ready or job in shard.in_flight_batches) and job not in shard.results
         if is_fresh and type(caller) is int and not own.frozen:
             self._waiters.wait(caller, job, cancel=False)
         else:
@@ -93,7 +93,7 @@ class JobCalls:
                 self._replies.send_when_replicated(delayed, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
-        elif not log.shard.allows(job, Done) or job in log.shard.steps.kept:
+        elif not log.shard.allows(job, Done) or job in log.shard.steps.completed:
             self._replies.send(caller, ActionResult(False))
         elif self.cancel_now(log, job, now_ms):
             self._replies.send_when_replicated(log, caller, ActionResult(True))
@@ -109,7 +109,7 @@ class JobCalls:
             return True
         log.append(CancelRequested(job))
         if state is JobState.BROADCAST:
-            for child in list(shard.parts[job].pending):
+            for child in list(shard.broadcasts[job].pending):
                 self.cancel_now(log, child, now_ms)
             return False
         worker = shard.records[job].worker
@@ -124,12 +124,12 @@ class JobCalls:
         for log in self._shards.logs:
             if log.shard.steps.jobs and log.shard.step_outcome(call.job) is not None:
                 break
-            if log.shard.is_live(call.job) and call.job not in log.shard.memory:  # The common case.
+            if log.shard.is_live(call.job) and call.job not in log.shard.results:  # The common case.
                 self._waiters.wait(caller, call.job, cancel=False)
                 return
         is_next_occurrence = self._scheduler.next_occurrence(call.job) is not None
         for log in self._shards:
-            if call.job in log.shard.memory:
+            if call.job in log.shard.results:
                 log.when_committed(
                     self._limits.backups,
                     partial(self._waiters.handle_await, caller, call.job, is_next_occurrence=is_next_occurrence),

@@ -98,9 +98,9 @@ def _list_all(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], 
                 page, size, scanned_count = [], 0, 0
             scanned_count += len(batch)
             if call.text:
-                batch = shard.having(batch, call.text)
+                batch = shard.search(batch, call.text)
             if call.task is not None:  # Filtering first takes a tenth of the time if most jobs belong to other tasks.
-                batch = [job for _, job in shard.places(batch, call.task)[1]]
+                batch = [job for _, job in shard.sort_keys(batch, call.task)[1]]
             for job in batch:
                 info = shard.info(job)
                 if info is not None and _matches(info, call):
@@ -132,12 +132,12 @@ def _list_first(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo]
                 scanned_count = 0
             scanned_count += len(batch)
             if call.text:
-                batch = shard.having(batch, call.text)
+                batch = shard.search(batch, call.text)
             moved = {item[1] for item in first}.intersection(batch)  # These jobs moved between shards during the scan.
             if moved:
                 first = [item for item in first if item[1] not in moved]
             last = first[-1][:2] if len(first) == limit else None
-            count, keys = shard.places(batch, call.task, last)
+            count, keys = shard.sort_keys(batch, call.task, last)
             total += count
             candidates = [(*item, number) for item in keys if after is None or item > after]
             if candidates:  # This is rare, because jobs are stored roughly in sort order.
@@ -170,6 +170,6 @@ def _states_of(queue: str) -> list[JobState]:
 
 def _candidate_jobs(call: ListJobs, shard: Shard) -> list[JobId]:
     has_queue_filter = call.queue and not call.dead
-    jobs = shard.in_states(_states_of(call.queue)) if has_queue_filter else shard.every(dead=call.dead)
-    completed = shard.steps.kept  # Completed workflow steps are still stored, but count as finished.
+    jobs = shard.in_states(_states_of(call.queue)) if has_queue_filter else shard.all_jobs(dead=call.dead)
+    completed = shard.steps.completed  # Completed workflow steps are still stored, but count as finished.
     return [job for job in jobs if job not in completed] if completed else jobs

@@ -109,8 +109,8 @@ def deduplicate(
 def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, may_replace: bool) -> JobId | None:
     """Return the existing job that a new job with this key would duplicate, or None."""
     if rule.then in ("keep", "raise"):
-        return shard.unique.first(key) or shard.memory.same(key, now_ms)
-    return shard.unique.waiting(key) if may_replace else None
+        return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
+    return shard.unique.last_waiting(key) if may_replace else None
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:

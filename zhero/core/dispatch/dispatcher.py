@@ -128,20 +128,20 @@ class Dispatcher:
             True if the job was assigned, or if there is nothing else to assign until the job is in a ready queue.
         """
         member_list, log, delayed = self._member_list, self._shards.own, self._shards.delayed
-        single = log.shard.lone()
+        single = log.shard.single_ready_job()
         if single is None or (delayed is not None and delayed.shard.has_ready):
             return False
         replica_count, group = single
         work = group.header.work_key
         if work not in member_list.matched:
             return False
-        is_committed = log.committed(replica_count) >= group.number
+        is_committed = log.committed(replica_count) >= group.index
         backup = None if is_committed or not log.followers else self._backup_for_early_assignment(log, replica_count)
         member = self._next_worker(work, now_ms) if is_committed or backup is not None else None
         if member is None or not (is_committed or member.life == backup):
             return self._fairness_wait_until_ms is None
-        del log.shard.withheld.lines[replica_count]
-        self._assign_single(log, member, group.jobs[0], now_ms, 0 if is_committed else group.number)
+        del log.shard.uncommitted.queues[replica_count]
+        self._assign_single(log, member, group.jobs[0], now_ms, 0 if is_committed else group.index)
         return True
 
     def _backup_for_early_assignment(self, log: ShardLog, replica_count: int) -> Incarnation | None:
@@ -167,7 +167,7 @@ class Dispatcher:
         shard, worker_state = log.shard, self._workers[member.life]
         log.append(Assigned([job], member.life))
         self.wait_times.observe(shard, (job,), now_ms)
-        in_flight, params = shard.claims[job], shard.claimed[job][PREFIX_BYTES:]
+        in_flight, params = shard.in_flight_batches[job], shard.in_flight_jobs[job][PREFIX_BYTES:]
         worker_state.virtual_time += STRIDE // (member.slots or 1)
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
         if member is self._member_list.mine:
@@ -206,8 +206,8 @@ class Dispatcher:
         """Move the jobs that have permits available to the ready queues, and return whether there were any."""
         has_admitted = False
         for log in self._shards.logs:
-            if log.shard.has_line and not log.frozen:
-                has_admitted |= log.shard.let_in(self._read_param, now_ms)
+            if log.shard.has_queued and not log.frozen:
+                has_admitted |= log.shard.admit_limited(self._read_param, now_ms)
         return has_admitted
 
     def _report_renamed_functions(self) -> None:
@@ -222,8 +222,8 @@ class Dispatcher:
         """Return the work keys of the queued jobs, which need only a worker with free capacity."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
-            if log.shard.has_line and not log.frozen:
-                waiting.update(log.shard.waiting_tasks())
+            if log.shard.has_queued and not log.frozen:
+                waiting.update(log.shard.waiting_work())
         if waiting:
             self._member_list.match(waiting)
         return waiting
@@ -247,8 +247,8 @@ class Dispatcher:
     def _assigned_count(self, incarnation: Incarnation) -> int:
         count = 0
         for log in self._shards.logs:
-            if incarnation in log.shard.lent:
-                count += log.shard.lent[incarnation]
+            if incarnation in log.shard.assigned_counts:
+                count += log.shard.assigned_counts[incarnation]
         return count
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
@@ -283,13 +283,13 @@ class Dispatcher:
         The assignment follows the log entry on the same ordered link, so the worker has the replica before the job.
         """
         for log in self._shards.logs:
-            for replica_count in log.shard.withheld.copies() if not log.frozen else ():
+            for replica_count in log.shard.uncommitted.replica_counts() if not log.frozen else ():
                 backup = self._backup_for_early_assignment(log, replica_count)
                 if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
                     self._flush_entries(log, now_ms)
 
     def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
-        wanted = log.shard.withheld.tasks(replica_count)
+        wanted = log.shard.uncommitted.work(replica_count)
         self._member_list.match(wanted)
         rows, capacities = self._member_list.rows, self._free_capacities(wanted)
         has_assigned = False
@@ -299,7 +299,7 @@ class Dispatcher:
             and not self._must_wait(backup, capacities, now_ms)
         ):
             member, count = rows[backup], self._batch_size(backup, capacities)
-            jobs = log.shard.take_withheld(count, replica_count, member.runs)
+            jobs = log.shard.take_uncommitted(count, replica_count, member.runs)
             if not jobs:
                 break
             has_assigned = True
@@ -370,10 +370,10 @@ class Dispatcher:
 
     def _assign_jobs(self, log: ShardLog, incarnation: Incarnation, jobs: list[JobId], now_ms: int) -> None:
         shard = log.shard
-        limiter_states = shard.paces_of(jobs)
+        limiter_states = shard.limiter_states_of(jobs)
         log.append(Assigned(jobs, incarnation, limiter_states))
         self.wait_times.observe(shard, jobs, now_ms)
-        in_flight_batches = shard.claims
+        in_flight_batches = shard.in_flight_batches
         immediate: list[JobId] = []
         previous: InFlightBatch | None = None
         for job in jobs:
@@ -387,7 +387,7 @@ class Dispatcher:
             else:
                 header, attempt = in_flight.header, 1
             if attempt > 1 or header.once or limiter_states or self._majority.is_on:
-                replica_count = shard.copies_of(header)
+                replica_count = shard.replica_count_of(header)
                 if replica_count or shard.is_journaled:
                     self._start(log, incarnation, immediate)
                     immediate = []
@@ -504,7 +504,7 @@ class Dispatcher:
         previous, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
         for log in self._shards.logs:
-            if log.frozen or not log.shard.lent:
+            if log.frozen or not log.shard.assigned_counts:
                 continue
             overdue: dict[Incarnation, list[JobId]] = {}
             for record in log.shard.records.values():
@@ -544,7 +544,7 @@ class Dispatcher:
             wake_at_ms = earliest(wake_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:
             for log in self._shards.logs:
-                if log.shard.lent and not log.frozen:
+                if log.shard.assigned_counts and not log.frozen:
                     return earliest(wake_at_ms, self._check_at_ms)
         return wake_at_ms
 
@@ -555,7 +555,9 @@ class Dispatcher:
         This happens when a primary hands off its shard before it learns that this node had no capacity for some jobs.
         """
         local = self._member_list.mine.life
-        return sum([log.shard.lent.get(local, 0) for log in self._shards]) > self._assignments.in_flight_count
+        return (
+            sum([log.shard.assigned_counts.get(local, 0) for log in self._shards]) > self._assignments.in_flight_count
+        )
 
     def check(self) -> None:
         """Check that all assignments have been sent.

@@ -31,15 +31,15 @@ class FanOut:
         A broadcast whose task is paused, or is not defined on any member, keeps waiting.
         """
         for log in self._shards.logs:
-            if log.frozen or not log.shard.has_all:
+            if log.frozen or not log.shard.has_broadcasts:
                 continue
-            wanted = log.shard.to_spread()
+            wanted = log.shard.broadcast_work()
             self._member_list.match(wanted)
             paused = self._member_list.pauses.tasks
             runnable = {work for work in wanted if work[0] in self._member_list.specs and work[0] not in paused}
-            for job in log.shard.take_to_spread(runnable):
+            for job in log.shard.take_broadcasts(runnable):
                 self._fan_out(log, job, now_ms)
-            for incarnation in log.shard.pinned:
+            for incarnation in log.shard.pinned_members:
                 self._finish_stranded(log, incarnation, now_ms)
 
     def _fan_out(self, log: ShardLog, job: JobId, now_ms: int) -> None:
@@ -73,7 +73,7 @@ class FanOut:
         if member is None:
             return
         is_leaving = member.lacks_workers and member is not self._member_list.mine
-        wanted = shard.pinned_tasks(incarnation).keys()
+        wanted = shard.pinned_work(incarnation).keys()
         self._member_list.match(wanted)
         paused = self._member_list.pauses.tasks
         unrunnable = {
@@ -97,7 +97,7 @@ class FanOut:
             self._finish_if_complete(log, finished_job.record.parent, finished_job.at_ms)
 
     def _finish_if_complete(self, log: ShardLog, job: JobId, now_ms: int) -> None:
-        children = log.shard.parts.get(job)
+        children = log.shard.broadcasts.get(job)
         if children is not None and not children.pending:
             log.append(Done([job], [broadcast_outcome(list(children.finished.values()))], now_ms))
 
@@ -107,6 +107,6 @@ def _is_busy(shard: Shard, member: Row, task: str) -> bool:
     return any(
         member.member.incarnation in children.pending.values()
         and shard.records[job].header.task == task
-        and job in shard.rounds
-        for job, children in shard.parts.items()
+        and job in shard.occurrences
+        for job, children in shard.broadcasts.items()
     )

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from ..jobs.batches import in_parts
+from ..jobs.batches import split_batch
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT, Limits
@@ -106,7 +106,7 @@ class WorkflowRunner:
     @property
     def has_changes(self) -> bool:
         """Whether any workflow job has changed since the last call of `process_pending`."""
-        return any(log.shard.steps.news for log in self._shards.logs)
+        return any(log.shard.steps.changed for log in self._shards.logs)
 
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
         """Advance the workflows of a shard whose jobs have changed, or that have deferred work."""
@@ -114,20 +114,20 @@ class WorkflowRunner:
         if log.frozen or not self._has_all_jobs():
             self.resume_at_ms = None  # the engine calls this method again when the shard is usable
             return
-        if not steps.late or self.resume_at_ms is None or now_ms >= self.resume_at_ms:
+        if not steps.deferred or self.resume_at_ms is None or now_ms >= self.resume_at_ms:
             self._budget = STEPS_PER_ITERATION
-            deferred, steps.late = steps.late, {}
+            deferred, steps.deferred = steps.deferred, {}
             for flow in deferred:
-                steps.news.setdefault(flow, {})
-        while steps.news:
-            changed, steps.news = steps.news, {}
+                steps.changed.setdefault(flow, {})
+        while steps.changed:
+            changed, steps.changed = steps.changed, {}
             for flow, jobs in changed.items():
                 if flow in log.shard:
                     self._advance(log, flow, jobs, now_ms)
                 else:
                     self._graphs.pop(flow, None)
                     self._finish_remaining(log, flow, now_ms)
-        self.resume_at_ms = now_ms + 1 if steps.late else None
+        self.resume_at_ms = now_ms + 1 if steps.deferred else None
 
     def _advance(self, log: ShardLog, flow: JobId, changed: Iterable[JobId], now_ms: int) -> None:
         graph = self._graphs.get(flow)
@@ -140,7 +140,7 @@ class WorkflowRunner:
         while True:
             while graph.ready or graph.unqueued_elements:
                 if self._budget <= 0:
-                    log.shard.steps.late[flow] = None
+                    log.shard.steps.deferred[flow] = None
                     return
                 if graph.unqueued_elements:
                     self._enqueue_elements(log, graph, now_ms)
@@ -247,11 +247,11 @@ class WorkflowRunner:
             )
             return
         jobs = [step_id(step.flow, step.number, position) for position in range(len(elements))]
-        known = set(log.shard.known(jobs))  # already enqueued by this primary or an earlier one
+        known = set(log.shard.known_jobs(jobs))  # already enqueued by this primary or an earlier one
         new = [(job, element) for job, element in zip(jobs, elements, strict=True) if job not in known]
         if new:
             graph.unqueued_elements[step.number] = new[::-1]
-        pending = {job for job in jobs if job not in log.shard.steps.kept}
+        pending = {job for job in jobs if job not in log.shard.steps.completed}
         graph.elements[step.number] = jobs, pending
         if not pending:
             self._gather(log, graph, step.number, now_ms)
@@ -272,7 +272,7 @@ class WorkflowRunner:
         element_step = StepSpec(step.flow, number, is_element=True, retries=step.retries)
         header = replace(record.header, step=element_step, limits=() if spec is None else spec.limits)
         due_at_ms = deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
-        parts = in_parts(jobs, sum([len(params) for _, params in jobs]))
+        parts = split_batch(jobs, sum([len(params) for _, params in jobs]))
         for part in parts:
             log.append(Put(header, part, now_ms, due_at_ms, header.once, part is not parts[-1]))
         graph.active.update([job for job, _ in jobs])
@@ -319,7 +319,7 @@ class WorkflowRunner:
             if record.state in (JobState.ASSIGNED, JobState.RUNNING) and record.cancel_requested:
                 continue
             if self._budget <= 0:
-                shard.steps.late[flow] = None
+                shard.steps.deferred[flow] = None
                 break
             self._budget -= 1
             if record.state is JobState.DEAD:

@@ -16,7 +16,7 @@ MESSAGE_MAX_BYTES = 128 * 1024
 def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
     """Return the runs of the assigned `jobs` in order. Consecutive runs with the same metadata form one batch."""
     batches: list[AssignmentBatch] = []
-    in_flight_batches, in_flight_jobs, occurrences = shard.claims, shard.claimed, shard.rounds
+    in_flight_batches, in_flight_jobs, occurrences = shard.in_flight_batches, shard.in_flight_jobs, shard.occurrences
     batch_key: object = None
     batch_jobs: list[tuple[JobId, bytes]] = []
     for job in jobs:
@@ -30,7 +30,7 @@ def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
             batch_jobs.append((job, in_flight_jobs[job][PREFIX_BYTES:]))
             continue
         record = shard.record_of(job)
-        number = shard.round_of(record) if occurrences else 0
+        number = shard.occurrence_of(record) if occurrences else 0
         key = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
         if key != batch_key:
             batch_key, batch_jobs = key, []

@@ -73,7 +73,7 @@ class ReportRouter:
         """Record the progress of jobs from this node's own shards that run on this node."""
         for log in self._shards:
             for job, progress in updates.items():
-                log.shard.note_progress(job, self._member_list.mine.life, progress)
+                log.shard.set_progress(job, self._member_list.mine.life, progress)
 
     def handle_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
         """Apply the reports of runs that finished on this node, grouped by shard."""
@@ -91,7 +91,7 @@ class ReportRouter:
         self._dispositions.handle_started(log, sender, message.jobs, now_ms)
         for job, progress in zip(message.jobs, message.progress, strict=False):
             if is_valid_progress(progress):
-                log.shard.note_progress(job, sender, progress)
+                log.shard.set_progress(job, sender, progress)
         obsolete = [job for job in message.jobs if self._is_obsolete(log.shard, job, sender)]
         if obsolete:
             self._outbox.send_reliable(sender, RunsObsolete(message.shard_id, obsolete), 60 + 20 * len(obsolete))
@@ -120,7 +120,7 @@ class ReportRouter:
             early = [
                 report
                 for report in reports
-                if report.job not in log.shard.claims and not _is_known(log.shard, report.job)
+                if report.job not in log.shard.in_flight_batches and not _is_known(log.shard, report.job)
             ]
             if early:
                 self._early.append((sender, replace(message, reports=early)))
@@ -183,14 +183,14 @@ class ReportRouter:
         Returns:
             Whether new entries may have been appended, so that the engine must process pending work again.
         """
-        if log.shard.given:
-            moved_jobs, log.shard.given = log.shard.given, []
+        if log.shard.moved_jobs:
+            moved_jobs, log.shard.moved_jobs = log.shard.moved_jobs, []
             for job in moved_jobs:
                 if job not in log.shard:  # otherwise the job has been imported again, with its child jobs
                     self._waiters.handle_moved(job)
-        if not log.shard.endings:
+        if not log.shard.finished:
             return False
-        finished, log.shard.endings = log.shard.endings, []
+        finished, log.shard.finished = log.shard.finished, []
         has_progressed = False
         for finished_job in finished:
             if isinstance(finished_job, FinishedBatch):
@@ -276,4 +276,4 @@ def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunRe
 
 def _is_known(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is in the shard or is known to have been."""
-    return job in shard or shard.is_over(job)
+    return job in shard or shard.is_gone(job)

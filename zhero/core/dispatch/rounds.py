@@ -22,8 +22,8 @@ def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
 
 def is_superseded(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is an occurrence whose schedule has already advanced past it."""
-    task, number = shard.rounds.get(job, ("", 0))
-    schedule = shard.plans.get(task)
+    task, number = shard.occurrences.get(job, ("", 0))
+    schedule = shard.schedules.get(task)
     return schedule is not None and number < schedule.number
 
 

@@ -89,7 +89,7 @@ class Scheduler:
     def _schedules(self) -> dict[str, ScheduleState]:
         """The schedules by task, or an empty dict if this node is not the active owner."""
         log = self._shards.delayed
-        return {} if log is None or log.frozen else log.shard.plans
+        return {} if log is None or log.frozen else log.shard.schedules
 
     @property
     def _log(self) -> ShardLog:
@@ -222,7 +222,7 @@ class Scheduler:
     def tick(self, now_ms: int, *, run_schedules: bool) -> None:
         """Make up to `DUE_MAX_COUNT` due jobs ready in each shard. If `run_schedules`, also create due occurrences."""
         for log in self._shards:
-            due = [] if log.frozen else log.shard.due(now_ms, DUE_MAX_COUNT)
+            due = [] if log.frozen else log.shard.take_due(now_ms, DUE_MAX_COUNT)
             if due:
                 log.append(Due(due))
         if run_schedules:
@@ -325,7 +325,7 @@ class Scheduler:
             enqueued_at_ms=schedule.due_at_ms - schedule.frequency_ms,
             run_at_ms=schedule.due_at_ms,
             started_at_ms=0,
-            primary=self._log.shard.home,
+            primary=self._log.shard.primary,
             node=None,
             parent=NO_JOB,
             number=number,

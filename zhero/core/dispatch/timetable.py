@@ -145,7 +145,7 @@ class CronScheduler:
         if spec.max_late_ms and late_ms > spec.max_late_ms:
             self._skip(spec, schedule, latest, f"the run is {late_ms} ms late and max_late is {spec.max_late_ms} ms")
             self.schedule_after(spec, latest, now_ms)
-        elif job in shard or shard.is_over(job):  # already created while a clock was ahead
+        elif job in shard or shard.is_gone(job):  # already created while a clock was ahead
             self.schedule_after(spec, latest, now_ms)
         else:
             first = self.next_time(spec, schedule)

@@ -51,7 +51,7 @@ class Dispositions:
             assigned = log.shard.record(job)
             if assigned is None or assigned.worker != worker:
                 continue
-            record = log.shard.note_started(job, now_ms)
+            record = log.shard.mark_started(job, now_ms)
             if record is not None:
                 started.append(record)
         self._count_started(started)
@@ -67,7 +67,7 @@ class Dispositions:
         """Append the entries for runs that have finished on `worker`, and acknowledge the reports once committed."""
         shard = log.shard
         # listeners need a start event for each job, so skip the fast path
-        in_flight_batches = {} if self._outbox.listening else shard.claims
+        in_flight_batches = {} if self._outbox.listening else shard.in_flight_batches
         done: dict[JobId, Outcome] = {}
         uncounted: list[JobRecord] = []
         by_task, succeeded = self._waiters.by_task, Disposition.DONE
@@ -169,7 +169,7 @@ class Dispositions:
         elif runs_again:
             delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
             due_at_ms = deadline_after(now_ms, delay_ms)
-            limiter_states = log.shard.rest(job, due_at_ms) if report.pauses_limits else []
+            limiter_states = log.shard.block_limits_until(job, due_at_ms) if report.pauses_limits else []
             entry = RetryAt(job, outcome, due_at_ms, disposition is Disposition.RETRY, limiter_states)
             self._waiters.by_task[record.header.task]["retried"] += disposition is Disposition.RETRY
             if self._outbox.listening or disposition is Disposition.RETRY:

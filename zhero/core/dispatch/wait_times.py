@@ -24,7 +24,7 @@ class WaitTimes:
 
     def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
         """Count jobs that have just been assigned."""
-        claims = shard.claims
+        claims = shard.in_flight_batches
         previous: InFlightBatch | JobRecord | None = None
         cells: list[int] = []
         wait_ms = bucket = 0

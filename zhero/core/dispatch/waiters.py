@@ -42,11 +42,11 @@ class Waiters:
         """
         for log in self._shards:
             shard = log.shard
-            outcome = shard.memory.outcome(job)
+            outcome = shard.results.outcome(job)
             if outcome is None:
                 outcome = shard.dead[job].outcome if shard.state(job) is JobState.DEAD else shard.step_outcome(job)
             if outcome is not None:
-                self._outbox.reply(caller, self._build_result(job, outcome, shard.memory.parts(job)))
+                self._outbox.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))
                 return
         if not is_next_occurrence and self._shards.holding(job) is None:
             self._outbox.reply(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
@@ -87,7 +87,7 @@ class Waiters:
     def take_waiters(self, log: ShardLog) -> list[tuple[Caller, JobId, bool]]:
         """Remove the callers that wait for jobs of a moved shard, and return `(caller, job, cancel)` tuples."""
         taken: list[tuple[Caller, JobId, bool]] = []
-        for job in [job for job in self._waiters if job in log.shard or log.shard.memory.outcome(job)]:
+        for job in [job for job in self._waiters if job in log.shard or log.shard.results.outcome(job)]:
             taken += [(caller, job, cancel) for caller, cancel in self._waiters[job]]
         for caller, _, _ in taken:
             self.remove(caller)

@@ -87,7 +87,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
         dead = shard.dead.get(record.job)
         if dead is not None and _is_newer_than_dead_letter(record, dead):
             log.append(Revived(record.job, record.target))  # the job was retried on the other side
-        if record.job in shard.steps.kept:
+        if record.job in shard.steps.completed:
             continue  # this workflow step has already succeeded here
         if record.is_completed_step and shard.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary)
@@ -96,15 +96,15 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
             log.append(Adopted([record.job], [record.attempt], record.worker))
 
     def is_new(job: JobId) -> bool:
-        return job not in shard and not shard.is_over(job)
+        return job not in shard and not shard.is_gone(job)
 
-    tasks = {schedule.task for schedule in chunk.schedules if schedule.task not in shard.plans}
-    new_part = chunk.filtered(_accept_all if shard.never_had(chunk.all_job_ids()) else is_new, tasks)
+    tasks = {schedule.task for schedule in chunk.schedules if schedule.task not in shard.schedules}
+    new_part = chunk.filtered(_accept_all if shard.knows_none(chunk.all_job_ids()) else is_new, tasks)
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
     # Skip jobs that are in doubt because of this node. It does not have them, so it has handed them off since.
-    local_node = shard.home.node
+    local_node = shard.primary.node
     new_part.records = [
         item for item in new_part.records if item.state is not JobState.DOUBTFUL or _target_node(item) != local_node
     ]
@@ -114,13 +114,13 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     live = set(new_part.jobs)
     new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
     new_part.keyed = [job for job in new_part.keyed if job in live]
-    drop_silently(log, [shard.plans[item.task].running for item in chunk.schedules if _is_behind(shard, item)])
-    known_tasks = tasks | shard.plans.keys()
+    drop_silently(log, [shard.schedules[item.task].running for item in chunk.schedules if _is_behind(shard, item)])
+    known_tasks = tasks | shard.schedules.keys()
     new_part.occurrences = [
         item for item in chunk.occurrences if (item[0] in live or item[0] in shard) and item[1] in known_tasks
     ]
     new_part.occurrences = [
-        item for item in new_part.occurrences if item[0] not in shard.rounds and item[0] not in shard.dead
+        item for item in new_part.occurrences if item[0] not in shard.occurrences and item[0] not in shard.dead
     ]
     for schedule in new_part.schedules:
         if schedule.running not in live and shard.state(schedule.running) in _FINISHED:
@@ -205,7 +205,7 @@ def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> 
     """Finish local jobs that have finished in the other shard, together with their unfinished child jobs."""
     outcomes: dict[JobId, Outcome] = {}
     for job in finished:
-        children = log.shard.parts.get(job)
+        children = log.shard.broadcasts.get(job)
         for child in children.pending if children is not None else ():
             outcomes[child] = finished.get(child, _LOST)
     for job, outcome in finished.items():
@@ -219,7 +219,7 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
     ended = list(broadcast.finished)
     for child, member in broadcast.pending:
         if child not in live:
-            ended.append((member, log.shard.memory.outcome(child) or _LOST))
+            ended.append((member, log.shard.results.outcome(child) or _LOST))
     return BroadcastRecord(
         broadcast.job, [(child, member) for child, member in broadcast.pending if child in live], ended
     )
@@ -227,7 +227,7 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
 
 def _merge_schedule(shard: Shard, schedule: ScheduleState, live: set[JobId]) -> ScheduleState | None:
     """Merge an imported schedule with the local one for the same task. Return None if the local one is unchanged."""
-    local = shard.plans[schedule.task]
+    local = shard.schedules[schedule.task]
     running = local.running
     is_late = not local.is_new and schedule.number < local.number and is_unstarted(shard, schedule.running)
     if not running and not is_late and (schedule.running in live or shard.state(schedule.running) not in _FINISHED):
@@ -248,14 +248,14 @@ def _drop_duplicate_occurrences(log: ShardLog, schedules: Sequence[ScheduleState
     duplicates = [
         schedule.running
         for schedule in schedules
-        if schedule.running and schedule.running != shard.plans[schedule.task].running
+        if schedule.running and schedule.running != shard.schedules[schedule.task].running
     ]
     drop_silently(log, [job for job in duplicates if shard.state(job) is JobState.READY])
 
 
 def _is_behind(shard: Shard, schedule: ScheduleState) -> bool:
     """Return whether the imported schedule is ahead of the local one, whose occurrence has not started."""
-    local = shard.plans.get(schedule.task)
+    local = shard.schedules.get(schedule.task)
     return (
         local is not None
         and not schedule.is_new
@@ -297,14 +297,14 @@ def adopt_reported(
         record = shard.records.get(job)
         if record is not None and assignment.report is not None and record.attempt >= assignment.run.attempt:
             continue  # the result of this run is already known
-        if job in shard.steps.kept:
+        if job in shard.steps.completed:
             continue
         if state in _NOT_STARTED:
             _set_step_params(log, job, assignment.run.params)
             log.append(Adopted([job], [assignment.run.attempt], worker))
         elif (
             state is JobState.ABSENT
-            and not shard.is_over(job)
+            and not shard.is_gone(job)
             and is_valid_chunk(chunk := _chunk_of(assignment, worker))
         ):
             log.append(Imported(source, chunk))
@@ -337,7 +337,7 @@ def requeue_jobs_of(
         is_progress_unknown: Whether this node was not the primary, and so cannot know which jobs had started.
     """
     shard = log.shard
-    for children in list(shard.parts.values()):
+    for children in list(shard.broadcasts.values()):
         child_records = [shard.record_of(child) for child, member in children.pending.items() if member == incarnation]
         # A broadcast that reaches a member as it leaves has not failed.
         outcomes = [
@@ -350,7 +350,7 @@ def requeue_jobs_of(
     ]
     if revived:
         log.append(Done(revived, [_LOST] * len(revived), now_ms))
-    if incarnation not in shard.lent:
+    if incarnation not in shard.assigned_counts:
         return
     requeued: list[JobId] = []
     killed: list[JobId] = []
@@ -373,13 +373,13 @@ def requeue_jobs_of(
 def reassign_after_rejoin(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
     """Move the assigned and pinned jobs of a member that has rejoined to its new incarnation."""
     shard = log.shard
-    if previous in shard.lent or previous in pinned_members(shard):
+    if previous in shard.assigned_counts or previous in pinned_members(shard):
         log.append(WorkerRejoined(previous, current))
 
 
 def pinned_members(shard: Shard) -> set[Incarnation]:
     """Return the members to which a job is pinned, which means that no other member may run it."""
-    members = {member for children in shard.parts.values() for member in children.pending.values()}
+    members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
 
 

@@ -297,7 +297,7 @@ class Rejoin:
         """Serve a shard again after the query has shown that no other node took it over."""
         assigned_by_worker: dict[Incarnation, list[JobId]] = {}
         for record in log.shard.records.values():
-            if record.worker is not None and record.worker != log.shard.home:
+            if record.worker is not None and record.worker != log.shard.primary:
                 assigned_by_worker.setdefault(record.worker, []).append(record.job)
         self._forget_indexes(log.id)
         log.frozen = False

@@ -11,7 +11,7 @@ At most one replica per backup is buffered for each local shard that is being ve
 from __future__ import annotations
 
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_all, export_plans
+from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.roster import Roster
@@ -30,7 +30,7 @@ def send_shard(
     """Send a whole shard in chunks, to a successor or back to its primary. See `HandoffChunk` for `last_index`."""
     for chunk in export_all(shard):
         outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, last_index), CHUNK_ESTIMATE_BYTES)
-    outbox.send_reliable(to, HandoffChunk(shard_id, export_plans(shard), True, now_ms, last_index))
+    outbox.send_reliable(to, HandoffChunk(shard_id, export_schedules(shard), True, now_ms, last_index))
 
 
 @dataclass(slots=True)
@@ -66,9 +66,9 @@ class ReturnedShards:
         del self._chunks[sender, shard_id]
         if not (are_valid_numbers(message.last_index) and all(map(is_valid_chunk, chunks))):
             raise ValueError("the returned chunks do not form a valid shard")
-        trial_shard = Shard(shard_id.name, shard_id.primary, 0, self._limits, is_claimed=False)
+        trial_shard = Shard(shard_id.name, shard_id.primary, 0, self._limits, can_dispatch=False)
         for chunk in chunks:
-            trial_shard.take_in(chunk)  # fail now, before the primary depends on this replica
+            trial_shard.import_chunk(chunk)  # fail now, before the primary depends on this replica
         best = self._complete.get(shard_id)
         if best is None or best.last_index < message.last_index:
             self._complete[shard_id] = ReturnedShard(message.last_index, chunks)

@@ -33,7 +33,7 @@ from itertools import chain
 
 from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_all, export_jobs, export_memory, export_plans, move_out
+from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
 from ..membership.roster import Gone, Roster
@@ -423,7 +423,9 @@ class Takeover:
         clock_offset_ms = self._member_list.behind_ms(shard_id.primary)
         shard, target_shard = replica.shard, target.shard
         reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
-        first_batch = {job for job in chain(shard.rounds, reported) if job in shard} | shard.common(target_shard)
+        first_batch = {job for job in chain(shard.occurrences, reported) if job in shard} | shard.common_jobs(
+            target_shard
+        )
         first_batch.update([job for job in shard.dead if job in target_shard])
         assigned_by_worker: dict[Incarnation, list[JobId]] = {}
         for record in shard.records.values():
@@ -433,21 +435,21 @@ class Takeover:
                 first_batch.add(record.job)
         first_batch.update(*assigned_by_worker.values())
         limits = shard.limits
-        is_small = len(shard) - len(first_batch) + len(shard.memory) <= limits.at_once_count
+        is_small = len(shard) - len(first_batch) + len(shard.results) <= limits.at_once_count
         # Import at-most-once jobs in one step. If this node died during a gradual import, another backup would take
         # over jobs that had already started here.
         is_small = is_small or any(header.once for header in shard.headers.from_number(0))
         shard_import = _Import(
             shard_id, target, replica.behind_ms if clock_offset_ms is None else clock_offset_ms, iter(())
         )
-        chunks: Iterable[Chunk] = chain(export_all(shard), (export_plans(shard),))
+        chunks: Iterable[Chunk] = chain(export_all(shard), (export_schedules(shard),))
         if not is_small:
-            ended = [job for job in target_shard.live() if job in shard.memory]
-            chunks = [*export_jobs(shard, first_batch), *export_memory(shard, ended), export_plans(shard)]
-            shard.leave_out(first_batch)
+            ended = [job for job in target_shard.live() if job in shard.results]
+            chunks = [*export_jobs(shard, first_batch), *export_results(shard, ended), export_schedules(shard)]
+            shard.remove_jobs(first_batch)
             shard_import.chunks = chain(
-                move_out(shard, JOB_CHUNK_FACTOR * limits.chunk_bytes),
-                export_memory(shard, shard.memory.jobs(), limits.chunk_bytes),
+                drain_jobs(shard, JOB_CHUNK_FACTOR * limits.chunk_bytes),
+                export_results(shard, shard.results.jobs(), limits.chunk_bytes),
             )
         replica.is_still, self._imports[shard_id], shard_import.next_at_ms = True, shard_import, now_ms + 1
         if not replica.number:
@@ -459,7 +461,7 @@ class Takeover:
         if is_done:
             self._complete_import(shard_import)
         elif is_small:
-            shard.leave_out([*shard.live(), *shard.dead])
+            shard.remove_jobs([*shard.live(), *shard.dead])
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
         """Return whether the shard's backups will receive an import before its announcement.
@@ -616,7 +618,7 @@ class Takeover:
         for worker, report in buffered.values():
             if report is not None and worker not in self._member_list:  # live workers send their reports again
                 self._on_reports(target, worker, [report], now_ms)
-        members = pinned_members(target.shard) | target.shard.lent.keys()
+        members = pinned_members(target.shard) | target.shard.assigned_counts.keys()
         for incarnation in sorted(
             member for member in members if member not in self._member_list and only_node in (None, member.node)
         ):

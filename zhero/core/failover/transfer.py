@@ -24,7 +24,7 @@ from itertools import chain
 
 from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_all, export_plans
+from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.roster import Roster
 from ..replication.backup import Replicas
@@ -94,7 +94,7 @@ class _IncomingHandoff:
             return iter(self.chunks)
         return (
             chunk.shifted(self.clock_offset_ms)
-            for chunk in chain(export_all(self.replica), (export_plans(self.replica),))
+            for chunk in chain(export_all(self.replica), (export_schedules(self.replica),))
         )
 
     def __len__(self) -> int:
@@ -110,7 +110,7 @@ class _IncomingHandoff:
     def contains_job(self, job: JobId) -> bool:
         """Return whether the shard has the job or a record that it finished."""
         if self.replica is not None:
-            return job in self.replica or job in self.replica.memory
+            return job in self.replica or job in self.replica.results
         return any(chunk.mentions(job) for chunk in self.chunks)
 
 

@@ -34,7 +34,7 @@ from ..schema.entries import (
 from ..schema.records import Chunk
 from ..schema.values import JobId
 from .shard import Shard
-from .snapshot import Piece, export_memory, export_plans
+from .snapshot import ChunkBuilder, export_results, export_schedules
 
 
 class Snapshot:
@@ -49,29 +49,33 @@ class Snapshot:
         schedules_chunk: The schedules of the shard. Send this chunk after all others.
     """
 
-    def __init__(self, shard: Shard, size_bytes: int, remembered: Iterable[JobId]) -> None:
+    def __init__(self, shard: Shard, size_bytes: int, finished_jobs: Iterable[JobId]) -> None:
         self._shard = shard
-        self._piece = Piece(shard, size_bytes)
-        self._ready, self._delayed, self._claimed = list(shard.ready), list(shard.delayed), shard.claimed_jobs()
-        self._parts = {part for parts in shard.parts.values() for part in parts.pending}  # exported with their parent
+        self._builder = ChunkBuilder(shard, size_bytes)
+        self._ready, self._delayed, self._recorded = list(shard.ready), list(shard.delayed), shard.recorded_jobs()
+        self._child_jobs = {
+            child for children in shard.broadcasts.values() for child in children.pending
+        }  # exported with their parent
         self._dead = dict(shard.dead)
-        self._ended = [it for it in export_memory(shard, remembered) if it != Chunk(epoch=shard.epoch)]
-        self._held: dict[JobId, bytes | None] = {}  # packed jobs before they changed; None: added later
-        self._records: dict[JobId, Chunk] = {}  # job records before they changed
-        self._keyed: set[JobId] = set()  # the jobs in `_original_packed` that had a caller-chosen id
-        self.is_void = False
-        self.plans = export_plans(shard)
+        self._result_chunks = [
+            chunk for chunk in export_results(shard, finished_jobs) if chunk != Chunk(epoch=shard.epoch)
+        ]
+        self._original_packed: dict[JobId, bytes | None] = {}  # packed jobs before they changed; None: added later
+        self._original_records: dict[JobId, Chunk] = {}  # job records before they changed
+        self._original_keyed: set[JobId] = set()  # the jobs in `_original_packed` that had a caller-chosen id
+        self.is_invalid = False
+        self.schedules_chunk = export_schedules(shard)
 
-    def before(self, entry: Entry) -> None:
+    def preserve_before(self, entry: Entry) -> None:
         """Save the current state of the jobs that `entry` is about to change."""
         if isinstance(entry, Put):
-            self._is_new([job for job, _ in entry.jobs])
+            self._mark_new([job for job, _ in entry.jobs])
         elif isinstance(entry, ScheduleAdvanced):
-            self._is_new([entry.job])
+            self._mark_new([entry.job])
         elif isinstance(entry, Imported):
-            self._is_new(entry.chunk.jobs)
+            self._mark_new(entry.chunk.jobs)
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
-            self.is_void = True
+            self.is_invalid = True
         elif isinstance(
             entry,
             Replaced
@@ -83,60 +87,60 @@ class Snapshot:
             | CheckpointSaved
             | BroadcastStarted,
         ):
-            self._keep([entry.job])
+            self._preserve([entry.job])
         elif not isinstance(entry, ScheduleSet | ScheduleStopped):
-            self._keep(entry.jobs)
+            self._preserve(entry.jobs)
 
-    def _is_new(self, jobs: list[JobId]) -> None:
+    def _mark_new(self, jobs: list[JobId]) -> None:
         """Mark jobs as added after the snapshot began, so that later changes to them need not be saved."""
         # An id can be reused after its job has finished. Keep the original that was saved for the earlier job.
-        if not self._held.keys().isdisjoint(jobs):
-            jobs = [job for job in jobs if job not in self._held]
-        self._held.update(dict.fromkeys(jobs))
+        if not self._original_packed.keys().isdisjoint(jobs):
+            jobs = [job for job in jobs if job not in self._original_packed]
+        self._original_packed.update(dict.fromkeys(jobs))
 
-    def _keep(self, jobs: Iterable[JobId]) -> None:
-        shard, kept = self._shard, self._held
+    def _preserve(self, jobs: Iterable[JobId]) -> None:
+        shard, originals = self._shard, self._original_packed
         for job in jobs:
-            if job in kept:
+            if job in originals:
                 continue
-            held = shard.ready.get(job) or shard.delayed.get(job)
-            if held is not None:
-                kept[job] = held
+            packed = shard.ready.get(job) or shard.delayed.get(job)
+            if packed is not None:
+                originals[job] = packed
                 if job in shard.keyed:
-                    self._keyed.add(job)
-            elif (record := shard.look_at(job)) is not None:
+                    self._original_keyed.add(job)
+            elif (record := shard.peek_record(job)) is not None:
                 root = record.parent or job
-                if root not in self._records:
-                    piece = Piece(shard, 0)
-                    piece.claimed(root)
-                    self._records[root] = piece.chunk
+                if root not in self._original_records:
+                    builder = ChunkBuilder(shard, 0)
+                    builder.add_recorded(root)
+                    self._original_records[root] = builder.chunk
             elif job in self._dead:
                 self._dead[job] = replace(self._dead[job])
 
-    def pieces(self) -> Iterator[Chunk]:
+    def chunks(self) -> Iterator[Chunk]:
         """Yield the chunks of the snapshot, except `schedules_chunk`. Each chunk is built on demand."""
-        shard, piece = self._shard, self._piece
-        for queue, jobs in (("ready", self._ready), ("delayed", self._delayed)):
-            now: dict[JobId, bytes] = getattr(shard, queue)
+        shard, builder = self._shard, self._builder
+        for table_name, jobs in (("ready", self._ready), ("delayed", self._delayed)):
+            current: dict[JobId, bytes] = getattr(shard, table_name)
             for job in jobs:
-                held, keyed = self._held.get(job), self._keyed
-                if held is None:
-                    held, keyed = now[job], shard.keyed
-                piece.queued(queue, job, held, keyed)
-                if piece.is_full:
-                    yield piece.take()
-        for job in self._claimed:
-            if job in self._parts:
+                packed, keyed = self._original_packed.get(job), self._original_keyed
+                if packed is None:
+                    packed, keyed = current[job], shard.keyed
+                builder.add_queued(table_name, job, packed, keyed)
+                if builder.is_full:
+                    yield builder.take()
+        for job in self._recorded:
+            if job in self._child_jobs:
                 continue
-            if job in self._records:
-                piece.add_claimed(self._records[job])
+            if job in self._original_records:
+                builder.add_records_from(self._original_records[job])
             else:
-                piece.claimed(job)
-            if piece.is_full:
-                yield piece.take()
+                builder.add_recorded(job)
+            if builder.is_full:
+                yield builder.take()
         for dead in self._dead.values():
-            piece.dead(dead)
-            if piece.is_full:
-                yield piece.take()
-        yield piece.take()
-        yield from self._ended
+            builder.add_dead_letter(dead)
+            if builder.is_full:
+                yield builder.take()
+        yield builder.take()
+        yield from self._result_chunks

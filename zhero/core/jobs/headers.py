@@ -9,7 +9,7 @@ from __future__ import annotations
 from ..schema.values import Header
 
 
-class Headers:
+class HeaderTable:
     """A two-way map between headers and their numbers, which are allocated in order of first use."""
 
     def __init__(self) -> None:
@@ -17,7 +17,7 @@ class Headers:
         self._numbers: dict[Header, int] = {}
         self._last: tuple[Header | None, int] = None, 0
 
-    def number(self, header: Header) -> int:
+    def intern(self, header: Header) -> int:
         """Return the number of `header`, and allocate one if the header is new."""
         last, number = self._last
         if header is last:  # hashing a header costs more than the rest of inserting one job
@@ -29,11 +29,11 @@ class Headers:
         self._last = header, number
         return number
 
-    def of(self, held: bytes) -> Header:
+    def header_of(self, packed: bytes) -> Header:
         """Return the header of a packed job, whose first four bytes are the header number."""
-        return self.by_number[int.from_bytes(held[:4])]
+        return self.by_number[int.from_bytes(packed[:4])]
 
-    def numbers_of(self, task: str) -> set[bytes]:
+    def prefixes_of(self, task: str) -> set[bytes]:
         """Return the four-byte header numbers with which the packed jobs of `task` begin."""
         return {number.to_bytes(4) for header, number in self._numbers.items() if header.task == task}
 

@@ -12,22 +12,22 @@ from collections import deque
 
 from ..schema.values import NO_JOB, Header, JobId, LimitSpec, RateLimiterState, WorkKey
 
-Kind = tuple[WorkKey, int]
+WorkClass = tuple[WorkKey, int]
 """The work key (task and definition) and the priority of a job."""
 
-PlaceKey = tuple[str, bytes]
+PoolKey = tuple[str, bytes]
 """The name of a limit and the encoded value of the argument by which it is partitioned."""
 
-SLOW_US = 1_000_000
+SLOW_INTERVAL_US = 1_000_000
 """Interval between starts from which a rate limit counts as slow. Only slow limits replicate their state."""
-_MS_US = 1_000
-_SHARE_US = 1_030
+_US_PER_MS = 1_000
+_PADDED_US_PER_MS = 1_030
 """Microseconds per millisecond, plus 3%, for computing the interval between starts.
 
 The margin keeps the rate within the limit although jobs take longer to reach some workers than others, and although the
 limiter catches up after a late start.
 """
-_LATE_US = 5
+_TOLERANCE_US_PER_MS = 5
 """How late a start may be without delaying later starts, in microseconds per millisecond of the period."""
 
 
@@ -40,19 +40,19 @@ class Lane:
         rejected_count: The number of jobs at the front that have just failed to acquire their permits.
     """
 
-    __slots__ = ("header", "jobs", "key", "kind", "out", "places", "refused", "waits_for")
+    __slots__ = ("active_count", "blocked_on", "header", "jobs", "key", "pools", "rejected_count", "work_class")
 
-    def __init__(self, key: tuple[Kind, tuple[PlaceKey, ...]], header: Header, places: list[Place]) -> None:
+    def __init__(self, key: tuple[WorkClass, tuple[PoolKey, ...]], header: Header, pools: list[PermitPool]) -> None:
         self.key = key
-        self.kind = key[0]
+        self.work_class = key[0]
         self.header = header
-        self.places = places
+        self.pools = pools
         self.jobs: deque[JobId] = deque()  # may include stale ids
-        self.waits_for: Place | None = None
-        self.out = self.refused = 0
+        self.blocked_on: PermitPool | None = None
+        self.active_count = self.rejected_count = 0
 
 
-class Place:
+class PermitPool:
     """The permits of one limit, or of one partition of a limit.
 
     Attributes:
@@ -67,81 +67,93 @@ class Place:
     """
 
     __slots__ = (
-        *("ahead_us", "held", "in_line", "kept", "key", "last", "limit", "share_us", "users", "waiting", "watched_ms"),
+        *(
+            "next_start_us",
+            "held_count",
+            "admitted",
+            "retrying",
+            "key",
+            "last_started",
+            "limit",
+            "interval_us",
+            "lane_count",
+            "waiting",
+            "timer_at_ms",
+        ),
     )
 
-    def __init__(self, key: PlaceKey, limit: LimitSpec) -> None:
+    def __init__(self, key: PoolKey, limit: LimitSpec) -> None:
         self.key = key
-        self.held = self.users = self.ahead_us = self.watched_ms = 0
-        self.last = NO_JOB
-        self.kept: set[JobId] = set()
-        self.in_line: dict[Kind, int] = {}
-        self.waiting: dict[Kind, deque[Lane]] = {}
-        self.follow(limit)
+        self.held_count = self.lane_count = self.next_start_us = self.timer_at_ms = 0
+        self.last_started = NO_JOB
+        self.retrying: set[JobId] = set()
+        self.admitted: dict[WorkClass, int] = {}
+        self.waiting: dict[WorkClass, deque[Lane]] = {}
+        self.set_limit(limit)
 
-    def follow(self, limit: LimitSpec) -> None:
+    def set_limit(self, limit: LimitSpec) -> None:
         """Replace the limit that this pool enforces."""
         self.limit = limit
-        self.share_us = limit.per_ms * _SHARE_US // limit.starts + 1 if limit.starts else 0
+        self.interval_us = limit.per_ms * _PADDED_US_PER_MS // limit.starts + 1 if limit.starts else 0
 
-    def is_free(self, job: JobId, now_ms: int, ahead: int = 0) -> bool:
+    def has_permit(self, job: JobId, now_ms: int, ahead_count: int = 0) -> bool:
         """Return whether `job` may start now if `ahead_count` other jobs start before it."""
         running = self.limit.running
         if running:
-            held = self.held - len(self.kept) if job in self.kept else self.held
-            if held + ahead >= running:
+            held_count = self.held_count - len(self.retrying) if job in self.retrying else self.held_count
+            if held_count + ahead_count >= running:
                 return False
-        if not (self.share_us or self.ahead_us):
+        if not (self.interval_us or self.next_start_us):
             return True
-        return self._first_us(now_ms) + ahead * self.share_us <= now_ms * _MS_US + _MS_US - 1
+        return self._earliest_start_us(now_ms) + ahead_count * self.interval_us <= now_ms * _US_PER_MS + _US_PER_MS - 1
 
-    def _first_us(self, now_ms: int) -> int:
+    def _earliest_start_us(self, now_ms: int) -> int:
         """Return the earliest time of the next start. The burst size limits how far in the past it can be."""
-        return self._since_us(now_ms) - (self.limit.burst - 1) * self.share_us
+        return self._base_us(now_ms) - (self.limit.burst - 1) * self.interval_us
 
-    def _since_us(self, now_ms: int) -> int:
-        return max(self.ahead_us, now_ms * _MS_US - self.limit.per_ms * _LATE_US)
+    def _base_us(self, now_ms: int) -> int:
+        return max(self.next_start_us, now_ms * _US_PER_MS - self.limit.per_ms * _TOLERANCE_US_PER_MS)
 
     def opens_at_ms(self, now_ms: int) -> int:
         """Return the earliest time at which the rate limit allows the next start."""
-        return self._first_us(now_ms) // _MS_US
+        return self._earliest_start_us(now_ms) // _US_PER_MS
 
-    def start(self, job: JobId, now_ms: int) -> None:
+    def record_start(self, job: JobId, now_ms: int) -> None:
         """Count the start of `job` against the rate limit."""
-        if self.share_us:
-            self.last = job
-            self.ahead_us = self._since_us(now_ms) + self.share_us
+        if self.interval_us:
+            self.last_started = job
+            self.next_start_us = self._base_us(now_ms) + self.interval_us
 
-    def take_back_start(self, job: JobId) -> None:
+    def undo_start(self, job: JobId) -> None:
         """Give back the rate limit allowance of a job that did not start after all."""
         # If another job has started since, giving the allowance back could let two jobs start too close together.
-        if self.last == job:
-            self.last = NO_JOB
-            self.ahead_us -= self.share_us
+        if self.last_started == job:
+            self.last_started = NO_JOB
+            self.next_start_us -= self.interval_us
 
-    def line_up(self, kind: Kind, count: int) -> None:
+    def add_admitted(self, work_class: WorkClass, count: int) -> None:
         """Add `count`, which may be negative, to the number of admitted jobs of a work class."""
-        left = self.in_line.get(kind, 0) + count
-        if left:
-            self.in_line[kind] = left
+        total = self.admitted.get(work_class, 0) + count
+        if total:
+            self.admitted[work_class] = total
         else:
-            del self.in_line[kind]
+            del self.admitted[work_class]
 
     @property
-    def is_over_at_ms(self) -> int:
+    def idle_at_ms(self) -> int:
         """The time after which the pool can be removed without losing rate limiter state."""
-        return -(-self.ahead_us // _MS_US)
+        return -(-self.next_start_us // _US_PER_MS)
 
-    def rest(self, until_ms: int) -> None:
+    def block_until(self, until_ms: int) -> None:
         """Allow no start before `until_ms`, and no burst at that time."""
-        self.ahead_us = max(self.ahead_us, until_ms * _MS_US + (self.limit.burst - 1) * self.share_us)
+        self.next_start_us = max(self.next_start_us, until_ms * _US_PER_MS + (self.limit.burst - 1) * self.interval_us)
 
     @property
     def is_slow(self) -> bool:
         """Whether the rate limiter state must be replicated. For a fast limit, a new primary waits one interval."""
-        return self.share_us >= SLOW_US
+        return self.interval_us >= SLOW_INTERVAL_US
 
     @property
-    def pace(self) -> RateLimiterState:
+    def limiter_state(self) -> RateLimiterState:
         """The rate limiter state that the next primary needs to keep the same rate."""
-        return RateLimiterState(*self.key, self.is_over_at_ms)
+        return RateLimiterState(*self.key, self.idle_at_ms)

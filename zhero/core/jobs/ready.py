@@ -16,7 +16,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 
 from ..schema.values import Header, Incarnation, JobId, WorkKey
 
-LOWEST_EVERY = 16
+LOWER_PRIORITY_EVERY = 16
 """One job in this many is taken from the lower priorities, in rotation, so that no priority starves."""
 
 IsReady = Callable[[JobId], bool]
@@ -28,12 +28,12 @@ class ReadyQueue:
     Empty FIFOs and empty priority levels are removed.
     """
 
-    __slots__ = ("_claims", "_levels", "_order", "size")
+    __slots__ = ("_levels", "_order", "_taken_count", "size")
 
     def __init__(self) -> None:
         self._levels: dict[int, dict[WorkKey, deque[JobId]]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
-        self._claims = 0
+        self._taken_count = 0
         self.size = 0  # number of queued ids, including stale ones
 
     def __len__(self) -> int:
@@ -42,34 +42,34 @@ class ReadyQueue:
 
     def __iter__(self) -> Iterator[JobId]:
         for level in self._levels.values():
-            for line in level.values():
-                yield from line
+            for fifo in level.values():
+                yield from fifo
 
-    def push(self, task: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
+    def push(self, work: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
         """Add `jobs` behind all jobs with the same work key and priority."""
         if jobs:
-            self._line(task, priority).extend(jobs)
+            self._get_fifo(work, priority).extend(jobs)
             self.size += len(jobs)
 
-    def push_front(self, task: WorkKey, priority: int, job: JobId) -> None:
+    def push_front(self, work: WorkKey, priority: int, job: JobId) -> None:
         """Add a job that came back from a worker in front of all jobs with the same work key and priority."""
-        self._line(task, priority).appendleft(job)
+        self._get_fifo(work, priority).appendleft(job)
         self.size += 1
 
-    def _line(self, task: WorkKey, priority: int) -> deque[JobId]:
+    def _get_fifo(self, work: WorkKey, priority: int) -> deque[JobId]:
         level = self._levels.get(priority)
         if level is None:
             level = self._levels[priority] = {}
             insort(self._order, -priority)
-        line = level.get(task)
-        if line is None:
-            line = level[task] = deque()
-        return line
+        fifo = level.get(work)
+        if fifo is None:
+            fifo = level[work] = deque()
+        return fifo
 
-    def _close(self, priority: int, task: WorkKey) -> None:
+    def _remove_fifo(self, priority: int, work: WorkKey) -> None:
         """Remove a FIFO, and its priority level if that becomes empty."""
         level = self._levels[priority]
-        del level[task]
+        del level[work]
         if not level:
             del self._levels[priority]
             self._order.remove(-priority)
@@ -81,65 +81,65 @@ class ReadyQueue:
         """
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
         if len(self._order) == 1:
-            self._take_alike(count, is_ready, runnable, taken)
+            self._take_from_single_fifo(count, is_ready, runnable, taken)
         while len(taken) < count:
-            for negated in self._claim_order():
+            for negated in self._priority_order():
                 job = self._take_from(-negated, is_ready, runnable)
                 if job is not None:
                     taken[job] = None
-                    self._claims += 1  # only a successful take advances the rotation
+                    self._taken_count += 1  # only a successful take advances the rotation
                     break
             else:
                 break
         return list(taken)
 
-    def _take_alike(
+    def _take_from_single_fifo(
         self, count: int, is_ready: IsReady, runnable: Container[WorkKey], taken: dict[JobId, None]
     ) -> None:
         """Take jobs without round-robin if there is only one FIFO, which is the common case."""
         (level,) = self._levels.values()
         if len(level) != 1:
             return
-        ((task, line),) = level.items()
-        if task not in runnable:
+        ((work, fifo),) = level.items()
+        if work not in runnable:
             return
-        before = len(line)
-        popleft = line.popleft
-        while line and len(taken) < count:
+        size_before = len(fifo)
+        popleft = fifo.popleft
+        while fifo and len(taken) < count:
             job = popleft()
             if is_ready(job):
                 taken[job] = None
-        self._claims += len(taken)
-        self.size -= before - len(line)
-        if not line:
-            self._close(-self._order[0], task)
+        self._taken_count += len(taken)
+        self.size -= size_before - len(fifo)
+        if not fifo:
+            self._remove_fifo(-self._order[0], work)
 
-    def _claim_order(self) -> list[int]:
-        order, number = self._order, self._claims + 1
-        if number % LOWEST_EVERY or len(order) < 2:
+    def _priority_order(self) -> list[int]:
+        order, number = self._order, self._taken_count + 1
+        if number % LOWER_PRIORITY_EVERY or len(order) < 2:
             return order[:]
-        place = 1 + number // LOWEST_EVERY % (len(order) - 1)
-        return order[place:] + order[:place]
+        position = 1 + number // LOWER_PRIORITY_EVERY % (len(order) - 1)
+        return order[position:] + order[:position]
 
     def _take_from(self, priority: int, is_ready: IsReady, runnable: Container[WorkKey]) -> JobId | None:
         level = self._levels[priority]
         while True:
-            for task in level:
-                if task in runnable:
+            for work in level:
+                if work in runnable:
                     break
             else:
                 return None
-            line = level[task]
-            while line:
-                job = line.popleft()
+            fifo = level[work]
+            while fifo:
+                job = fifo.popleft()
                 self.size -= 1
                 if is_ready(job):
-                    if not line:
-                        self._close(priority, task)
+                    if not fifo:
+                        self._remove_fifo(priority, work)
                     elif len(level) > 1:
-                        level[task] = level.pop(task)  # round-robin: move this task behind the others
+                        level[work] = level.pop(work)  # round-robin: move this task behind the others
                     return job
-            self._close(priority, task)
+            self._remove_fifo(priority, work)
 
     def waiting(self, is_ready: IsReady) -> dict[WorkKey, int]:
         """Count the queued ids by work key. Each count includes at least one ready job, and may include stale ids.
@@ -148,14 +148,14 @@ class ReadyQueue:
         """
         counts: dict[WorkKey, int] = {}
         for priority, level in list(self._levels.items()):
-            for task, line in list(level.items()):
-                while line and not is_ready(line[0]):
-                    line.popleft()
+            for work, fifo in list(level.items()):
+                while fifo and not is_ready(fifo[0]):
+                    fifo.popleft()
                     self.size -= 1
-                if line:
-                    counts[task] = counts.get(task, 0) + len(line)
+                if fifo:
+                    counts[work] = counts.get(work, 0) + len(fifo)
                 else:
-                    self._close(priority, task)
+                    self._remove_fifo(priority, work)
         return counts
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
@@ -164,66 +164,66 @@ class ReadyQueue:
         for priority, level in list(self._levels.items()):
             for work in [work for work in level if work[0] in tasks]:
                 taken += level[work]
-                self._close(priority, work)
+                self._remove_fifo(priority, work)
         self.size -= len(taken)
         return taken
 
     def heads(self) -> list[tuple[WorkKey, JobId]]:
         """Return the first id of each queue. Call `waiting` first to drop stale ones."""
-        return [(work, line[0]) for level in self._levels.values() for work, line in level.items()]
+        return [(work, fifo[0]) for level in self._levels.values() for work, fifo in level.items()]
 
-    def join(self, other: ReadyQueue) -> None:
+    def extend(self, other: ReadyQueue) -> None:
         """Add all jobs of `other` behind the jobs of this queue."""
         for priority, level in other._levels.items():
-            for task, line in level.items():
-                self.push(task, priority, line)
+            for work, fifo in level.items():
+                self.push(work, priority, fifo)
 
     def prune(self, is_ready: IsReady) -> None:
         """Remove all stale ids and duplicates."""
-        kept = [
-            (task, priority, [job for job in dict.fromkeys(line) if is_ready(job)])
+        live = [
+            (work, priority, [job for job in dict.fromkeys(fifo) if is_ready(job)])
             for priority, level in self._levels.items()
-            for task, line in level.items()
+            for work, fifo in level.items()
         ]
         self._levels, self._order, self.size = {}, [], 0
-        for task, priority, jobs in kept:
-            self.push(task, priority, jobs)
+        for work, priority, jobs in live:
+            self.push(work, priority, jobs)
 
 
-class ReadyLines:
+class ReadyQueues:
     """The ready queues of one shard, separated by which members may run the jobs.
 
     There is a shared queue for jobs that any member may run, a *pinned* queue per member for the child jobs of
     broadcasts, and a queue for broadcast jobs whose child jobs do not exist yet.
     """
 
-    __slots__ = ("_is_ready", "_pinned", "_shared", "_shared_first", "_to_spread")
+    __slots__ = ("_broadcasts", "_is_ready", "_pinned", "_shared", "_shared_first")
 
     def __init__(self, is_ready: IsReady) -> None:
         self._is_ready = is_ready
         self._shared = ReadyQueue()
         self._pinned: dict[Incarnation, ReadyQueue] = {}  # only for members that have had ready child jobs
         self._shared_first: set[Incarnation] = set()  # members whose next take starts with the shared queue
-        self._to_spread = ReadyQueue()
+        self._broadcasts = ReadyQueue()
 
     def _queues(self) -> Iterator[ReadyQueue]:
         yield self._shared
-        yield self._to_spread
+        yield self._broadcasts
         yield from self._pinned.values()
 
     def __bool__(self) -> bool:
         """Return whether any id is queued, even a stale one. This is called for every job, so it must be fast."""
-        return bool(self._pinned or self._shared.size or self._to_spread.size)
+        return bool(self._pinned or self._shared.size or self._broadcasts.size)
 
     @property
-    def has_all(self) -> bool:
+    def has_broadcasts(self) -> bool:
         """Whether any broadcast job or child job may be queued."""
-        return bool(self._pinned or self._to_spread.size)
+        return bool(self._pinned or self._broadcasts.size)
 
     def __len__(self) -> int:
         """Return the number of queued ids, including stale ones."""
         pinned = sum(map(len, self._pinned.values())) if self._pinned else 0
-        return self._shared.size + self._to_spread.size + pinned
+        return self._shared.size + self._broadcasts.size + pinned
 
     def __iter__(self) -> Iterator[JobId]:
         for queue in self._queues():
@@ -232,7 +232,7 @@ class ReadyLines:
     def _queue_of(self, header: Header, target: Incarnation | None) -> ReadyQueue:
         if target is not None:
             return self._pinned.setdefault(target, ReadyQueue())
-        return self._to_spread if header.scope == "all" else self._shared
+        return self._broadcasts if header.scope == "all" else self._shared
 
     def take_tasks(self, tasks: Container[str]) -> list[JobId]:
         """Remove and return all queued ids of `tasks`, including stale ones. Each FIFO keeps its order."""
@@ -259,21 +259,21 @@ class ReadyLines:
             self._shared_first ^= {member}
         return list(taken)
 
-    def to_spread(self) -> set[WorkKey]:
+    def broadcast_work(self) -> set[WorkKey]:
         """Return the work keys of the queued broadcast jobs."""
-        return set(self._to_spread.waiting(self._is_ready))
+        return set(self._broadcasts.waiting(self._is_ready))
 
-    def take_to_spread(self, runnable: Container[WorkKey]) -> list[JobId]:
+    def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return all broadcast jobs whose work key is in `runnable`."""
-        count = len(self._to_spread)
-        return self._to_spread.take(count, self._is_ready, runnable) if count else []
+        count = len(self._broadcasts)
+        return self._broadcasts.take(count, self._is_ready, runnable) if count else []
 
     @property
-    def pinned(self) -> list[Incarnation]:
+    def pinned_members(self) -> list[Incarnation]:
         """The members whose pinned queue is not empty."""
         return [member for member, queue in self._pinned.items() if queue]
 
-    def pinned_tasks(self, member: Incarnation) -> dict[WorkKey, int]:
+    def pinned_work(self, member: Incarnation) -> dict[WorkKey, int]:
         """Count the ids in the pinned queue of `member`, by work key."""
         return self._pinned[member].waiting(self._is_ready)
 
@@ -286,24 +286,24 @@ class ReadyLines:
         counts: dict[WorkKey, int] = {}
         if not self:
             return counts
-        if not (self._pinned or self._to_spread.size):
+        if not (self._pinned or self._broadcasts.size):
             return self._shared.waiting(self._is_ready)
         for queue in self._queues():
-            for task, count in queue.waiting(self._is_ready).items():
-                counts[task] = counts.get(task, 0) + count
+            for work, count in queue.waiting(self._is_ready).items():
+                counts[work] = counts.get(work, 0) + count
         return counts
 
     def heads(self) -> list[tuple[WorkKey, JobId]]:
         """Return the first id of each queue. Call `waiting` first to drop stale ones."""
         return [head for queue in self._queues() for head in queue.heads()]
 
-    def rename(self, before: Incarnation, now: Incarnation) -> None:
+    def rename_member(self, old: Incarnation, new: Incarnation) -> None:
         """Move the pinned queue of a member that has rejoined to its new incarnation."""
-        queue = self._pinned.pop(before, None)
+        queue = self._pinned.pop(old, None)
         if queue is not None:
-            queue.join(self._pinned.get(now, ReadyQueue()))
-            self._pinned[now] = queue
-        self._shared_first.discard(before)
+            queue.extend(self._pinned.get(new, ReadyQueue()))
+            self._pinned[new] = queue
+        self._shared_first.discard(old)
 
     def prune(self) -> None:
         """Remove all stale ids."""

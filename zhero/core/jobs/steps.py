@@ -13,13 +13,13 @@ from itertools import islice
 from ..schema.records import JobRecord
 from ..schema.values import JobId, JobState, Progress, step_id
 
-NAMED_COUNT = 3
+SHOWN_TASKS_MAX_COUNT = 3
 """Maximum number of task names that are shown as the dependencies of a waiting step."""
-LOOKED_AT_COUNT = 100
+SCANNED_STEPS_MAX_COUNT = 100
 """Maximum number of dependencies that are examined to find the task names to show."""
 
 
-class Steps:
+class StepIndex:
     """The jobs of a shard that belong to workflows. A workflow is identified by its root job.
 
     Attributes:
@@ -29,60 +29,60 @@ class Steps:
         deferred: The workflows with work that did not fit into the last loop iteration.
     """
 
-    __slots__ = ("jobs", "kept", "late", "news")
+    __slots__ = ("changed", "completed", "deferred", "jobs")
 
     def __init__(self) -> None:
         self.jobs: dict[JobId, dict[JobId, None]] = {}
-        self.kept: dict[JobId, None] = {}
-        self.news: dict[JobId, dict[JobId, None]] = {}
-        self.late: dict[JobId, None] = {}
+        self.completed: dict[JobId, None] = {}
+        self.changed: dict[JobId, dict[JobId, None]] = {}
+        self.deferred: dict[JobId, None] = {}
 
-    def note(self, record: JobRecord) -> None:
+    def update(self, record: JobRecord) -> None:
         """Index a live job or dead letter that is new or has changed. A job outside a workflow is ignored."""
         step = record.header.step
         if step is None:
             return
         self.jobs.setdefault(step.flow, {})[record.job] = None
-        self.news.setdefault(step.flow, {})[record.job] = None
+        self.changed.setdefault(step.flow, {})[record.job] = None
         if record.is_completed_step:
-            self.kept[record.job] = None
+            self.completed[record.job] = None
         else:
-            self.kept.pop(record.job, None)
+            self.completed.pop(record.job, None)
 
-    def awaited(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
+    def awaited_tasks(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
         """Return, for display, the tasks that a waiting step depends on, or the active tasks for a root job."""
         step = record.header.step
         if step is None or not record.is_waiting_step:
             return ()
         if step.number:
-            jobs = [step_id(step.flow, number) for number in step.needs[:LOOKED_AT_COUNT]]
+            jobs = [step_id(step.flow, number) for number in step.needs[:SCANNED_STEPS_MAX_COUNT]]
             found = [live[job] for job in jobs if job in live and not live[job].is_completed_step]
         else:
             found = [live[job] for job in self.jobs[step.flow] if job in live]
             found = [
-                it
-                for it in found
-                if it.state is not JobState.DELAYED or not (it.is_waiting_step or it.is_completed_step)
+                other
+                for other in found
+                if other.state is not JobState.DELAYED or not (other.is_waiting_step or other.is_completed_step)
             ]
-        return tuple(islice(dict.fromkeys(it.header.task for it in found), NAMED_COUNT))
+        return tuple(islice(dict.fromkeys(other.header.task for other in found), SHOWN_TASKS_MAX_COUNT))
 
     def progress(self, flow: JobId) -> Progress:
         """Return how many jobs of a workflow have succeeded, out of those that exist so far."""
         jobs = self.jobs[flow].keys()
-        return Progress(len(jobs & self.kept.keys()), len(jobs) - 1)
+        return Progress(len(jobs & self.completed.keys()), len(jobs) - 1)
 
-    def forget(self, record: JobRecord) -> None:
+    def remove(self, record: JobRecord) -> None:
         """Remove a job that has left the shard from the index."""
         step = record.header.step
         if step is None:
             return
-        self.kept.pop(record.job, None)
+        self.completed.pop(record.job, None)
         jobs = self.jobs.get(step.flow)
         if jobs is None or record.job not in jobs:
             return
         del jobs[record.job]
         if jobs:
-            self.news.setdefault(step.flow, {})[record.job] = None
+            self.changed.setdefault(step.flow, {})[record.job] = None
         else:
             del self.jobs[step.flow]
-            self.news.pop(step.flow, None)
+            self.changed.pop(step.flow, None)

@@ -42,22 +42,22 @@ from ..schema.values import (
     SortKey,
     Status,
 )
-from .headers import Headers
-from .history import TOMB_MS, History
-from .limited import Limited
-from .places import PlaceKey
-from .schedules import Schedules
-from .steps import Steps
+from .headers import HeaderTable
+from .history import TOMBSTONE_MIN_MS, ResultStore
+from .limited import Limiter
+from .places import PoolKey
+from .schedules import ScheduleTable
+from .steps import StepIndex
 from .unique import UniqueJobs
 
-PACES_MAX_COUNT = 10_000
-NAMED_MAX = 1000
+LIMITER_STATES_MAX_COUNT = 10_000
+STALE_KEYS_MAX_COUNT = 1000
 """Number of stale keys that the index of runtime schedules may hold, in addition to one for each job record."""
-INSTANT_MASK = (1 << 48) - 1
+TIMESTAMP_MASK = (1 << 48) - 1
 """Mask for one six-byte timestamp in the prefix of a packed job."""
-_AT_ONCE, _LATEST = bytes(6), b"\xff" * 6
+_NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
 """The smallest and the largest timestamp, as encoded in the prefix of a packed job."""
-_RAN = frozenset(Status) - {Status.CANCELLED, Status.LOST}
+_RAN_STATUSES = frozenset(Status) - {Status.CANCELLED, Status.LOST}
 
 
 def has_text(info: JobInfo, text: str) -> bool:
@@ -70,175 +70,196 @@ def has_text(info: JobInfo, text: str) -> bool:
     return in_error or (not info.sensitive and text.encode(errors="replace") in info.params)
 
 
-def _both(one: Collection[JobId], other: Collection[JobId]) -> list[JobId]:
-    fewer, more = (one, other) if len(one) < len(other) else (other, one)
+def _intersection(first: Collection[JobId], second: Collection[JobId]) -> list[JobId]:
+    fewer, more = (first, second) if len(first) < len(second) else (second, first)
     return [job for job in fewer if job in more]
 
 
-class Store:
+class JobStore:
     """The current jobs, dead letters, schedules and results of one shard."""
 
-    def __init__(self, name: ShardName, home: Incarnation, epoch: int, limits: Limits) -> None:
+    def __init__(self, name: ShardName, primary: Incarnation, epoch: int, limits: Limits) -> None:
         self.name: ShardName = name
-        self.home = home
+        self.primary = primary
         self.epoch = epoch
         self.limits = limits
         self.ready: dict[JobId, bytes] = {}
         self.delayed: dict[JobId, bytes] = {}
         self._records: dict[JobId, JobRecord] = {}  # live jobs that have a record
-        self.claims: dict[JobId, InFlightBatch] = {}  # jobs on their first assignment that have no record yet
-        self.claimed: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
+        self.in_flight_batches: dict[
+            JobId, InFlightBatch
+        ] = {}  # jobs on their first assignment that have no record yet
+        self.in_flight_jobs: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
         self.dead: dict[JobId, JobRecord] = {}  # oldest first; at most `dead_max_count`
-        self.parts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
-        self._schedules = Schedules()
-        self.plans = self._schedules.plans
-        self.rounds = self._schedules.rounds
-        self.headers = Headers()  # for the packed jobs
-        self.memory = History(limits)
+        self.broadcasts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
+        self._schedule_table = ScheduleTable()
+        self.schedules = self._schedule_table.by_task
+        self.occurrences = self._schedule_table.occurrences
+        self.headers = HeaderTable()  # for the packed jobs
+        self.results = ResultStore(limits)
         self.keyed: set[JobId] = set()  # live jobs with caller-chosen ids
         self.unique = UniqueJobs(self._records)
         self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
-        self.steps = Steps()
-        self._named: dict[str, JobId] = {}  # key -> its latest `SCHEDULE_TASK` job, which may have finished
-        self.endings: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
+        self.steps = StepIndex()
+        self._schedule_jobs: dict[str, JobId] = {}  # key -> its latest `SCHEDULE_TASK` job, which may have finished
+        self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
         self.bytes: int = 0  # total payload size of all live jobs
-        self.lent: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
-        self._tally = dict.fromkeys(JobState, 0)  # number of records in each state
-        self._limited: Limited | None = None  # created when the first job with limits becomes ready
-        self.paces: dict[PlaceKey, int] = {}  # pool -> time until which it is used up; least recently set first
+        self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
+        self._state_counts = dict.fromkeys(JobState, 0)  # number of records in each state
+        self._limiter: Limiter | None = None  # created when the first job with limits becomes ready
+        self.limiter_states: dict[PoolKey, int] = {}  # pool -> time until which it is used up; least recently set first
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     @property
     def records(self) -> dict[JobId, JobRecord]:
         """The records of all live jobs that are not packed. Reading this converts in-flight batches to records."""
-        if self.claims:
-            self._records.update(self._made_of_claims())
-            self.claims.clear()
-            self.claimed.clear()
+        if self.in_flight_batches:
+            self._records.update(self._records_from_batches())
+            self.in_flight_batches.clear()
+            self.in_flight_jobs.clear()
         return self._records
 
-    def named(self, key: str) -> JobId | None:
+    def find_schedule_job(self, key: str) -> JobId | None:
         """Return the newest job of the runtime schedule with this key, or None if that job is not live."""
-        job = self._named.get(key)
+        job = self._schedule_jobs.get(key)
         return job if job is not None and job in self._records else None
 
-    def _name(self, record: JobRecord) -> None:
-        self._named[record.header.key] = record.job
-        if len(self._named) > NAMED_MAX + 2 * len(self._records):
-            self._named = {key: job for key, job in self._named.items() if job in self._records}
+    def _index_schedule_job(self, record: JobRecord) -> None:
+        self._schedule_jobs[record.header.key] = record.job
+        if len(self._schedule_jobs) > STALE_KEYS_MAX_COUNT + 2 * len(self._records):
+            self._schedule_jobs = {key: job for key, job in self._schedule_jobs.items() if job in self._records}
 
-    def peek(self) -> dict[JobId, JobRecord]:
+    def peek_records(self) -> dict[JobId, JobRecord]:
         """Return a copy of `records` without converting the in-flight batches."""
-        return self._records | self._made_of_claims()
+        return self._records | self._records_from_batches()
 
     def record(self, job: JobId) -> JobRecord | None:
         """Return the record of `job`, or None. In-flight batches are converted only if the job is in one."""
-        return (self.records if job in self.claims else self._records).get(job)
+        return (self.records if job in self.in_flight_batches else self._records).get(job)
 
     def record_of(self, job: JobId) -> JobRecord:
         """Return the record of a job that is known to have a record or to be in an in-flight batch."""
-        return (self.records if job in self.claims else self._records)[job]
+        return (self.records if job in self.in_flight_batches else self._records)[job]
 
-    def look_at(self, job: JobId) -> JobRecord | None:
+    def peek_record(self, job: JobId) -> JobRecord | None:
         """Return the record of `job` for reading only, or None. No in-flight batch is converted."""
-        return self._made_of_claim(job, self.claims[job]) if job in self.claims else self._records.get(job)
+        return (
+            self._record_from_batch(job, self.in_flight_batches[job])
+            if job in self.in_flight_batches
+            else self._records.get(job)
+        )
 
-    def claimed_jobs(self) -> list[JobId]:
+    def recorded_jobs(self) -> list[JobId]:
         """Return all jobs that have a record or are in an in-flight batch."""
-        return [*self._records, *self.claims]
+        return [*self._records, *self.in_flight_batches]
 
-    def _made_of_claims(self) -> dict[JobId, JobRecord]:
-        return {job: self._made_of_claim(job, its) for job, its in self.claims.items()}
+    def _records_from_batches(self) -> dict[JobId, JobRecord]:
+        return {job: self._record_from_batch(job, batch) for job, batch in self.in_flight_batches.items()}
 
-    def _made_of_claim(self, job: JobId, its: InFlightBatch) -> JobRecord:
+    def _record_from_batch(self, job: JobId, batch: InFlightBatch) -> JobRecord:
         return JobRecord(
             job,
-            its.header,
-            self.claimed[job][PREFIX_BYTES:],
-            its.enqueued_at_ms,
+            batch.header,
+            self.in_flight_jobs[job][PREFIX_BYTES:],
+            batch.enqueued_at_ms,
             JobState.ASSIGNED,
             1,
             0,
-            its.worker,
-            its.due_at_ms,
+            batch.worker,
+            batch.due_at_ms,
         )
 
     def __contains__(self, job: JobId) -> bool:
         return (
-            job in self.ready or job in self.claims or job in self.delayed or job in self._records or job in self.dead
+            job in self.ready
+            or job in self.in_flight_batches
+            or job in self.delayed
+            or job in self._records
+            or job in self.dead
         )
 
     def is_live(self, job: JobId) -> bool:
         """Return whether `job` is in this shard and has not finished."""
-        return job in self.ready or job in self.claims or job in self.delayed or job in self._records
+        return job in self.ready or job in self.in_flight_batches or job in self.delayed or job in self._records
 
-    def known(self, jobs: Collection[JobId]) -> list[JobId]:
+    def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
         """Return those of `jobs` that are live, are dead letters, or are known to have finished."""
-        if len(jobs) > 1 and self._has_none(jobs) and self.memory.has_none(jobs):
+        if len(jobs) > 1 and self._contains_none(jobs) and self.results.contains_none(jobs):
             return []
-        return [job for job in jobs if job in self or job in self.memory]
+        return [job for job in jobs if job in self or job in self.results]
 
-    def here(self, jobs: Mapping[JobId, object]) -> set[JobId]:
+    def present_jobs(self, jobs: Mapping[JobId, object]) -> set[JobId]:
         """Return the keys of `jobs` that are live or dead letters. This makes no Python call per job."""
-        places = (self.ready, self.delayed, self.claims, self._records, self.dead)
-        return set[JobId]().union(*[kept.keys() & jobs.keys() for kept in places if kept])
+        tables = (self.ready, self.delayed, self.in_flight_batches, self._records, self.dead)
+        return set[JobId]().union(*[table.keys() & jobs.keys() for table in tables if table])
 
-    def never_had(self, jobs: Collection[JobId]) -> bool:
+    def knows_none(self, jobs: Collection[JobId]) -> bool:
         """Return whether this shard has no trace of any of `jobs`. This is a fast test for the common case."""
-        return self._has_none(jobs) and self.memory.has_none(jobs) and self.memory.took_none(jobs)
+        return self._contains_none(jobs) and self.results.contains_none(jobs) and self.results.imported_none(jobs)
 
-    def _has_none(self, jobs: Collection[JobId]) -> bool:
-        places = (self.ready, self.delayed, self.claims, self._records, self.dead)
-        return not any(kept and not kept.keys().isdisjoint(jobs) for kept in places)
+    def _contains_none(self, jobs: Collection[JobId]) -> bool:
+        tables = (self.ready, self.delayed, self.in_flight_batches, self._records, self.dead)
+        return not any(table and not table.keys().isdisjoint(jobs) for table in tables)
 
     def __len__(self) -> int:
         """Return the number of live jobs, which excludes dead letters."""
-        return len(self.ready) + len(self.delayed) + len(self.claims) + len(self._records)
+        return len(self.ready) + len(self.delayed) + len(self.in_flight_batches) + len(self._records)
 
     def live(self) -> Iterator[JobId]:
         """Iterate over all live jobs in no particular order."""
         yield from self.ready
         yield from self.delayed
         yield from self._records
-        yield from self.claims
+        yield from self.in_flight_batches
 
-    def every(self, *, dead: bool) -> list[JobId]:
+    def all_jobs(self, *, dead: bool) -> list[JobId]:
         """Return a new list of all dead letters if `dead` is true, and of all live jobs otherwise."""
-        return [*self.dead] if dead else [*self.ready, *self.delayed, *self._records, *self.claims]
+        return [*self.dead] if dead else [*self.ready, *self.delayed, *self._records, *self.in_flight_batches]
 
     def in_states(self, states: Collection[JobState]) -> list[JobId]:
         """Return the live jobs that are in one of `states`. The cost is linear in the result plus all records."""
-        places = ((JobState.READY, self.ready), (JobState.DELAYED, self.delayed), (JobState.ASSIGNED, self.claims))
-        unclaimed = [job for state, jobs in places if state in states for job in jobs]
-        return [*unclaimed, *[job for job, record in self._records.items() if record.state in states]]
+        tables = (
+            (JobState.READY, self.ready),
+            (JobState.DELAYED, self.delayed),
+            (JobState.ASSIGNED, self.in_flight_batches),
+        )
+        unrecorded = [job for state, jobs in tables if state in states for job in jobs]
+        return [*unrecorded, *[job for job, record in self._records.items() if record.state in states]]
 
-    def having(self, jobs: Sequence[JobId], text: str) -> list[JobId]:
+    def search(self, jobs: Sequence[JobId], text: str) -> list[JobId]:
         """Return those of `jobs` whose arguments or last error contain `text`, as `has_text` defines it."""
         data, found = text.encode(errors="replace"), list[JobId]()
         for job in jobs:
-            held = self.ready.get(job) or self.delayed.get(job)
-            if held is not None:
-                if held.find(data, PREFIX_BYTES) >= 0 and not self.headers.of(held).sensitive:
+            packed = self.ready.get(job) or self.delayed.get(job)
+            if packed is not None:
+                if packed.find(data, PREFIX_BYTES) >= 0 and not self.headers.header_of(packed).sensitive:
                     found.append(job)
             elif (info := self.info(job)) is not None and has_text(info, text):
                 found.append(job)
         return found
 
-    def waits_ms(self, now_ms: int) -> int:
+    def oldest_wait_ms(self, now_ms: int) -> int:
         """Return how long the oldest packed ready job has been ready, or 0 if there is none."""
-        held = next(iter(self.ready.values()), None)
-        if held is None:
+        packed = next(iter(self.ready.values()), None)
+        if packed is None:
             return 0
-        _, enqueued_at_ms, due_at_ms = self._read_head(held)
+        _, enqueued_at_ms, due_at_ms = self._read_prefix(packed)
         return max(1, now_ms - max(enqueued_at_ms, due_at_ms))
 
-    def common(self, other: Store) -> set[JobId]:
+    def common_jobs(self, other: JobStore) -> set[JobId]:
         """Return the jobs that are live in both stores. The cost is linear in the size of the smaller store."""
-        places = [[it for it in (one.ready, one.delayed, one.claims, one._records) if it] for one in (self, other)]
-        return {job for mine in places[0] for its in places[1] for job in _both(mine, its)}
+        tables = [
+            [table for table in (store.ready, store.delayed, store.in_flight_batches, store._records) if table]
+            for store in (self, other)
+        ]
+        return {
+            job for own_table in tables[0] for other_table in tables[1] for job in _intersection(own_table, other_table)
+        }
 
-    def places(self, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None) -> tuple[int, list[SortKey]]:
+    def sort_keys(
+        self, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None
+    ) -> tuple[int, list[SortKey]]:
         """Count the given jobs for a listing, and return the count and their sort keys (`JobInfo.sort_key`).
 
         Broadcast jobs are skipped, because their child jobs are listed. A packed job that sorts after `last` costs
@@ -249,33 +270,33 @@ class Store:
             last: The last sort key that the caller needs. Jobs after it are counted, but their keys may be omitted.
         """
         ready, delayed = self.ready, self.delayed
-        numbers = None if task is None else self.headers.numbers_of(task)
+        prefixes = None if task is None else self.headers.prefixes_of(task)
         until = _LATEST if last is None or last[0] < 0 else last[0].to_bytes(6)
-        places: list[SortKey] = []
+        keys: list[SortKey] = []
         count = 0
         for job in jobs:
-            held = ready.get(job) or delayed.get(job)
-            if held is not None:
-                if numbers is None or held[:4] in numbers:
+            packed = ready.get(job) or delayed.get(job)
+            if packed is not None:
+                if prefixes is None or packed[:4] in prefixes:
                     count += 1
-                    at = held[10:PREFIX_BYTES]
-                    if at == _AT_ONCE:
-                        at = held[4:10]
-                    if at <= until:  # big-endian bytes of equal length compare like their numbers
-                        places.append((int.from_bytes(at), job))
+                    time_bytes = packed[10:PREFIX_BYTES]
+                    if time_bytes == _NOT_DELAYED:
+                        time_bytes = packed[4:10]
+                    if time_bytes <= until:  # big-endian bytes of equal length compare like their numbers
+                        keys.append((int.from_bytes(time_bytes), job))
                 continue
             info = self.info(job)
             if info is not None and info.state is not JobState.BROADCAST and task in (None, info.task):
                 count += 1
-                places.append(info.sort_key)
-        return count, places
+                keys.append(info.sort_key)
+        return count, keys
 
     def state(self, job: JobId) -> JobState:
         if job in self.ready:
             return JobState.READY
         if job in self.delayed:
             return JobState.DELAYED
-        if job in self.claims:
+        if job in self.in_flight_batches:
             return JobState.ASSIGNED
         record = self._records.get(job)
         if record is not None:
@@ -285,39 +306,39 @@ class Store:
     def count(self, state: JobState) -> int:
         """Return the number of jobs in `state`."""
         if state is JobState.READY:
-            return len(self.ready) + self._tally[state]
+            return len(self.ready) + self._state_counts[state]
         if state is JobState.DELAYED:
-            return len(self.delayed) + self._tally[state]
-        return len(self.dead) if state is JobState.DEAD else self._tally[state]
+            return len(self.delayed) + self._state_counts[state]
+        return len(self.dead) if state is JobState.DEAD else self._state_counts[state]
 
     @property
     def has_ready(self) -> bool:
         """Whether any job is ready, even if it is not in a ready queue yet."""
-        return bool(self.ready or self._tally[JobState.READY])
+        return bool(self.ready or self._state_counts[JobState.READY])
 
-    def is_over(self, job: JobId) -> bool:
+    def is_gone(self, job: JobId) -> bool:
         """Return whether `job` is known to have been in this shard, but is no longer live or a dead letter."""
-        return job not in self and (job in self.memory or self.memory.was_taken(job))
+        return job not in self and (job in self.results or self.results.was_imported(job))
 
-    def round_of(self, record: JobRecord) -> int:
+    def occurrence_of(self, record: JobRecord) -> int:
         """Return the occurrence number of a live job or of its parent, or 0 if it is not a scheduled run."""
-        return self.rounds.get(record.parent or record.job, ("", 0))[1]
+        return self.occurrences.get(record.parent or record.job, ("", 0))[1]
 
     def header_of(self, job: JobId) -> Header:
         """Return the header of a live job."""
-        held = self.ready.get(job) or self.delayed.get(job)
-        return self.record_of(job).header if held is None else self.headers.of(held)
+        packed = self.ready.get(job) or self.delayed.get(job)
+        return self.record_of(job).header if packed is None else self.headers.header_of(packed)
 
     def info(self, job: JobId) -> JobInfo | None:
         """Return a description of a live job or a dead letter, or None if the shard does not have `job`."""
         record = self.record(job) or self.dead.get(job)
         if record is None:
-            held, state = self.ready.get(job), JobState.READY
-            if held is None:
-                held, state = self.delayed.get(job), JobState.DELAYED
-            if held is None:
+            packed, state = self.ready.get(job), JobState.READY
+            if packed is None:
+                packed, state = self.delayed.get(job), JobState.DELAYED
+            if packed is None:
                 return None
-            record = self._unpack(job, held, state)
+            record = self._unpack(job, packed, state)
         header, outcome = record.header, record.outcome
         waits_for: tuple[str, ...] = ()
         parent, progress = record.parent, self._progress.get(job)
@@ -325,7 +346,7 @@ class Store:
             outcome = self.step_outcome(job) or outcome
             if outcome is not None and outcome.result:
                 outcome = replace(outcome, result=b"")
-            waits_for = self.steps.awaited(record, self._records)
+            waits_for = self.steps.awaited_tasks(record, self._records)
             if header.step.number:
                 parent = header.step.flow
             else:
@@ -342,10 +363,10 @@ class Store:
             enqueued_at_ms=record.enqueued_at_ms,
             run_at_ms=record.due_at_ms,
             started_at_ms=record.started_at_ms,
-            primary=self.home,
+            primary=self.primary,
             node=record.worker or record.target,
             parent=parent,
-            number=self.round_of(record),
+            number=self.occurrence_of(record),
             outcome=outcome,
             sensitive=header.sensitive,
             key=header.key,
@@ -370,27 +391,27 @@ class Store:
             return None
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
 
-    def over_count(self) -> int:
+    def finished_step_count(self) -> int:
         """Count the live workflow steps that users see as finished: they succeeded, or their workflow has ended."""
         steps, live = self.steps, self._records
-        over = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
-        return len(over.union(steps.kept))
+        finished = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
+        return len(finished.union(steps.completed))
 
-    def _look(self, job: JobId) -> tuple[Header, bytes] | None:
+    def _lookup(self, job: JobId) -> tuple[Header, bytes] | None:
         """Return the header and arguments of a job that is ready, is assigned or has a record, or else None."""
-        held = self.ready.get(job) or self.claimed.get(job)
-        if held is not None:
-            return self.headers.of(held), held[PREFIX_BYTES:]
+        packed = self.ready.get(job) or self.in_flight_jobs.get(job)
+        if packed is not None:
+            return self.headers.header_of(packed), packed[PREFIX_BYTES:]
         record = self._records.get(job)
         return None if record is None else (record.header, record.params)
 
-    def _is_lent(self, job: JobId) -> bool:
+    def _is_assigned(self, job: JobId) -> bool:
         record = self._records.get(job)
-        return job in self.claims if record is None else record.worker is not None
+        return job in self.in_flight_batches if record is None else record.worker is not None
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
-    def note_started(self, job: JobId, now_ms: int) -> JobRecord | None:
+    def mark_started(self, job: JobId, now_ms: int) -> JobRecord | None:
         """Mark an assigned job as running, and return its record, or None if the job is in another state.
 
         The RUNNING state is for display only, so this change has no log entry.
@@ -398,97 +419,97 @@ class Store:
         record = self.record(job)
         if record is None or record.state is not JobState.ASSIGNED:
             return None
-        self._move(record, JobState.RUNNING)
+        self._set_state(record, JobState.RUNNING)
         record.started_at_ms = now_ms
         return record
 
-    def note_progress(self, job: JobId, executor: Incarnation, progress: Progress) -> None:
+    def set_progress(self, job: JobId, worker: Incarnation, progress: Progress) -> None:
         """Store the progress that `worker` reports for a job assigned to it. Progress is not replicated."""
         record = self.record(job)
-        if record is not None and record.worker == executor:
+        if record is not None and record.worker == worker:
             self._progress[job] = progress
 
-    def _record(self, job: JobId) -> JobRecord:
+    def _ensure_record(self, job: JobId) -> JobRecord:
         """Return the record of a live job, and create it if the job is packed."""
         record = self.records.get(job)
         if record is None:
-            held, state = self.ready.pop(job, None), JobState.READY
-            if held is None:
-                held, state = self.delayed.pop(job), JobState.DELAYED
-            record = self.records[job] = self._unpack(job, held, state)
-            self._tally[state] += 1
+            packed, state = self.ready.pop(job, None), JobState.READY
+            if packed is None:
+                packed, state = self.delayed.pop(job), JobState.DELAYED
+            record = self.records[job] = self._unpack(job, packed, state)
+            self._state_counts[state] += 1
         return record
 
-    def _unpack(self, job: JobId, held: bytes, state: JobState) -> JobRecord:
-        header, enqueued_at_ms, due_at_ms = self._read_head(held)
-        return JobRecord(job, header, held[PREFIX_BYTES:], enqueued_at_ms, state, due_at_ms=due_at_ms)
+    def _unpack(self, job: JobId, packed: bytes, state: JobState) -> JobRecord:
+        header, enqueued_at_ms, due_at_ms = self._read_prefix(packed)
+        return JobRecord(job, header, packed[PREFIX_BYTES:], enqueued_at_ms, state, due_at_ms=due_at_ms)
 
-    def _read_head(self, held: bytes) -> tuple[Header, int, int]:
+    def _read_prefix(self, packed: bytes) -> tuple[Header, int, int]:
         """Return the header, the enqueue time and the due time of a packed job."""
-        head = int.from_bytes(held[:PREFIX_BYTES])
-        return self.headers.by_number[head >> 96], head >> 48 & INSTANT_MASK, head & INSTANT_MASK
+        prefix = int.from_bytes(packed[:PREFIX_BYTES])
+        return self.headers.by_number[prefix >> 96], prefix >> 48 & TIMESTAMP_MASK, prefix & TIMESTAMP_MASK
 
-    def _move(self, record: JobRecord, to: JobState) -> None:
-        self._tally[record.state] -= 1
-        self._tally[to] += 1
-        record.state = to
+    def _set_state(self, record: JobRecord, state: JobState) -> None:
+        self._state_counts[record.state] -= 1
+        self._state_counts[state] += 1
+        record.state = state
 
-    def _lend_to(self, record: JobRecord, to: Incarnation) -> None:
-        record.worker = to
-        self.lent[to] = self.lent.get(to, 0) + 1
+    def _assign_to(self, record: JobRecord, worker: Incarnation) -> None:
+        record.worker = worker
+        self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + 1
 
-    def _take_back(self, record: JobRecord) -> Incarnation | None:
+    def _unassign(self, record: JobRecord) -> Incarnation | None:
         """End the assignment of a job, and return the worker that had it, if any."""
-        executor, record.worker = record.worker, None
+        worker, record.worker = record.worker, None
         if self._progress:
             self._progress.pop(record.job, None)
-        self._give_back(executor, 1)
-        return executor
+        self._decrease_assigned(worker, 1)
+        return worker
 
-    def keep_paces(self, paces: Iterable[RateLimiterState]) -> None:
+    def store_limiter_states(self, limiter_states: Iterable[RateLimiterState]) -> None:
         """Store rate limiter states so that the next primary keeps the same rate."""
-        for name, value, until_ms in paces:
-            self.paces[name, value] = max(until_ms, self.paces.pop((name, value), 0))
-            if len(self.paces) > PACES_MAX_COUNT:
-                del self.paces[next(iter(self.paces))]
-            if self._limited is not None:
-                self._limited.hear_pace((name, value), until_ms)
+        for name, value, until_ms in limiter_states:
+            self.limiter_states[name, value] = max(until_ms, self.limiter_states.pop((name, value), 0))
+            if len(self.limiter_states) > LIMITER_STATES_MAX_COUNT:
+                del self.limiter_states[next(iter(self.limiter_states))]
+            if self._limiter is not None:
+                self._limiter.apply_limiter_state((name, value), until_ms)
 
-    def _come_back(self, record: JobRecord, *, has_begun: bool = True) -> None:
+    def _unassign_for_retry(self, record: JobRecord, *, has_started: bool = True) -> None:
         """End the assignment of a job that will run again, and update its permits."""
-        if self._limited is not None and record.header.limits:
-            self._limited.leave(record.job, comes_back=True, has_begun=has_begun)
-        self._take_back(record)
+        if self._limiter is not None and record.header.limits:
+            self._limiter.release(record.job, will_retry=True, has_started=has_started)
+        self._unassign(record)
 
-    def _give_back(self, executor: Incarnation | None, count: int) -> None:
+    def _decrease_assigned(self, worker: Incarnation | None, count: int) -> None:
         """Subtract `count` from the number of jobs that are assigned to `worker`."""
-        if executor is not None:
-            left = self.lent[executor] - count
-            if left:
-                self.lent[executor] = left
+        if worker is not None:
+            remaining = self.assigned_counts[worker] - count
+            if remaining:
+                self.assigned_counts[worker] = remaining
             else:
-                del self.lent[executor]
+                del self.assigned_counts[worker]
 
-    def _close_alike(self, ended: FinishedBatch, size: int) -> None:
+    def _finish_batch(self, batch: FinishedBatch, size: int) -> None:
         """Finish a batch of assigned jobs that the caller has already removed from their containers.
 
         This is the bulk form of `_finish`. The batch must not contain child jobs or scheduled runs. `size` is the total
         payload size of its jobs.
         """
-        jobs, header, at_ms = ended.jobs, ended.header, ended.at_ms
+        jobs, header, at_ms = batch.jobs, batch.header, batch.at_ms
         if header is None:
             return
-        if self._limited is not None and header.limits:
+        if self._limiter is not None and header.limits:
             for job in jobs:
-                self._limited.leave(job)
+                self._limiter.release(job)
         count = len(jobs)
-        for record in ended.records:
+        for record in batch.records:
             if record.state is JobState.RUNNING:
-                self._tally[JobState.RUNNING] -= 1
-                self._tally[JobState.ASSIGNED] += 1
-        self._tally[JobState.ASSIGNED] -= count
+                self._state_counts[JobState.RUNNING] -= 1
+                self._state_counts[JobState.ASSIGNED] += 1
+        self._state_counts[JobState.ASSIGNED] -= count
         self.bytes -= size
-        self._give_back(ended.worker, count)
+        self._decrease_assigned(batch.worker, count)
         if self._progress:
             for job in jobs:
                 self._progress.pop(job, None)
@@ -496,71 +517,73 @@ class Store:
             for job in jobs:
                 if job in self.keyed:
                     self.keyed.remove(job)
-                    self.memory.keep_id(job, at_ms)
-        if header.result_ttl_ms < TOMB_MS:
+                    self.results.add_keyed_id(job, at_ms)
+        if header.result_ttl_ms < TOMBSTONE_MIN_MS:
             for job in jobs:
-                self.memory.entomb(job, at_ms)
+                self.results.add_tombstone(job, at_ms)
         if header.result_ttl_ms > 0:
-            self.memory.keep_all(jobs, ended.outcomes, at_ms, header.result_ttl_ms)
+            self.results.add_all(jobs, batch.outcomes, at_ms, header.result_ttl_ms)
         if header.unique is not None:
-            for record, outcome in zip(ended.records, ended.outcomes, strict=False):
-                self._leave_unique(record, outcome, at_ms)
-        self.endings.append(ended)
+            for record, outcome in zip(batch.records, batch.outcomes, strict=False):
+                self._finish_unique(record, outcome, at_ms)
+        self.finished.append(batch)
 
-    def _close(self, record: JobRecord, outcome: Outcome, at_ms: int) -> FinishedJob:
+    def _finish(self, record: JobRecord, outcome: Outcome, at_ms: int) -> FinishedJob:
         """Remove a finished job, store its outcome, advance its schedule, and report it to the engine."""
         job = record.job
-        number, is_kept = self.round_of(record), record.is_completed_step
-        if is_kept and record.outcome is not None:
+        number, is_completed_step = self.occurrence_of(record), record.is_completed_step
+        if is_completed_step and record.outcome is not None:
             outcome = record.outcome  # a completed step keeps its own outcome when its workflow ends
         if record.parent:
-            self._part_ended(record, outcome)
-        if self._limited is not None:
-            self._limited.leave(job)
-        executor = self._take_back(record)
-        record.worker = executor  # keep the worker for display
+            self._record_child_outcome(record, outcome)
+        if self._limiter is not None:
+            self._limiter.release(job)
+        worker = self._unassign(record)
+        record.worker = worker  # keep the worker for display
         del self.records[job]
-        self._tally[record.state] -= 1
+        self._state_counts[record.state] -= 1
         self.bytes -= record.size
-        parts: dict[Incarnation, Outcome] | None = None
+        child_outcomes: dict[Incarnation, Outcome] | None = None
         if record.state is JobState.BROADCAST:
-            parts = self.parts.pop(job).finished
-        elif record.header.scope == "all" and not record.parent and not record.target and outcome.status in _RAN:
-            parts = {}  # the child jobs ran under another primary; their outcomes may arrive with its stored results
+            child_outcomes = self.broadcasts.pop(job).finished
+        elif (
+            record.header.scope == "all" and not record.parent and not record.target and outcome.status in _RAN_STATUSES
+        ):
+            child_outcomes = {}  # the child jobs ran under another primary; their outcomes may arrive with its stored results
         if record.header.result_ttl_ms > 0:
-            self.memory.keep(job, outcome, parts, at_ms, record.header.result_ttl_ms)
+            self.results.add(job, outcome, child_outcomes, at_ms, record.header.result_ttl_ms)
         if job in self.keyed:
             self.keyed.remove(job)
-            self.memory.keep_id(job, at_ms)
-        if record.header.result_ttl_ms < TOMB_MS:
-            self.memory.entomb(job, at_ms)
+            self.results.add_keyed_id(job, at_ms)
+        if record.header.result_ttl_ms < TOMBSTONE_MIN_MS:
+            self.results.add_tombstone(job, at_ms)
         if record.header.unique is not None:
-            self._leave_unique(record, outcome, at_ms)
+            self._finish_unique(record, outcome, at_ms)
         if record.header.step is not None:
-            self.steps.forget(record)
-        self._schedules.ended(job, at_ms)
-        ending = FinishedJob(record, outcome, at_ms, parts, number)
-        if not is_kept:  # a completed step was already reported when it succeeded
-            self.endings.append(ending)
-        return ending
+            self.steps.remove(record)
+        self._schedule_table.handle_job_finished(job, at_ms)
+        finished_job = FinishedJob(record, outcome, at_ms, child_outcomes, number)
+        if not is_completed_step:  # a completed step was already reported when it succeeded
+            self.finished.append(finished_job)
+        return finished_job
 
-    def _leave_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
+    def _finish_unique(self, record: JobRecord, outcome: Outcome, at_ms: int) -> None:
         """Release the key of a finished unique job. A successful job may block duplicates until its window ends."""
         unique = record.header.unique
         if unique is not None and outcome.status is Status.SUCCEEDED:
             until_ms = record.enqueued_at_ms + unique.per_ms
             if until_ms > at_ms:
-                self.memory.keep_span(record.job, UniqueWindow(unique.key, until_ms))
-        self._let_next_go(record)
+                self.results.add_unique_window(record.job, UniqueWindow(unique.key, until_ms))
+        self._release_next_unique(record)
 
-    def _let_next_go(self, record: JobRecord) -> None:
+    def _release_next_unique(self, record: JobRecord) -> None:
         """Remove a job from the unique index. `JobQueue` extends this to queue the next job with the same key."""
         self.unique.remove(record)
 
-    def _part_ended(self, part: JobRecord, outcome: Outcome) -> None:
-        parts = self.parts.get(part.parent)
-        if parts is not None and part.job in parts.pending:
-            parts.finished[parts.pending.pop(part.job)] = outcome
+    def _record_child_outcome(self, child: JobRecord, outcome: Outcome) -> None:
+        children = self.broadcasts.get(child.parent)
+        if children is not None and child.job in children.pending:
+            children.finished[children.pending.pop(child.job)] = outcome
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
@@ -570,53 +593,55 @@ class Store:
         Raises:
             Bug: An invariant does not hold.
         """
-        self._schedules.check()
-        records = self.peek()
-        self._check_places(records)
+        self._schedule_table.check()
+        records = self.peek_records()
+        self._check_containers(records)
         self._check_records(records)
-        for parent, parts in self.parts.items():
-            if any(part not in records or records[part].parent != parent for part in parts.pending):
+        for parent, children in self.broadcasts.items():
+            if any(child not in records or records[child].parent != parent for child in children.pending):
                 raise self._bug(f"a child job of broadcast {parent:032x} is missing")
-        if len(self.dead) > self.limits.dead_max_count or len(self.memory) > self.limits.results_max_count:
+        if len(self.dead) > self.limits.dead_max_count or len(self.results) > self.limits.results_max_count:
             raise self._bug("there are more dead letters or results than the limits allow")
 
-    def _check_places(self, claimed: dict[JobId, JobRecord]) -> None:
-        ready, delayed, records, dead = self.ready.keys(), self.delayed.keys(), claimed.keys(), self.dead.keys()
-        if len(records) != len(self._records) + len(self.claims) or not self.claims.keys().isdisjoint(self.rounds):
+    def _check_containers(self, all_records: dict[JobId, JobRecord]) -> None:
+        ready, delayed, records, dead = self.ready.keys(), self.delayed.keys(), all_records.keys(), self.dead.keys()
+        if len(records) != len(self._records) + len(
+            self.in_flight_batches
+        ) or not self.in_flight_batches.keys().isdisjoint(self.occurrences):
             raise self._bug("a job in an in-flight batch also has a record or is a scheduled run")
-        apart = ready.isdisjoint(delayed) and ready.isdisjoint(records) and delayed.isdisjoint(records)
-        if not apart or not all(dead.isdisjoint(live) for live in (ready, delayed, records)):
+        are_disjoint = ready.isdisjoint(delayed) and ready.isdisjoint(records) and delayed.isdisjoint(records)
+        if not are_disjoint or not all(dead.isdisjoint(live) for live in (ready, delayed, records)):
             raise self._bug("a job is in two containers")
-        for jobs, what in ((self.rounds, "an occurrence"), (self.keyed, "a keyed id")):
+        for jobs, description in ((self.occurrences, "an occurrence"), (self.keyed, "a keyed id")):
             if any(job not in ready and job not in delayed and job not in records for job in jobs):
-                raise self._bug(f"{what} refers to a job that is not live")
+                raise self._bug(f"{description} refers to a job that is not live")
 
     def _check_records(self, records: dict[JobId, JobRecord]) -> None:
-        tally = dict.fromkeys(self._tally, 0)
-        lent: dict[Incarnation, int] = {}
-        size = sum(len(held) - PREFIX_BYTES for queue in (self.ready, self.delayed) for held in queue.values())
+        state_counts = dict.fromkeys(self._state_counts, 0)
+        assigned_counts: dict[Incarnation, int] = {}
+        size = sum(len(packed) - PREFIX_BYTES for queue in (self.ready, self.delayed) for packed in queue.values())
         for record in records.values():
-            state, executor = record.state, record.worker
-            tally[state] += 1
+            state, worker = record.state, record.worker
+            state_counts[state] += 1
             size += record.size
-            if (state is JobState.ASSIGNED or state is JobState.RUNNING) != (executor is not None):
+            if (state is JobState.ASSIGNED or state is JobState.RUNNING) != (worker is not None):
                 raise self._bug(f"worker and state disagree in {record}")
-            if (state is JobState.BROADCAST) != (record.job in self.parts):
+            if (state is JobState.BROADCAST) != (record.job in self.broadcasts):
                 raise self._bug(f"child jobs and state disagree in {record}")
             if record.parent and (
-                record.parent not in self.parts or record.job not in self.parts[record.parent].pending
+                record.parent not in self.broadcasts or record.job not in self.broadcasts[record.parent].pending
             ):
                 raise self._bug(f"{record} is not a pending child job of its parent")
-            if executor is not None:
-                lent[executor] = lent.get(executor, 0) + 1
+            if worker is not None:
+                assigned_counts[worker] = assigned_counts.get(worker, 0) + 1
         if sum(record.header.unique is not None for record in records.values()) != len(self.unique):
             raise self._bug("unique jobs are miscounted")
-        if tally != self._tally:
-            raise self._bug(f"state counts are {self._tally}, expected {tally}")
-        if lent != self.lent:
-            raise self._bug(f"assignment counts are {self.lent}, expected {lent}")
+        if state_counts != self._state_counts:
+            raise self._bug(f"state counts are {self._state_counts}, expected {state_counts}")
+        if assigned_counts != self.assigned_counts:
+            raise self._bug(f"assignment counts are {self.assigned_counts}, expected {assigned_counts}")
         if size != self.bytes:
             raise self._bug("bytes are miscounted")
 
-    def _bug(self, what: str) -> Bug:
-        return Bug(f"shard {self.name}: {what}")
+    def _bug(self, description: str) -> Bug:
+        return Bug(f"shard {self.name}: {description}")

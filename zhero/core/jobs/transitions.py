@@ -42,7 +42,7 @@ from ..schema.entries import (
 from ..schema.values import JobState
 
 S = JobState
-STEPS: dict[tuple[JobState, type[Entry]], JobState | None] = {
+TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     # (current state, entry type): next state, or None if the entry is ignored
     (S.ABSENT, Put): S.READY,  # or DELAYED, if the entry has a due time
     (S.ABSENT, ScheduleAdvanced): S.READY,

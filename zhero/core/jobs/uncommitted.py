@@ -14,7 +14,7 @@ from ..schema.values import Header, Incarnation, JobId, WorkKey
 
 
 @dataclass(slots=True)
-class Group:
+class UncommittedGroup:
     """The jobs that one log entry made ready.
 
     Attributes:
@@ -23,14 +23,14 @@ class Group:
         front: Whether the jobs go to the front of the ready queue.
     """
 
-    number: int
+    index: int
     header: Header
     jobs: list[JobId]
     target: Incarnation | None
     front: bool
 
 
-class Uncommitted:
+class UncommittedJobs:
     """Groups of ready jobs that wait for their entries to be committed.
 
     Attributes:
@@ -38,61 +38,65 @@ class Uncommitted:
     """
 
     def __init__(self) -> None:
-        self.lines: dict[int, deque[Group]] = {}
+        self.queues: dict[int, deque[UncommittedGroup]] = {}
 
     def __len__(self) -> int:
-        return sum(map(len, self.lines.values()))
+        return sum(map(len, self.queues.values()))
 
     def __bool__(self) -> bool:
-        return bool(self.lines)
+        return bool(self.queues)
 
-    def __iter__(self) -> Iterator[Group]:
-        for line in self.lines.values():
-            yield from line
+    def __iter__(self) -> Iterator[UncommittedGroup]:
+        for queue in self.queues.values():
+            yield from queue
 
-    def add(self, copies: int, group: Group) -> None:
+    def add(self, replica_count: int, group: UncommittedGroup) -> None:
         """Add a group behind the other groups that wait for `replica_count` replicas."""
-        line = self.lines.get(copies)
-        if line is None:
-            self.lines[copies] = deque([group])
+        queue = self.queues.get(replica_count)
+        if queue is None:
+            self.queues[replica_count] = deque([group])
         else:
-            line.append(group)
+            queue.append(group)
 
-    def are_alike(self) -> bool:
+    def have_one_priority(self) -> bool:
         """Return whether all waiting jobs have the same priority."""
         priority: int | None = None
-        for line in self.lines.values():
-            for group in line:
+        for queue in self.queues.values():
+            for group in queue:
                 if priority is None:
                     priority = group.header.priority
                 elif group.header.priority != priority:
                     return False
         return True
 
-    def copies(self) -> list[int]:
+    def replica_counts(self) -> list[int]:
         """Return the distinct numbers of replicas that jobs are waiting for."""
-        return list(self.lines)
+        return list(self.queues)
 
-    def tasks(self, copies: int) -> set[WorkKey]:
+    def work(self, replica_count: int) -> set[WorkKey]:
         """Return the work keys of the jobs that wait for `replica_count` replicas."""
-        return {group.header.work_key for group in self.lines.get(copies, ())}
+        return {group.header.work_key for group in self.queues.get(replica_count, ())}
 
-    def let_go(self, held: Callable[[int], int]) -> list[Group]:
+    def take_committed(self, commit_index: Callable[[int], int]) -> list[UncommittedGroup]:
         """Remove and return the groups whose entries are committed.
 
         `commit_index` returns the index of the last entry that the given number of backups have.
         """
-        gone: list[Group] = []
-        for copies in [*self.lines]:
-            line, number = self.lines[copies], held(copies)
-            while line and line[0].number <= number:
-                gone.append(line.popleft())
-            if not line:
-                del self.lines[copies]
-        return gone
+        committed: list[UncommittedGroup] = []
+        for replica_count in [*self.queues]:
+            queue, index = self.queues[replica_count], commit_index(replica_count)
+            while queue and queue[0].index <= index:
+                committed.append(queue.popleft())
+            if not queue:
+                del self.queues[replica_count]
+        return committed
 
     def take(
-        self, count: int, copies: int, stops: Callable[[Group], bool], goes: Callable[[Group], bool]
+        self,
+        count: int,
+        replica_count: int,
+        is_barrier: Callable[[UncommittedGroup], bool],
+        can_take: Callable[[UncommittedGroup], bool],
     ) -> list[JobId]:
         """Remove and return up to `count` jobs that wait for `replica_count` replicas, in order.
 
@@ -100,23 +104,23 @@ class Uncommitted:
             is_barrier: Returns whether to stop at a group, and take nothing from it or from later groups.
             can_take: Returns whether the jobs of a group may be taken. Other groups are skipped.
         """
-        line = self.lines.get(copies)
+        queue = self.queues.get(replica_count)
         taken: list[JobId] = []
-        for group in line or ():
-            room = count - len(taken)
-            if not room or stops(group):
+        for group in queue or ():
+            remaining = count - len(taken)
+            if not remaining or is_barrier(group):
                 break
-            if goes(group):
-                taken += group.jobs[:room]
-                group.jobs = group.jobs[room:]
-        while line and not line[0].jobs:
-            line.popleft()
-        if line is not None and not line:
-            del self.lines[copies]
+            if can_take(group):
+                taken += group.jobs[:remaining]
+                group.jobs = group.jobs[remaining:]
+        while queue and not queue[0].jobs:
+            queue.popleft()
+        if queue is not None and not queue:
+            del self.queues[replica_count]
         return taken
 
-    def rename(self, before: Incarnation, after: Incarnation) -> None:
+    def rename_member(self, old: Incarnation, new: Incarnation) -> None:
         """Pin the groups of a member that has rejoined to its new incarnation."""
         for group in self:
-            if group.target == before:
-                group.target = after
+            if group.target == old:
+                group.target = new

@@ -37,24 +37,24 @@ class UniqueJobs:
         if not jobs:
             del self._jobs[unique.key]
             return None
-        following = self._records.get(jobs[0][1])  # None if the same entry finishes that job too
-        return following.job if following is not None and following.state is JobState.READY else None
+        next_record = self._records.get(jobs[0][1])  # None if the same entry finishes that job too
+        return next_record.job if next_record is not None and next_record.state is JobState.READY else None
 
     def __len__(self) -> int:
         """Return the number of live jobs that have a unique key."""
         return sum(map(len, self._jobs.values()))
 
-    def first(self, key: bytes) -> JobId | None:
+    def first_live(self, key: bytes) -> JobId | None:
         """Return the oldest live job with `key` that is not being cancelled, or None."""
         return next((job for _, job in self._jobs.get(key, ()) if not self._records[job].cancel_requested), None)
 
-    def waiting(self, key: bytes) -> JobId | None:
+    def last_waiting(self, key: bytes) -> JobId | None:
         """Return the newest job with `key` that is ready or delayed, or None."""
         states = [(self._records[job].state, job) for _, job in self._jobs.get(key, ())]
         waiting = [job for state, job in states if state in (JobState.READY, JobState.DELAYED)]
         return waiting[-1] if waiting else None
 
-    def is_held(self, record: JobRecord) -> bool:
+    def is_blocked(self, record: JobRecord) -> bool:
         """Return whether a job must wait until an earlier job with the same key has finished."""
         unique = record.header.unique
         return unique is not None and unique.is_sequential and self._jobs[unique.key][0][1] != record.job

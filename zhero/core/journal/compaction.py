@@ -154,7 +154,7 @@ class Compaction:
     def forget_gone(self, shard: Shard) -> None:
         """Stop tracking jobs that were enqueued and have expired since the last compaction. No chunk mentions them."""
         came = {*self._ready, *self._delayed}
-        gone = {job for job in came if job not in shard and job not in shard.memory}
+        gone = {job for job in came if job not in shard and job not in shard.results}
         self._ready = [job for job in self._ready if job not in gone]
         self._delayed = [job for job in self._delayed if job not in gone]
         for job in gone:
@@ -177,14 +177,14 @@ class Compaction:
                 elsewhere = pages.add_queued(queue, still[first : first + STEP_COUNT])
                 changed.update(dict.fromkeys(elsewhere))
         if changed:
-            here = shard.here(changed)
+            here = shard.present_jobs(changed)
             for job in filter(here.__contains__, changed) if here else ():
                 pages.add(job)
             gone = [*filterfalse(here.union(self._ready, self._delayed).__contains__, changed)]
             for first in range(0, len(gone), STEP_COUNT):
                 pages.add_gone(gone[first : first + STEP_COUNT])
-            shard.memory.tell_all(changed, ended)
-        for job in shard.parts:
+            shard.results.export_all(changed, ended)
+        for job in shard.broadcasts:
             pages.add_spread(job)
         self._write_again(shard, pages)
         self._ready, self._delayed, self._changed, self.bytes = [], [], {}, 0
@@ -258,12 +258,12 @@ class _Pages:
         if held is not None:
             self._grow(len(held) + 20)
             (self._chunk.ready if is_ready else self._chunk.delayed).append((job, held))
-        elif (record := shard.look_at(job)) is not None:
+        elif (record := shard.peek_record(job)) is not None:
             if record.parent or record.state is JobState.BROADCAST:
                 return
             self._grow(RECORD_BYTES + record.size)
             # The record of a job in an in-flight batch is already a new object.
-            self._chunk.records.append(record if job in shard.claims else _still(record))
+            self._chunk.records.append(record if job in shard.in_flight_batches else _still(record))
         elif (dead := shard.dead.get(job)) is not None:
             self._grow(RECORD_BYTES + dead.size)
             self._chunk.dead.append(replace(dead))
@@ -275,7 +275,7 @@ class _Pages:
 
     def add_spread(self, job: JobId) -> None:
         """Add a broadcast job and its unfinished child jobs to one chunk, because they are valid only together."""
-        shard, parts = self._shard, self._shard.parts[job]
+        shard, parts = self._shard, self._shard.broadcasts[job]
         records = [_still(shard.records[one]) for one in (job, *parts.pending)]
         self._grow(sum([RECORD_BYTES + record.size for record in records]))
         self._chunk.records += records

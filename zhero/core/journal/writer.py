@@ -23,7 +23,7 @@ from dataclasses import field
 
 from ...errors import Bug
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_plans
+from ..jobs.snapshot import export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.roster import Roster
 from ..replication.backup import Replica, Replicas
@@ -223,32 +223,32 @@ class JournalWriter:
             _touch(shelf, entry, log.shard)
         if self._is_full(shelf, log.shard):
             steps.append(self._fold(shelf, log, now_ms))
-        return log.shard.last
+        return log.shard.last_index
 
     def _bring_up(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[JournalOp], now_ms: int) -> int | None:
         """Write the current state of all changed jobs. Return the last index written, or None if not in sync."""
         _take_note(shelf, log)
         steps.append(self._fold(shelf, log, now_ms))
-        batch = log.shard.batch
+        batch = log.shard.open_batch
         if batch:
             steps.append(AppendToSegment(shelf.number, [*batch]))
             for entry in batch:
                 _touch(shelf, entry, log.shard)
         if isinstance(log, Replica):
             return log.number if log.is_whole else None
-        return log.shard.last
+        return log.shard.last_index
 
     def _remember(self, shelf: _Shelf, log: ShardLog | Replica) -> None:
         """Record which jobs have changed while the journal is late, so that a later compaction writes them."""
         _take_note(shelf, log)
-        if shelf.folding.count > 2 * max(FOLD_COUNT, shelf.looked_count) and not log.shard.batch:
+        if shelf.folding.count > 2 * max(FOLD_COUNT, shelf.looked_count) and not log.shard.open_batch:
             shelf.folding.forget_gone(log.shard)
             shelf.looked_count = shelf.folding.count
 
     def _is_full(self, shelf: _Shelf, shard: Shard) -> bool:
         folding = shelf.folding
         full = folding.count >= FOLD_COUNT or folding.bytes >= max(FOLD_BYTES, shard.bytes // 4)
-        return full and not shard.batch
+        return full and not shard.open_batch
 
     def _fold(self, shelf: _Shelf, of: ShardLog | Replica, now_ms: int) -> CompactSegment:
         shard = of.shard
@@ -266,17 +266,17 @@ class JournalWriter:
         )
         return CompactSegment(
             shelf.number,
-            shard.home,
+            shard.primary,
             shard.epoch,
-            shard.last - len(shard.batch) if is_whole else -1,
-            sorted(shard.copies_asked),
+            shard.last_index - len(shard.open_batch) if is_whole else -1,
+            sorted(shard.requested_replica_counts),
             list(shelf.taken)[-TAKEN_MAX_COUNT:],
             first,
             headers,
             first_portion,
             portions,
             shelf.folding.needed,
-            export_plans(shard),
+            export_schedules(shard),
             list(shard.dead),
             ended if forget_at_ms else None,
             forget_at_ms,

@@ -205,7 +205,7 @@ class Replicas:
         if shard_id in self._misfits:
             self._misfits[shard_id].is_open = False
         self._owed.pop(shard_id, None)  # a pending ack would report that there is no replica
-        shard = Shard(shard_id.name, sender, 0, self._limits, is_claimed=False)
+        shard = Shard(shard_id.name, sender, 0, self._limits, can_dispatch=False)
         self._copies[shard_id] = Replica(shard, message.last_index, now_ms - message.at_ms)
 
     def on_copied(self, sender: Incarnation, message: SnapshotChunk, now_ms: int) -> None:
@@ -231,13 +231,13 @@ class Replicas:
         if not is_valid_chunk(message.chunk):
             raise ValueError("invalid snapshot chunk")
         if replica.is_whole:
-            replica.shard.memory.take_in(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
+            replica.shard.results.merge(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
         else:
             replica.shard.epoch = max(replica.shard.epoch, message.chunk.epoch)
-            replica.shard.take_in(message.chunk)
+            replica.shard.import_chunk(message.chunk)
             if message.last:
                 replica.is_whole = True
-                replica.shard.last = replica.number
+                replica.shard.last_index = replica.number
         replica.is_complete = not message.more
         if self.keeps_entries:
             replica.pieces.append(message.chunk)
@@ -267,7 +267,7 @@ class Replicas:
             if type(entry) is Put:
                 self._valid_header = entry.header
             replica.shard.apply(entry)
-        replica.shard.endings.clear()
+        replica.shard.finished.clear()
         replica.number += len(message.entries)
         if self.keeps_entries:
             replica.kept_entries += message.entries
@@ -343,7 +343,7 @@ class Replicas:
             if replica.is_still:
                 continue
             behind_ms = roster.behind_ms(shard_id.primary)
-            replica.shard.memory.forget(now_ms - (replica.behind_ms if behind_ms is None else behind_ms))
+            replica.shard.results.expire(now_ms - (replica.behind_ms if behind_ms is None else behind_ms))
 
     def reach(self, shard_id: ShardId) -> ReplicaPosition:
         """Return how far this node's replica of a shard reaches, as the message used to choose a new primary."""

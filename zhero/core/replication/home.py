@@ -18,7 +18,7 @@ from hashlib import blake2b
 
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
-from ..jobs.snapshot import export_memory
+from ..jobs.snapshot import export_results
 from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, SPARE_CAPACITY_PERCENT, Limits
 from ..membership.majority import Majority
 from ..membership.roster import Roster, Row
@@ -95,11 +95,11 @@ class Replication:
             return
         if follower is not None:
             follower.owes_piece = False
-        if log is None or follower is None or not follower.receipt < message.last_index <= log.shard.last:
+        if log is None or follower is None or not follower.receipt < message.last_index <= log.shard.last_index:
             return
         was_whole = follower.receipt >= 0
         follower.receipt = message.last_index
-        follower.waits_since_ms = 0 if message.last_index == log.shard.last else now_ms
+        follower.waits_since_ms = 0 if message.last_index == log.shard.last_index else now_ms
         if not was_whole:
             self._tell_followers(log)
 
@@ -131,7 +131,7 @@ class Replication:
         return went_on
 
     def _choose(self, log: ShardLog, now_ms: int) -> None:
-        log.copies_chosen = set(log.shard.copies_asked)
+        log.copies_chosen = set(log.shard.requested_replica_counts)
         followers = log.followers
         gone = [life for life in followers if life not in self._roster]
         for life in gone:
@@ -160,7 +160,7 @@ class Replication:
             self._release(log, life)
 
     def _wanted(self, log: ShardLog) -> int:
-        return max([self._limits.backups, *log.shard.copies_asked])
+        return max([self._limits.backups, *log.shard.requested_replica_counts])
 
     def _is_slow(self, log: ShardLog, wanted: int, now_ms: int) -> bool:
         """Return whether a backup is late with an ack and no extra backup has been added yet."""
@@ -266,7 +266,7 @@ class Replication:
             return sorted(
                 rows, key=lambda row: (row.leaves, row.full > FULL_PERCENT, row.lagging, row.joined, row.life)
             )
-        node, host = log.shard.home.node, _host(self._roster.mine)
+        node, host = log.shard.primary.node, _host(self._roster.mine)
 
         def rank(row: Row) -> tuple[bool, bool, bool, bool, bytes]:
             return (
@@ -284,21 +284,21 @@ class Replication:
         follower = log.followers[to] = Follower(waits_since_ms=now_ms)
         self._outbox.send_reliable(to, StartReplica(log.id, log.last, now_ms))
         shard, piece_bytes = log.shard, self._limits.chunk_bytes
-        remembered = shard.memory.jobs()
+        remembered = shard.results.jobs()
         # New jobs wait until the snapshot is complete. If there are many stored results, leave them out of it and send
         # them later, between entries.
         if len(remembered) > self._limits.at_once_count:
-            follower.remembered, follower.owes_piece = export_memory(shard, remembered, piece_bytes), True
+            follower.remembered, follower.owes_piece = export_results(shard, remembered, piece_bytes), True
             remembered = []
         snapshot = Snapshot(shard, PIECE_FACTOR * piece_bytes, remembered)
-        follower.loading = Loading(snapshot, snapshot.pieces(), now_ms)
+        follower.loading = Loading(snapshot, snapshot.chunks(), now_ms)
         log.snapshots.append(snapshot)
 
     def _load(self, log: ShardLog, now_ms: int) -> None:
         """Send the next snapshot chunk to each backup that needs one. A small shard is sent all at once."""
         for life, follower in list(log.followers.items()):
             it = follower.loading
-            if it is not None and it.snapshot.is_void:
+            if it is not None and it.snapshot.is_invalid:
                 self._begin(log, life, now_ms)
                 it = log.followers[life].loading
             if it is not None and now_ms >= it.at_ms:
@@ -315,7 +315,7 @@ class Replication:
             if len(log.shard) > self._limits.at_once_count:
                 it.at_ms, follower.waits_since_ms = now_ms + 1, now_ms
                 return
-        post(life, SnapshotChunk(log.id, it.snapshot.plans, True, follower.remembered is not None))
+        post(life, SnapshotChunk(log.id, it.snapshot.schedules_chunk, True, follower.remembered is not None))
         for message, size in it.entries:
             post(life, message, size)
         follower.loading = None
@@ -342,7 +342,7 @@ class Replication:
         entries, log.pending = log.pending, []
         if not log.followers:
             return
-        first = log.shard.last - len(entries) + 1
+        first = log.shard.last_index - len(entries) + 1
         part: list[Entry] = []
         size = 0
         for entry in entries:  # split the entries into messages that fit into a frame

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import field
 
 from ..jobs.copy_on_write import Snapshot
-from ..jobs.queue import Holds
+from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..schema.entries import Entry, Put
@@ -84,7 +84,7 @@ class ShardLog:
     def __init__(self, shard: Shard, term: int = 1) -> None:
         self.shard = shard
         self.name: ShardName = shard.name
-        self.id = ShardId(self.name, shard.home, term)
+        self.id = ShardId(self.name, shard.primary, term)
         self.followers: dict[Incarnation, Follower] = {}
         self.others_count = 0  # number of members that could be backups
         self.copies_chosen: set[int] = set()  # the replica counts requested when backups were last chosen
@@ -100,7 +100,7 @@ class ShardLog:
         self._open: Put | None = None  # the last entry, if later `Put` entries may be merged into it
         self._open_bytes = 0  # size of its arguments; 0 until the first merge
         self.waits: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
-        shard.withholds = True
+        shard.waits_for_commit = True
 
     @property
     def home(self) -> Incarnation:
@@ -123,12 +123,12 @@ class ShardLog:
     @property
     def last(self) -> int:
         """The index of the last entry."""
-        return self.shard.last
+        return self.shard.last_index
 
     def append(self, entry: Entry) -> None:
         """Apply `entry` to the shard, and queue it for the backups and the journal."""
         for snapshot in self.snapshots:
-            snapshot.before(entry)
+            snapshot.preserve_before(entry)
         if self._open is not None and type(entry) is Put and self._join(self._open, entry):
             return
         self.shard.apply(entry)
@@ -141,7 +141,7 @@ class ShardLog:
         if type(entry) is Put and not entry.more and (is_followed or self.written is not None):
             self._open, self._open_bytes = entry, 0
         if self.tap is not None:
-            self.tap(self.shard.last, entry)
+            self.tap(self.shard.last_index, entry)
 
     def _join(self, last: Put, entry: Put) -> bool:
         """Merge `entry` into the last entry if both have the same header and timestamps, and return whether it fit.
@@ -162,7 +162,7 @@ class ShardLog:
         self._open_bytes += params_bytes(entry.jobs)
         if self._open_bytes > JOINED_MAX_BYTES:
             return False
-        self.shard.join(entry)
+        self.shard.extend_last_put(entry)
         last.jobs += entry.jobs
         return True
 
@@ -173,7 +173,7 @@ class ShardLog:
     def keep(self) -> None:
         """Pass all later entries to the journal, and commit them only once the journal has them."""
         self.seal()
-        self.written = self.shard.last
+        self.written = self.shard.last_index
         self.shard.is_journaled = True
 
     def committed(self, copies: int) -> int:
@@ -184,7 +184,7 @@ class ShardLog:
         needed = copies if copies < self.others_count else self.others_count
         written = None if self.journal_is_late else self.written
         if needed <= 0:
-            return self.shard.last if written is None else written
+            return self.shard.last_index if written is None else written
         if needed == len(self.followers) == 1:  # fast path: this runs for every caller
             (follower,) = self.followers.values()
             held = follower.receipt
@@ -216,17 +216,17 @@ class ShardLog:
     def wait(self, copies: int, act: Callable[[], None]) -> None:
         """Register `callback` like `when_committed`, for a caller that knows that the log is not committed yet."""
         if copies not in self.waits:
-            self.shard.copies_asked.add(copies)
+            self.shard.requested_replica_counts.add(copies)
             self.waits[copies] = deque()
-        self.waits[copies].append((self.shard.last, act))
+        self.waits[copies].append((self.shard.last_index, act))
 
     def is_committed(self, copies: int) -> bool:
         """Return whether all entries are committed with `replica_count` replicas, and no callback is waiting."""
-        return not self.waits.get(copies) and self.committed(copies) >= self.shard.last
+        return not self.waits.get(copies) and self.committed(copies) >= self.shard.last_index
 
     def release(self) -> bool:
         """Release the jobs and run the callbacks whose entries are committed. Return whether there were any."""
-        went_on = bool(self.shard.withheld.lines) and self.shard.release(self.committed)
+        went_on = bool(self.shard.uncommitted.queues) and self.shard.release_committed(self.committed)
         for copies in list(self.waits) if self.waits else ():
             waits, number = self.waits[copies], self.committed(copies)
             while waits and waits[0][0] <= number:
@@ -258,20 +258,20 @@ class Shards:
         self.logs: tuple[ShardLog, ...] = (own,)
         self.on_new: Callable[[ShardLog], None] | None = None
         self._keeps = self._journal_is_late = False
-        self._holds: tuple[Holds | None, Collection[str]] = (None, ())
+        self._holds: tuple[IsPaused | None, Collection[str]] = (None, ())
         self._limits: Mapping[str, LimitSpec] = {}
 
-    def hold(self, holds: Holds | None, tasks: Collection[str]) -> None:
+    def hold(self, holds: IsPaused | None, tasks: Collection[str]) -> None:
         """Set the rule that pauses individual jobs of `tasks`, for current and future shards."""
         before, self._holds = self._holds, (holds, tasks)
         for log in self:
-            log.shard.hold(holds, {*before[1], *tasks})
+            log.shard.set_paused(holds, {*before[1], *tasks})
 
     def follow_limits(self, limits: Mapping[str, LimitSpec]) -> None:
         """Set the current definitions of the limits, by name, for current and future shards."""
         self._limits = limits
         for log in self:
-            log.shard.follow_limits(limits)
+            log.shard.set_limits(limits)
 
     def keep_entries(self) -> None:
         """Start journaling the entries of current and future shards."""
@@ -309,8 +309,8 @@ class Shards:
         log.journal_is_late = self._journal_is_late
         if log.written is None:
             self.prepare(log)
-        log.shard.hold(*self._holds)
-        log.shard.follow_limits(self._limits)
+        log.shard.set_paused(*self._holds)
+        log.shard.set_limits(self._limits)
         if self.on_new is not None:
             self.on_new(log)
         return log

@@ -72,7 +72,7 @@ def leftover(folder: Path) -> Leftover:
             count = len(shard) + len(shard.dead)
             if not shelf.is_replica:
                 jobs += count
-                is_remembered = is_remembered or bool(shard.plans or len(shard.memory))
+                is_remembered = is_remembered or bool(shard.schedules or len(shard.results))
             elif count:
                 copies.add(shelf.shard_id.primary.node)
         return Leftover(None if damage else jobs, frozenset(copies), is_remembered)

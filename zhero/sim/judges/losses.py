@@ -141,7 +141,7 @@ class Losses:
         if log is None or info is None or _waits_for_others(log.shard, job):
             return False
         if info.state is JobState.BROADCAST:
-            parts = log.shard.parts[job].pending
+            parts = log.shard.broadcasts[job].pending
             return not parts or any(self._can_go_on(living, holder, part) for part in parts)
         if info.state is JobState.DOUBTFUL:  # only the former primary or an operator can resolve the doubt
             return info.node is not None and any(node.life.node == info.node.node for node in living)
@@ -154,11 +154,11 @@ class Losses:
 
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
     """Return whether the job is a dormant step of a workflow that has failed or that has another active job."""
-    record = shard.look_at(job)
+    record = shard.peek_record(job)
     if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):
         return False
     flow = record.header.step.flow
     if shard.state(flow) is JobState.DEAD:
         return True
-    others = [it for one in shard.steps.jobs[flow] if (it := shard.look_at(one)) is not None]
+    others = [it for one in shard.steps.jobs[flow] if (it := shard.peek_record(one)) is not None]
     return any(not (it.is_waiting_step or it.is_completed_step) for it in others)

@@ -182,7 +182,7 @@ class Rounds:
         for node in nodes:
             delayed = node.engine.shards.delayed
             if delayed is not None and node.disk is not None:
-                for task, plan in delayed.shard.plans.items():
+                for task, plan in delayed.shard.schedules.items():
                     if task in self._lines and plan.is_waiting:
                         self._dues[task] = (plan.number, node.clock.true_us(plan.due_at_ms))
 
@@ -201,7 +201,7 @@ class Rounds:
         if not self._troubles.only_blackouts(self._dues_us - _SHORTLY_US):
             return
         for task, (number, due_us) in dues.items():
-            plan = delayed.shard.plans.get(task)
+            plan = delayed.shard.schedules.get(task)
             if plan is None or plan.number != number or self._lines[task].touched_us >= self._dues_us - _ROUNDED_US:
                 continue
             self._seen["due time kept over a blackout"] += 1
@@ -283,10 +283,12 @@ class Rounds:
         Raises:
             InvariantViolation: A schedule is lost, is duplicated, or has stopped by itself.
         """
-        owners = [node for node in living if any(True for log in node.engine.shards if log.shard.plans)]
+        owners = [node for node in living if any(True for log in node.engine.shards if log.shard.schedules)]
         if len(owners) > 1:
             raise BrokenPromise(f"P6: several nodes own schedules: {', '.join(node.place for node in owners)}")
-        plans = {task: plan for node in owners for log in node.engine.shards for task, plan in log.shard.plans.items()}
+        plans = {
+            task: plan for node in owners for log in node.engine.shards for task, plan in log.shard.schedules.items()
+        }
         for task, line in self._lines.items():
             able = [node for node in living if task in node.notes.specs]
             if not able:

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from ...core.engine import Engine
-from ...core.jobs.history import TOMB_MS
+from ...core.jobs.history import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
 from ...core.schema.effects import Caller
 from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
@@ -136,7 +136,7 @@ class Books:
         if known is None or self.is_here(job):
             return known is not None
         age_ms = self.ticked_ms - known.ended_ms
-        return age_ms < max(known.result_ttl_ms, TOMB_MS) or (known.keyed and age_ms < self._limits.id_ttl_ms)
+        return age_ms < max(known.result_ttl_ms, TOMBSTONE_MIN_MS) or (known.keyed and age_ms < self._limits.id_ttl_ms)
 
     def result_is_kept(self, job: Job, now_ms: int) -> bool:
         """Return whether the result must still be stored: it has not expired and cannot have been evicted."""

@@ -22,7 +22,7 @@ from ...core.draining import LINGER_MS, STOP_MS
 from ...core.engine import Engine
 from ...core.failover.phases import PhaseTracker
 from ...core.jobs.shard import Shard
-from ...core.jobs.snapshot import export_all, export_plans
+from ...core.jobs.snapshot import export_all, export_schedules
 from ...core.limits import Limits
 from ...core.replication.log import ShardLog
 from ...core.schema.effects import Caller, Send
@@ -141,11 +141,11 @@ class Replica:
 
     def begin(self, log: ShardLog) -> None:
         """Start a replica of a shard from a snapshot."""
-        copy = self._copies[log] = Shard(log.name, log.shard.home, 0, self._limits)
-        for chunk in (*export_all(log.shard), export_plans(log.shard)):
+        copy = self._copies[log] = Shard(log.name, log.shard.primary, 0, self._limits)
+        for chunk in (*export_all(log.shard), export_schedules(log.shard)):
             copy.epoch = max(copy.epoch, chunk.epoch)
-            copy.take_in(deepcopy(chunk))
-        copy.last = log.shard.last
+            copy.import_chunk(deepcopy(chunk))
+        copy.last_index = log.shard.last_index
         self._puts.pop(log, None)
 
     def hear(self, log: ShardLog, entry: Entry) -> None:
@@ -156,7 +156,7 @@ class Replica:
         changed = {log: None for log, (put, count) in self._puts.items() if len(put.jobs) > count}
         for log in changed:  # enqueue calls in one loop iteration may extend a single entry over several steps
             put, count = self._puts[log]
-            self._copies[log].join(replace(put, jobs=put.jobs[count:]))
+            self._copies[log].extend_last_put(replace(put, jobs=put.jobs[count:]))
             self._puts[log] = put, len(put.jobs)
         for log, entry in self._entries:
             changed[log] = None
@@ -168,7 +168,7 @@ class Replica:
             return
         for log in changed:
             copy = self._copies[log]
-            copy.endings.clear()
+            copy.finished.clear()
             self._compare(log.name, log.shard, copy)
         self._entries.clear()
         mine = list(self._engine.shards)
@@ -186,7 +186,7 @@ class Replica:
         for what in ("plans", "rounds", "parts", "keyed", "bytes", "last"):
             if getattr(shard, what) != getattr(copy, what):
                 raise BrokenPromise(f"shard {name} and its replica differ in {what}")
-        for ones, copies in ((shard.peek(), copy.peek()), (shard.dead, copy.dead)):
+        for ones, copies in ((shard.peek_records(), copy.peek_records()), (shard.dead, copy.dead)):
             job = _first_difference(ones, copies)
             if job is not None:
                 raise BrokenPromise(

@@ -245,7 +245,7 @@ class Schedules:
     def _compare(self, step: Step) -> None:
         """Check that the engine's schedules equal the model's, and that none is overdue after a tick."""
         delayed = self._engine.shards.delayed
-        plans = delayed.shard.plans if delayed is not None else {}
+        plans = delayed.shard.schedules if delayed is not None else {}
         if plans.keys() != self._plans.keys():
             raise BrokenPromise(f"P4: schedules exist for {list(plans)}, expected {list(self._plans)}")
         for plan in self._plans.values():

@@ -21,7 +21,7 @@ def plan_ms(cluster: Cluster) -> int:
     (owner,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
     log = owner.engine.shards.delayed
     assert log is not None
-    return log.shard.plans["tick"].frequency_ms
+    return log.shard.schedules["tick"].frequency_ms
 
 
 def mixed(peer: Peer) -> list[str]:

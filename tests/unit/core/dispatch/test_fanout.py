@@ -219,7 +219,7 @@ def test_member_is_skipped_once_known_to_lack_the_task() -> None:
     cluster.run(1_000)
     bob.age_from_ms = None
     assert statuses(cam, job) == {"ann": Status.SUCCEEDED, "bob": Status.SKIPPED, "cam": Status.SUCCEEDED}
-    assert cam.engine.shards.own.shard.parts == {}
+    assert cam.engine.shards.own.shard.broadcasts == {}
 
 
 @pytest.mark.parametrize(("slots", "status"), [(4, Status.SUCCEEDED), (0, Status.SKIPPED)])
@@ -243,8 +243,8 @@ def test_waiting_child_is_skipped_when_member_drops_the_task() -> None:
     cluster.run(100)
     (run,) = ann.runs
     assert run.job == child_job_id(first, ann.life.node)
-    assert list(ann.engine.shards.own.shard.parts[second].finished) == [bob.life]
-    assert bob.life not in ann.engine.shards.own.shard.parts[first].finished  # this child was already assigned
+    assert list(ann.engine.shards.own.shard.broadcasts[second].finished) == [bob.life]
+    assert bob.life not in ann.engine.shards.own.shard.broadcasts[first].finished  # this child was already assigned
 
 
 def test_child_awaiting_retry_is_lost_when_task_is_removed() -> None:

@@ -170,7 +170,7 @@ def test_stopped_schedule_survives_immediate_leave_of_owner() -> None:
     cluster.run(20_000)
     (heir,) = (peer for peer in cluster.peers.values() if peer.running and peer.owns)
     assert heir.engine.shards.delayed is not None
-    assert heir.engine.shards.delayed.shard.plans["tick"].stopped
+    assert heir.engine.shards.delayed.shard.schedules["tick"].stopped
 
 
 def test_node_that_left_reports_no_finished_jobs() -> None:
@@ -525,7 +525,7 @@ def test_repeated_enqueue_after_job_moved_creates_no_duplicate(again: int) -> No
     cluster.run(5_000)
     assert len(cluster.runs_of(jobs)) == 10
     assert a.outcomes(jobs) == {"succeeded": 10}
-    assert a.engine.shards.own.shard.last == 0
+    assert a.engine.shards.own.shard.last_index == 0
 
 
 def test_blocked_owner_is_superseded_but_not_declared_dead() -> None:

@@ -133,9 +133,9 @@ def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
     assert log is not None
     assert log.frozen
     a.define(TICK)  # before the recovery query has finished
-    assert "tick" not in log.shard.plans
+    assert "tick" not in log.shard.schedules
     cluster.run(3_000)
-    assert "tick" in log.shard.plans
+    assert "tick" in log.shard.schedules
     assert [run for peer in (a, b) for run in peer.runs if run.header.task == "tick"]
 
 

@@ -12,7 +12,7 @@ from tests.unit.journals import A, B, journal_of, slice_of
 from zhero.core.failover.rejoin import Rejoin
 from zhero.core.failover.returns import ReturnedShards
 from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
-from zhero.core.jobs.snapshot import export_all, export_plans
+from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import Roster
 from zhero.core.schema.facts import TakeoverCompleted
@@ -176,7 +176,7 @@ def replace_boot(life: Incarnation) -> Incarnation:
 def test_returned_shard_is_accepted_only_when_complete_and_valid() -> None:
     shard, shard_id = slice_of(A, 1, 3), ShardId("own", A, 1)
     piece = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
-    last = replace(piece, chunk=export_plans(shard), last=True)
+    last = replace(piece, chunk=export_schedules(shard), last=True)
     assert returned([piece]).pop(shard_id) is None
     whole = returned([piece, last]).pop(shard_id)
     assert whole is not None

@@ -10,7 +10,7 @@ import pytest
 
 from zhero.core.jobs import due
 from zhero.core.jobs.due import DueQueue
-from zhero.core.jobs.ready import LOWEST_EVERY, ReadyLines, ReadyQueue
+from zhero.core.jobs.ready import LOWER_PRIORITY_EVERY, ReadyQueue, ReadyQueues
 from zhero.core.schema.values import Header, Incarnation, JobId, NodeId
 
 ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
@@ -79,7 +79,7 @@ def test_tasks_of_equal_priority_take_turns(queue: ReadyQueue, ready: Ready) -> 
 def test_lower_priorities_do_not_starve(queue: ReadyQueue, ready: Ready, levels: int) -> None:
     for level in range(levels):
         queue.push("mail", level, ids(*(level * 1000 + place for place in range(900))))
-    claims = (levels - 1) * LOWEST_EVERY * 4
+    claims = (levels - 1) * LOWER_PRIORITY_EVERY * 4
     taken = queue.take(claims, ready, ALL)
     counts = [sum(job // 1000 == level for job in taken) for level in range(levels)]
     assert counts == [4] * (levels - 1) + [claims - 4 * (levels - 1)]
@@ -143,11 +143,11 @@ MAIL, CLEAN = Header("mail"), Header("clean", "all")
 
 
 @pytest.fixture
-def lines(ready: Ready) -> ReadyLines:
-    return ReadyLines(ready)
+def lines(ready: Ready) -> ReadyQueues:
+    return ReadyQueues(ready)
 
 
-def test_child_job_is_taken_only_by_its_member(lines: ReadyLines) -> None:
+def test_child_job_is_taken_only_by_its_member(lines: ReadyQueues) -> None:
     lines.push(CLEAN, ids(1), ME)
     lines.push(CLEAN, ids(2), OTHER)
     assert lines.take(9, ME, ALL) == [1]
@@ -156,7 +156,7 @@ def test_child_job_is_taken_only_by_its_member(lines: ReadyLines) -> None:
 
 
 @pytest.mark.parametrize("at_once", [1, 2, 3, 4])
-def test_pinned_and_shared_queues_take_turns(lines: ReadyLines, at_once: int) -> None:
+def test_pinned_and_shared_queues_take_turns(lines: ReadyQueues, at_once: int) -> None:
     lines.push(MAIL, ids(*range(50)), None)
     lines.push(CLEAN, ids(*range(100, 150)), ME)
     taken = [job for _ in range(24 // at_once) for job in lines.take(at_once, ME, ALL)]
@@ -165,14 +165,14 @@ def test_pinned_and_shared_queues_take_turns(lines: ReadyLines, at_once: int) ->
     assert parts == sorted(parts)
 
 
-def test_pinned_queue_fills_capacity_that_shared_queue_leaves(lines: ReadyLines) -> None:
+def test_pinned_queue_fills_capacity_that_shared_queue_leaves(lines: ReadyQueues) -> None:
     lines.push(MAIL, ids(1), None)
     lines.push(CLEAN, ids(11, 12, 13), ME)
     assert sorted(lines.take(4, ME, ALL)) == [1, 11, 12, 13]
 
 
 @pytest.mark.parametrize("target", [ME, None])
-def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyLines, target: Incarnation | None) -> None:
+def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyQueues, target: Incarnation | None) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
     lines.push(Header("b", "any", 0), ids(8), None)
@@ -181,7 +181,7 @@ def test_duplicate_id_in_pinned_or_shared_queue_is_taken_once(lines: ReadyLines,
     assert sorted(lines.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
 
 
-def test_unrunnable_child_job_blocks_no_other_job(lines: ReadyLines) -> None:
+def test_unrunnable_child_job_blocks_no_other_job(lines: ReadyQueues) -> None:
     lines.push(CLEAN, ids(1), ME)
     lines.push(MAIL, ids(2), None)
     assert lines.take(9, ME, {MAIL.work_key}) == [2]
@@ -189,16 +189,16 @@ def test_unrunnable_child_job_blocks_no_other_job(lines: ReadyLines) -> None:
     assert lines.take(9, ME, ALL) == [1]
 
 
-def test_broadcast_job_is_never_dispatched_to_a_worker(lines: ReadyLines) -> None:
+def test_broadcast_job_is_never_dispatched_to_a_worker(lines: ReadyQueues) -> None:
     lines.push(CLEAN, ids(1, 2), None)
     assert lines.take(9, ME, ALL) == []
-    assert lines.take_to_spread({MAIL.work_key}) == []
+    assert lines.take_broadcasts({MAIL.work_key}) == []
     assert lines.waiting() == {CLEAN.work_key: 2}
-    assert lines.take_to_spread(ALL) == [1, 2]
-    assert lines.take_to_spread(ALL) == []
+    assert lines.take_broadcasts(ALL) == [1, 2]
+    assert lines.take_broadcasts(ALL) == []
 
 
-def test_pruning_covers_every_queue(lines: ReadyLines, ready: Ready) -> None:
+def test_pruning_covers_every_queue(lines: ReadyQueues, ready: Ready) -> None:
     lines.push(MAIL, ids(1, 2), None)
     lines.push(CLEAN, ids(3, 4), None)
     lines.push(CLEAN, ids(5, 6), ME)
@@ -234,18 +234,18 @@ def due_queue(waiting: WorkAvailable, *places: tuple[int, int]) -> DueQueue:
 
 def test_jobs_become_due_in_order_and_never_early(waiting: WorkAvailable) -> None:
     queue = due_queue(waiting, (30, 1), (10, 2), (20, 4), (20, 3))
-    assert queue.first_ms() == 10
+    assert queue.first_due_at_ms() == 10
     assert queue.take(9) == []
     assert queue.take(20) == [2, 3, 4]
-    assert queue.first_ms() == 30
+    assert queue.first_due_at_ms() == 30
 
 
 def test_outdated_due_time_is_skipped(waiting: WorkAvailable) -> None:
     queue = due_queue(waiting, (10, 1), (10, 2), (40, 1))
     del waiting[JobId(2)]
-    assert queue.first_ms() == 40
+    assert queue.first_due_at_ms() == 40
     assert queue.take(40) == [1]
-    assert queue.first_ms() is None
+    assert queue.first_due_at_ms() is None
 
 
 def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: WorkAvailable) -> None:
@@ -258,7 +258,7 @@ def test_pruning_a_due_queue_keeps_delayed_jobs(waiting: WorkAvailable) -> None:
 
 
 def test_due_order_holds_across_many_sorted_runs(waiting: WorkAvailable, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(due, "RUN_COUNT", 5)
+    monkeypatch.setattr(due, "RUN_LENGTH", 5)
     rng = Random(1)
     queue = DueQueue(waiting)
     taken: list[JobId] = []
@@ -274,7 +274,7 @@ def test_due_order_holds_across_many_sorted_runs(waiting: WorkAvailable, monkeyp
             assert {(due_at_ms, job) for job, due_at_ms in waiting.items()} == set(queue)
             assert len(queue) == len(waiting)
         expected = sorted((due_at_ms, job) for job, due_at_ms in waiting.items() if due_at_ms <= now_ms)
-        assert queue.first_ms() == min(waiting.values(), default=None)
+        assert queue.first_due_at_ms() == min(waiting.values(), default=None)
         assert queue.take(now_ms) == [job for _, job in expected]
         for _, job in expected:
             del waiting[job]
@@ -287,7 +287,7 @@ def test_due_order_holds_across_many_sorted_runs(waiting: WorkAvailable, monkeyp
 
 @pytest.mark.parametrize("seed", range(20))
 def test_due_order_holds_with_stale_and_duplicate_keys(seed, monkeypatch):
-    monkeypatch.setattr("zhero.core.jobs.due.RUN_COUNT", 7)
+    monkeypatch.setattr("zhero.core.jobs.due.RUN_LENGTH", 7)
     rng, waits = random.Random(seed), {}
     queue = DueQueue(lambda at_ms, job: waits.get(job) == at_ms)
     for _ in range(100):

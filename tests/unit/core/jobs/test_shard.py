@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from zhero.core.jobs import queue
-from zhero.core.jobs.history import TOMB_MS
+from zhero.core.jobs.history import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import (
@@ -96,7 +96,7 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
     shard.apply(put(A, at_ms=5, due_at_ms=9, params=b"params"))
     shard.apply(Due([A]))
     shard.apply(Assigned([A], ME))
-    shard.note_started(A, 12)
+    shard.mark_started(A, 12)
     shard.apply(RetryAt(A, FAILED, 30, uses_retry=True))
     shard.apply(Due([A]))
     shard.apply(Assigned([A], ME))
@@ -117,9 +117,9 @@ def test_shard_stays_consistent_after_partly_invalid_entry(entry: Entry) -> None
     with pytest.raises(Bug):  # as in a damaged journal that lost the entry for B
         shard.apply(Assigned([A, B], OTHER))
     shard.check()
-    assert shard.lent == {OTHER: 1}
+    assert shard.assigned_counts == {OTHER: 1}
     shard.apply(entry)
-    assert not shard.lent
+    assert not shard.assigned_counts
 
 
 def test_carried_headers_are_freed_with_their_jobs() -> None:
@@ -146,7 +146,7 @@ def test_size_and_state_counts_track_every_transition() -> None:
     assert (len(shard), shard.bytes) == (3, 13)
     assert (shard.count(JobState.READY), shard.count(JobState.DELAYED)) == (2, 1)
     shard.apply(Assigned([A, B], ME))
-    shard.note_started(A, 2)
+    shard.mark_started(A, 2)
     assert (shard.count(JobState.READY), shard.count(JobState.ASSIGNED), shard.count(JobState.RUNNING)) == (0, 1, 1)
     shard.apply(DeadLettered(A, FAILED, 3))
     assert (len(shard), shard.bytes, shard.count(JobState.DEAD)) == (2, 8, 1)
@@ -199,8 +199,8 @@ def test_delayed_jobs_become_due_in_time_order() -> None:
     shard.apply(put(C, due_at_ms=20))
     shard.apply(Done([C], [CANCELLED], 5))
     assert shard.next_due_ms() == 10
-    assert shard.due(9) == []
-    assert shard.due(30) == [B, A]
+    assert shard.take_due(9) == []
+    assert shard.take_due(30) == [B, A]
     shard.apply(Due([B, A]))
     assert shard.next_due_ms() is None
     assert shard.take(9, ME, ALL) == [B, A]
@@ -210,14 +210,14 @@ def test_cancelled_job_is_not_dispatched() -> None:
     shard = a_slice()
     shard.apply(put(A, B))
     shard.apply(Done([A], [CANCELLED], 5))
-    assert shard.waiting_tasks() == {("mail", ""): 1}
+    assert shard.waiting_work() == {("mail", ""): 1}
     assert shard.take(9, ME, ALL) == [B]
     shard.apply(Assigned([B], ME))
-    assert shard.waiting_tasks() == {}
+    assert shard.waiting_work() == {}
 
 
 def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue, "STALE_MAX", 20)
+    monkeypatch.setattr(queue, "STALE_MAX_COUNT", 20)
     shard = Shard("own", ME, 1, Limits(results_max_count=10))
     shard.apply(Put(CLEAN, [(A, b"")], 1))
     shard.apply(BroadcastStarted(A, [ME], [], 1))
@@ -232,7 +232,7 @@ def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) 
         shard.apply(Done([job], [CANCELLED], 1))
         shard.apply(put(job, due_at_ms=10**9))
         shard.apply(Done([job], [CANCELLED], 1))
-        shard.endings.clear()
+        shard.finished.clear()
     taken_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert taken_bytes < 40_000
@@ -241,7 +241,7 @@ def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue, "STALE_MAX", 20)
+    monkeypatch.setattr(queue, "STALE_MAX_COUNT", 20)
     copy = Shard("own", ME, 1, Limits(results_max_count=10))
     tracemalloc.start()
     for number in range(1, 2000):
@@ -250,7 +250,7 @@ def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.Monk
         copy.apply(Due([job]))
         copy.apply(Assigned([job], ME))
         copy.apply(Done([job], [SUCCEEDED], 5))
-        copy.endings.clear()
+        copy.finished.clear()
     taken_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert taken_bytes < 40_000
@@ -276,13 +276,13 @@ def test_finished_job_is_reported_with_its_record() -> None:
     shard = a_slice()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
-    shard.note_started(A, 7)
+    shard.mark_started(A, 7)
     shard.apply(Done([A], [SUCCEEDED], 9))
-    (ending,) = shard.endings
+    (ending,) = shard.finished
     assert isinstance(ending, FinishedBatch)
     assert [(it.job, it.started_at_ms) for it in ending.records] == [(A, 7)]
     assert (ending.outcomes, ending.at_ms) == ([SUCCEEDED], 9)
-    assert shard.memory.outcome(A) is SUCCEEDED
+    assert shard.results.outcome(A) is SUCCEEDED
 
 
 def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
@@ -292,16 +292,16 @@ def test_finished_jobs_are_batched_by_worker_header_and_status() -> None:
     shard.apply(put(D, header=Header("other", result_ttl_ms=0)))
     shard.apply(Assigned([A, C, D], ME))
     shard.apply(Assigned([B], OTHER))
-    shard.note_started(A, 7)
+    shard.mark_started(A, 7)
     shard.apply(Done([A, B, C, D], [SUCCEEDED, SUCCEEDED, FAILED, FAILED], 9))
-    told = [(*it.outcomes, it.jobs) for it in shard.endings if isinstance(it, FinishedBatch)]
+    told = [(*it.outcomes, it.jobs) for it in shard.finished if isinstance(it, FinishedBatch)]
     # A and B ran on different workers
     assert told == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]
-    assert (len(shard), shard.bytes, shard.lent) == (0, 0, {})
-    assert [shard.memory.outcome(job) for job in (A, B, C, D)] == [SUCCEEDED, SUCCEEDED, FAILED, None]
-    assert D in shard.memory
-    shard.memory.forget(9 + TOMB_MS)
-    assert [job in shard.memory for job in (A, B, C, D)] == [False, False, True, False]
+    assert (len(shard), shard.bytes, shard.assigned_counts) == (0, 0, {})
+    assert [shard.results.outcome(job) for job in (A, B, C, D)] == [SUCCEEDED, SUCCEEDED, FAILED, None]
+    assert D in shard.results
+    shard.results.expire(9 + TOMBSTONE_MIN_MS)
+    assert [job in shard.results for job in (A, B, C, D)] == [False, False, True, False]
     shard.check()
 
 
@@ -312,15 +312,15 @@ def test_jobs_finishing_together_keep_their_own_results(has_begun, last) -> None
     shard.apply(put(A, B, C, D))
     shard.apply(Assigned([A, B, C, D], ME))
     if has_begun:
-        shard.note_started(A, 7)
+        shard.mark_started(A, 7)
     outcomes = [*[replace(SUCCEEDED, result=bytes([it])) for it in range(3)], last]
     shard.apply(Done([A, B, C, D], outcomes, 9))
-    assert [it.outcomes for it in shard.endings] == [outcomes]
-    assert [shard.memory.outcome(job) for job in (A, B, C, D)] == [None, *outcomes[1:]]
-    shard.memory.drop(B)
+    assert [it.outcomes for it in shard.finished] == [outcomes]
+    assert [shard.results.outcome(job) for job in (A, B, C, D)] == [None, *outcomes[1:]]
+    shard.results.drop(B)
     told = Chunk()
     for job in (A, B, C, D):
-        shard.memory.tell(job, told)
+        shard.results.export(job, told)
     assert [(it.job, it.outcome) for it in told.results] == [(C, outcomes[2]), (D, last)]
     shard.check()
 
@@ -332,13 +332,17 @@ def test_jobs_that_finish_first_attempt_need_no_records() -> None:
     shard.apply(Assigned([A, B], ME))
     shard.apply(Assigned([C, D], ME))
     assert [shard.state(job) for job in (A, D)] == [JobState.ASSIGNED, JobState.ASSIGNED]
-    assert (list(shard.claims), list(shard.peek()), shard.lent) == ([A, B, C, D], [A, B, C, D], {ME: 4})
+    assert (list(shard.in_flight_batches), list(shard.peek_records()), shard.assigned_counts) == (
+        [A, B, C, D],
+        [A, B, C, D],
+        {ME: 4},
+    )
     shard.check()
     shard.apply(Done([A, B, C], [SUCCEEDED] * 3, 9))
-    (ending,) = shard.endings
+    (ending,) = shard.finished
     assert isinstance(ending, FinishedBatch)
     assert (ending.jobs, ending.worker, ending.records) == ([A, B, C], ME, [])
-    assert (list(shard.claims), shard.lent, shard.memory.outcome(C)) == ([D], {ME: 1}, SUCCEEDED)
+    assert (list(shard.in_flight_batches), shard.assigned_counts, shard.results.outcome(C)) == ([D], {ME: 1}, SUCCEEDED)
     shard.check()
 
 
@@ -346,12 +350,12 @@ def test_job_record_is_created_on_demand() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C))
     shard.apply(Assigned([B, A], ME))
-    looked = shard.peek()
-    assert list(shard.claims) == [B, A]  # peeking creates no records
+    looked = shard.peek_records()
+    assert list(shard.in_flight_batches) == [B, A]  # peeking creates no records
     shard.apply(Unassigned([A]))
-    assert not shard.claims
+    assert not shard.in_flight_batches
     assert shard.records[B] == looked[B]
-    assert (shard.records[A].state, shard.records[A].attempt, shard.lent) == (JobState.READY, 0, {ME: 1})
+    assert (shard.records[A].state, shard.records[A].attempt, shard.assigned_counts) == (JobState.READY, 0, {ME: 1})
     shard.apply(Assigned([C], OTHER))
     assert list(shard.records) == [B, A, C]
     shard.apply(Done([B, C], [SUCCEEDED] * 2, 9))
@@ -376,11 +380,11 @@ def test_job_without_stored_result_leaves_a_tombstone() -> None:
     shard = a_slice()
     shard.apply(put(A, header=Header("mail", result_ttl_ms=0)))
     shard.apply(Done([A], [CANCELLED], 1))
-    assert shard.memory.outcome(A) is None
-    shard.memory.forget(TOMB_MS)
-    assert A in shard.memory
-    shard.memory.forget(TOMB_MS + 1)
-    assert A not in shard.memory
+    assert shard.results.outcome(A) is None
+    shard.results.expire(TOMBSTONE_MIN_MS)
+    assert A in shard.results
+    shard.results.expire(TOMBSTONE_MIN_MS + 1)
+    assert A not in shard.results
 
 
 def test_oldest_dead_letter_is_evicted_and_reported() -> None:
@@ -390,7 +394,7 @@ def test_oldest_dead_letter_is_evicted_and_reported() -> None:
     for job in (B, A, C):
         shard.apply(DeadLettered(job, FAILED, 1))
     assert list(shard.dead) == [A, C]
-    displaced = [ending.evicted and ending.evicted.job for ending in shard.endings]
+    displaced = [ending.evicted and ending.evicted.job for ending in shard.finished]
     assert displaced == [None, None, B]
 
 
@@ -403,15 +407,15 @@ def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
     shard.apply(DeadLettered(A, FAILED, 10))
     shard.apply(DeadLettered(B, FAILED, 10))
     for job in (A, B):
-        shard.memory.drop(job)  # drop the outcome so that only the keyed id remains
-    assert (shard.keyed, A in shard.memory, B in shard.memory) == (set(), True, False)
+        shard.results.drop(job)  # drop the outcome so that only the keyed id remains
+    assert (shard.keyed, A in shard.results, B in shard.results) == (set(), True, False)
     shard.apply(Revived(A))
     shard.apply(Revived(B))
     assert shard.keyed == {A}
     shard.apply(Done([A], [CANCELLED], 90))
-    shard.memory.forget(189)
-    shard.memory.drop(A)
-    assert A in shard.memory
+    shard.results.expire(189)
+    shard.results.drop(A)
+    assert A in shard.results
 
 
 # --- broadcasts -------------------------------------------------------------------------------------------------------
@@ -419,7 +423,7 @@ def test_keyed_id_is_tracked_through_failure_and_retry() -> None:
 
 def spread(shard: Shard, job: JobId = A, members: tuple[Incarnation, ...] = (ME, OTHER)) -> list[JobId]:
     shard.apply(put(job, header=CLEAN, params=b"12"))
-    assert shard.take_to_spread(ALL) == [job]
+    assert shard.take_broadcasts(ALL) == [job]
     shard.apply(BroadcastStarted(job, list(members), [], 2))
     return [child_job_id(job, member.node) for member in members]
 
@@ -456,10 +460,10 @@ def test_broadcast_records_the_outcome_of_each_child() -> None:
     shard.apply(Assigned([others], OTHER))
     shard.apply(DeadLettered(others, FAILED, 5))
     shard.apply(Done([mine], [SUCCEEDED], 5))
-    assert shard.parts[A].pending == {}
+    assert shard.broadcasts[A].pending == {}
     shard.apply(Done([A], [FAILED], 5))
-    assert shard.endings[-1].child_outcomes == {OTHER: FAILED, ME: SUCCEEDED}
-    assert shard.memory.parts(A) == {OTHER: FAILED, ME: SUCCEEDED}
+    assert shard.finished[-1].child_outcomes == {OTHER: FAILED, ME: SUCCEEDED}
+    assert shard.results.child_outcomes(A) == {OTHER: FAILED, ME: SUCCEEDED}
     assert shard.state(others) is JobState.DEAD
 
 
@@ -467,13 +471,13 @@ def test_imported_results_supply_missing_child_outcomes() -> None:
     shard = a_slice()
     shard.apply(put(A, B, C, header=CLEAN))
     shard.apply(Done([A], [FAILED], 5))
-    ending = shard.endings[-1]
-    assert shard.memory.parts(A) == ending.child_outcomes == {}
+    ending = shard.finished[-1]
+    assert shard.results.child_outcomes(A) == ending.child_outcomes == {}
     remembered = [StoredResult(A, FAILED, 5, 1_000, [(ME, FAILED)])]
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(results=remembered)))
-    assert shard.memory.parts(A) == ending.child_outcomes == {ME: FAILED}
+    assert shard.results.child_outcomes(A) == ending.child_outcomes == {ME: FAILED}
     shard.apply(Done([B, C], [CANCELLED, Outcome(Status.LOST)], 6))
-    assert shard.memory.parts(B) is shard.memory.parts(C) is None  # these broadcasts never ran
+    assert shard.results.child_outcomes(B) is shard.results.child_outcomes(C) is None  # these broadcasts never ran
 
 
 def test_retried_dead_child_becomes_standalone_job_on_same_member() -> None:
@@ -513,7 +517,7 @@ def planned(*, fixed_rate: bool = False) -> Checked:
 def test_one_entry_advances_schedule_and_enqueues_occurrence() -> None:
     shard = planned()
     shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
-    plan = shard.plans["tick"]
+    plan = shard.schedules["tick"]
     assert (plan.number, plan.running, plan.is_waiting) == (8, ROUND, False)
     assert shard.state(ROUND) is JobState.READY
     info = shard.info(ROUND)
@@ -526,13 +530,13 @@ def test_finishing_an_occurrence_sets_the_next_due_time() -> None:
     shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(Assigned([ROUND], ME))
     shard.apply(RetryAt(ROUND, FAILED, 1500, uses_retry=True))
-    assert not shard.plans["tick"].is_waiting
+    assert not shard.schedules["tick"].is_waiting
     shard.apply(Due([ROUND]))
     shard.apply(Assigned([ROUND], ME))
     shard.apply(DeadLettered(ROUND, FAILED, 1600))
-    plan = shard.plans["tick"]
-    assert (plan.is_waiting, plan.due_at_ms, shard.rounds) == (True, 1701, {})
-    assert shard.endings[-1].number == 8
+    plan = shard.schedules["tick"]
+    assert (plan.is_waiting, plan.due_at_ms, shard.occurrences) == (True, 1701, {})
+    assert shard.finished[-1].number == 8
 
 
 @pytest.mark.parametrize(("end_ms", "due_ms"), [(1001, 1100), (1099, 1100), (1100, 1200), (1101, 1200), (9999, 10000)])
@@ -540,7 +544,7 @@ def test_fixed_rate_schedule_stays_on_period_boundaries(end_ms: int, due_ms: int
     shard = planned(fixed_rate=True)
     shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(Done([ROUND], [CANCELLED], end_ms))
-    assert shard.plans["tick"].due_at_ms == due_ms
+    assert shard.schedules["tick"].due_at_ms == due_ms
 
 
 @pytest.mark.parametrize("fixed_rate", [False, True])
@@ -549,9 +553,9 @@ def test_later_due_time_set_during_a_run_is_kept(fixed_rate: bool) -> None:
     shard.apply(ScheduleAdvanced(TICK, ROUND, 8, 1001, 0))
     shard.apply(ScheduleStopped("tick"))
     shard.apply(ScheduleSet("tick", 100, fixed_rate, 8, 5000))
-    assert shard.plans["tick"].running == ROUND
+    assert shard.schedules["tick"].running == ROUND
     shard.apply(Done([ROUND], [CANCELLED], 1100))
-    assert shard.plans["tick"].due_at_ms == 5000
+    assert shard.schedules["tick"].due_at_ms == 5000
 
 
 def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
@@ -567,11 +571,11 @@ def test_child_job_has_the_occurrence_number_of_its_parent() -> None:
     shard.apply(Assigned([part], ME))
     shard.apply(DeadLettered(part, FAILED, 1005))
     shard.apply(Done([job], [FAILED], 1005))
-    assert [ending.number for ending in shard.endings] == [8, 8]
-    assert (shard.plans["clean"].is_waiting, shard.plans["clean"].due_at_ms) == (True, 1100)
+    assert [ending.number for ending in shard.finished] == [8, 8]
+    assert (shard.schedules["clean"].is_waiting, shard.schedules["clean"].due_at_ms) == (True, 1100)
     shard.apply(Revived(part))
     shard.apply(Done([part], [CANCELLED], 1010))
-    assert shard.endings[-1].number == 0
+    assert shard.finished[-1].number == 0
 
 
 def test_out_of_sequence_schedule_entry_is_a_bug() -> None:
@@ -606,7 +610,7 @@ def test_check_detects_each_kind_of_corruption() -> None:
         shard.take(1, ME, ALL)
 
     def take_due_and_forget(shard: Shard) -> None:
-        shard.due(10**9)
+        shard.take_due(10**9)
 
     def two_places(shard: Shard) -> None:
         shard.delayed[A] = shard.ready[A]
@@ -618,7 +622,7 @@ def test_check_detects_each_kind_of_corruption() -> None:
         shard.keyed.add(JobId(99))
 
     def round_of_nobody(shard: Shard) -> None:
-        shard.rounds[JobId(99)] = ("tick", 7)
+        shard.occurrences[JobId(99)] = ("tick", 7)
 
     for breaking in (
         lose_a_job,

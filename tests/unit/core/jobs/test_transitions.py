@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.transitions import STEPS
+from zhero.core.jobs.transitions import TRANSITIONS
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import (
     Adopted,
@@ -96,7 +96,7 @@ def slice_with_job_in(state: JobState) -> Shard:
     for entry in WAY[state]:
         shard.apply(entry)
     if state is JobState.RUNNING:
-        shard.note_started(JOB, 5)
+        shard.mark_started(JOB, 5)
     shard.check()
     assert shard.state(JOB) is state
     return shard
@@ -112,16 +112,16 @@ def refuse(shard: Shard, entry: Entry) -> None:
 
 
 def test_table_covers_every_entry_type_that_affects_a_job() -> None:
-    assert {entry for _, entry in STEPS} == ENTRIES.keys()
+    assert {entry for _, entry in TRANSITIONS} == ENTRIES.keys()
 
 
-@pytest.mark.parametrize(("state", "kind"), [row for row, to in STEPS.items() if to is not None])
+@pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is not None])
 def test_each_transition_reaches_the_listed_state(state: JobState, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
     shard.check()
-    assert shard.state(JOB) is STEPS[state, kind]
+    assert shard.state(JOB) is TRANSITIONS[state, kind]
 
 
 def test_put_with_due_time_makes_job_delayed() -> None:
@@ -134,8 +134,8 @@ def test_doubtful_job_cleared_before_due_time_is_delayed() -> None:
     shard.apply(DoubtCleared([JOB]))
     shard.check()
     assert shard.state(JOB) is JobState.DELAYED
-    assert shard.due(49) == []
-    assert shard.due(50) == [JOB]
+    assert shard.take_due(49) == []
+    assert shard.take_due(50) == [JOB]
 
 
 def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
@@ -147,14 +147,14 @@ def test_job_from_unreachable_primary_is_doubtful_when_returned() -> None:
     assert shard.state(JOB) is JobState.DOUBTFUL
 
 
-@pytest.mark.parametrize(("state", "kind"), [row for row, to in STEPS.items() if to is None])
+@pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is None])
 def test_ignored_transition_is_not_allowed_and_cannot_be_applied(state: JobState, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     assert not shard.allows(JOB, kind)
     refuse(shard, ENTRIES[kind])
 
 
-@pytest.mark.parametrize(("state", "kind"), [row for row in product(JobState, ENTRIES) if row not in STEPS])
+@pytest.mark.parametrize(("state", "kind"), [row for row in product(JobState, ENTRIES) if row not in TRANSITIONS])
 def test_unlisted_transition_is_a_bug(state: JobState, kind: type[Entry]) -> None:
     shard = slice_with_job_in(state)
     with pytest.raises(Bug, match=f"{kind.__name__}.*{state.value}"):
@@ -165,5 +165,5 @@ def test_unlisted_transition_is_a_bug(state: JobState, kind: type[Entry]) -> Non
 def test_only_an_assigned_job_can_start() -> None:
     for state in JobState:
         shard = slice_with_job_in(state)
-        assert (shard.note_started(JOB, 8) is not None) is (state is JobState.ASSIGNED)
+        assert (shard.mark_started(JOB, 8) is not None) is (state is JobState.ASSIGNED)
         shard.check()

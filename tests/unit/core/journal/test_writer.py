@@ -162,7 +162,7 @@ def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
         for entry in entries:
             shard.apply(entry)
             folding.touch(entry, shard)
-    shard.memory.forget(10**10)
+    shard.results.expire(10**10)
     assert folding.count == 1_010
     folding.forget_gone(shard)
     assert folding.count == 10

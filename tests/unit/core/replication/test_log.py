@@ -44,7 +44,7 @@ def test_puts_in_one_loop_iteration_are_merged() -> None:
     copy = Shard("own", ME, 1, Limits())
     for entry in log.pending:
         copy.apply(entry)
-    assert (copy.ready, copy.bytes, copy.last) == (log.shard.ready, log.shard.bytes, log.last)
+    assert (copy.ready, copy.bytes, copy.last_index) == (log.shard.ready, log.shard.bytes, log.last)
 
 
 def test_sealed_entry_is_not_extended() -> None:

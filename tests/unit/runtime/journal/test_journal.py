@@ -145,7 +145,7 @@ class Home:
     def decide(self, *entries: Entry) -> Persist | None:
         for entry in entries:
             self.log.append(entry)
-        self.log.shard.endings.clear()
+        self.log.shard.finished.clear()
         self.journal.flush(None, NOW_MS)
         found = [it for it in self.outbox.drain() if isinstance(it, Persist)]
         assert len(found) <= 1
@@ -160,19 +160,19 @@ def put(first: int, count: int, *, due_at_ms: int = 0, keyed: bool = False) -> P
 def told(shard: Shard) -> tuple[object, ...]:
     """Return a shard's whole state in comparable form, starting with its live jobs."""
     remembered = Chunk()
-    for job in shard.memory.jobs():
-        shard.memory.tell(job, remembered)
+    for job in shard.results.jobs():
+        shard.results.export(job, remembered)
     return (
-        sorted((job, shard.headers.of(held), held[4:]) for job, held in shard.ready.items()),
-        sorted((job, shard.headers.of(held), held[4:]) for job, held in shard.delayed.items()),
+        sorted((job, shard.headers.header_of(held), held[4:]) for job, held in shard.ready.items()),
+        sorted((job, shard.headers.header_of(held), held[4:]) for job, held in shard.delayed.items()),
         sorted(shard.records.items()),
         sorted(shard.dead.items()),
-        sorted(shard.plans.items()),
+        sorted(shard.schedules.items()),
         sorted(shard.keyed),
         sorted((it.job, it.outcome.status.value, it.at_ms, it.ttl_ms) for it in remembered.results),
         sorted(remembered.keyed_ids),
-        shard.paces,
-        shard.last,
+        shard.limiter_states,
+        shard.last_index,
         shard.epoch,
     )
 
@@ -212,8 +212,8 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
 def rebuilt(journal: Journal) -> Shard:
     (shelf,) = journal.found.segments
     shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
-    shard.take_in(shelf.contents)
-    shard.epoch, shard.last = shelf.epoch, max(0, shelf.last_index)
+    shard.import_chunk(shelf.contents)
+    shard.epoch, shard.last_index = shelf.epoch, max(0, shelf.last_index)
     for entry in shelf.entries:
         shard.apply(entry)
     return shard
@@ -443,15 +443,17 @@ def summary_of(journal: Journal) -> dict[str, Counter[str]]:
     found: dict[str, Counter[str]] = {}
     for shelf in journal.found.segments:
         shard = Shard(shelf.shard_id.name, shelf.primary, shelf.epoch, Limits())
-        shard.take_in(shelf.contents)
+        shard.import_chunk(shelf.contents)
         for entry in shelf.entries:
             shard.apply(entry)
         infos = [shard.info(job) for job in (*shard.ready, *shard.delayed, *shard.records, *shard.dead)]
         counts = found[shelf.shard_id.name] = Counter(
             f"{it.task} {it.state.value} {unpackb(it.params)}" for it in infos if it is not None
         )
-        counts.update(f"{plan.task} each {plan.frequency_ms} from {plan.due_at_ms}" for plan in shard.plans.values())
-        outcomes = map(shard.memory.outcome, shard.memory.jobs())
+        counts.update(
+            f"{plan.task} each {plan.frequency_ms} from {plan.due_at_ms}" for plan in shard.schedules.values()
+        )
+        outcomes = map(shard.results.outcome, shard.results.jobs())
         counts.update(f"{it.status.value} {it.result!r}" for it in outcomes if it is not None)
         counts["keyed"] = len(shard.keyed)
     return found
@@ -1133,4 +1135,4 @@ def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest
         kept.wait(1)
     with opened(tmp_path) as kept:
         assert kept.journal.found.segments[0].entries == []
-        assert rebuilt(kept.journal).paces == {("send_email()", b""): NOW_MS + 9_000}
+        assert rebuilt(kept.journal).limiter_states == {("send_email()", b""): NOW_MS + 9_000}
