@@ -50,15 +50,17 @@ class Kept:
 
         def hear(number: int, entry: Entry) -> None:
             tap(number, entry)
-            self.folding.touch(entry, self.log.shard)
+            self.folding.track_entry(entry, self.log.shard)
 
         self.log.tap = hear
 
     def fold(self) -> None:
-        number = self.folding.number
-        portions, _ = self.folding.fold(self.log.shard)
+        number = self.folding.next_chunk
+        portions, _ = self.folding.compact(self.log.shard)
         self.portions.update(enumerate(portions, number))
-        self.portions = {number: it for number, it in self.portions.items() if number >= self.folding.needed}
+        self.portions = {
+            number: it for number, it in self.portions.items() if number >= self.folding.first_needed_chunk
+        }
 
     def again(self) -> Shard:
         """Return the shard that a restart would rebuild from the chunks."""
@@ -94,7 +96,7 @@ class Folds(Jobs):
         for kept in self.journal:
             kept.fold()
             size = sum(20 * len(it.removed) + 60 * len(it.contents.jobs) for it in kept.portions.values())
-            kept.folding = Compaction(kept.folding.number, size)
+            kept.folding = Compaction(kept.folding.next_chunk, size)
 
 
 def in_order(shard: Shard) -> dict[str, Any]:

@@ -41,7 +41,7 @@ def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
     shards = Shards(ShardLog(Shard("own", home, 1, Limits())))
     replicas = Replicas(shards, Limits(), outbox)
     journal = JournalWriter(
-        Roster(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_on=True
+        Roster(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
     )
     for job, held in own.ready.items():
         shards.own.append(Put(own.headers.header_of(held), [(job, NO_PARAMS)], 1_000 + job))

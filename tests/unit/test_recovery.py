@@ -471,7 +471,7 @@ class Keeper:
         self.replicas = Replicas(shards, Limits(), self.outbox)
         self.parts: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
-            Roster(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_on=True
+            Roster(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_enabled=True
         )
         self.replicas.on_follow(self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000)
 

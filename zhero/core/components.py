@@ -164,7 +164,7 @@ class Components:
             outbox,
             self.assignments.moves.sources_of,
             limits.journal_wait_ms,
-            is_on=journal,
+            is_enabled=journal,
         )
         self.recovery = Recovery(
             member_list,

@@ -129,7 +129,7 @@ class Draining:
         self._admission.is_draining = True
         if not self._membership.is_member:  # The node has no running jobs, and no peer to hand new ones to.
             self._admission.is_closed = True
-        self._takeover.skips_graceful_leavers = self._journal.keeps
+        self._takeover.skips_graceful_leavers = self._journal.is_current
         self._calls.resume_deferred(now_ms)
         self._replicas.leave()
         for incarnation, active_at_ms in self._clients.items():
@@ -176,7 +176,7 @@ class Draining:
         until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._rejoin.is_in_progress else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
-        last_start_ms = self._last_start_ms if self._journal.keeps or self._member_list.others else None
+        last_start_ms = self._last_start_ms if self._journal.is_current or self._member_list.others else None
         return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_successor_until_ms)
 
     def process_pending(self, now_ms: int) -> None:
@@ -228,25 +228,25 @@ class Draining:
         """Return whether this node still starts jobs."""
         if self._stop_by_ms is not None:
             return False
-        if self._last_start_ms is None and (successor is not None or self._journal.keeps):
+        if self._last_start_ms is None and (successor is not None or self._journal.is_current):
             return False
         if self.has_waiting_jobs and not any(
             member.has_workers and not member.leaves for member in self._member_list.others
         ):
             return True  # Otherwise no member would run the job that a running job waits for.
-        return successor is None and not self._journal.takes_work
+        return successor is None and not self._journal.can_keep_ready_jobs
 
     def _leave(self, now_ms: int) -> None:
         """Send the leave message and reply to the callers that wait for it."""
         self._admission.is_closed = self._replication.closed = self._transfer.is_closed = True
         self._calls.resume_deferred(now_ms)
-        lost = 0 if self._journal.keeps else self._inspection.count_lost_on_leave()
+        lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave()
         for log in self._shards:
-            if self._journal.keeps and not log.frozen:
+            if self._journal.is_current and not log.frozen:
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
-            if _is_empty(log) and not self._journal.failed:
+            if _is_empty(log) and not self._journal.has_failed:
                 self._replication.retire(log)
             else:
                 self._replication.flush(log, now_ms)
@@ -291,7 +291,7 @@ class Draining:
         if successor is None or not successor.leaves:
             return successor
         is_last = (local.joined, local.life) < (successor.joined, successor.life)
-        return None if is_last or self._journal.keeps or self._has_work() else successor
+        return None if is_last or self._journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
         """Return a staying backup that already has almost all of the shard, or None.
@@ -320,7 +320,7 @@ class Draining:
         are_others_leaving = any(member.leaves for member in self._member_list.peers)
         if are_others_leaving and self._ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
-        if self._journal.keeps:
+        if self._journal.is_current:
             return self._has_work() and not self._assignments.is_closed
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)

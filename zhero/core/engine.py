@@ -333,19 +333,19 @@ class Engine:
     def handle_persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the journal has completed all writes up to `ticket`."""
         self._detect_pause(now_ms)
-        self._journal.on_persisted(ticket)
+        self._journal.handle_persisted(ticket)
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
         """Handle a failed journal write. After a full disk the write is retried; any other fault is permanent."""
         self._detect_pause(now_ms)
-        self._journal.on_fault(fault, reason)
+        self._journal.handle_fault(fault, reason)
         return self._process_all(now_ms)
 
     def handle_disk_space(self, now_ms: int) -> list[Effect]:
         """Record that the journal can write again after its disk was full."""
         self._detect_pause(now_ms)
-        self._journal.on_room()
+        self._journal.handle_disk_space()
         return self._process_all(now_ms)
 
     def set_capacity(

@@ -92,25 +92,25 @@ class Recovery:
                             None,
                         )
                 else:
-                    self._journal.place(replica, segment)
+                    self._journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
                 self._takeover.expected[segment.shard_id] = None
                 continue
             log = ShardLog(shard, segment.shard_id.term)
             log.home, log.frozen = segment.shard_id.primary, True
             self._shards.begin(log)
-            self._journal.place(log, segment)
+            self._journal.attach(log, segment)
             self._rejoin.last_indexes[log.id] = shard.last_index - _count_frozen_entries(segment)
             self._has_frozen_shards = True
             job_count += len(shard)
         self._former_peers = contents.metadata.nodes
-        self._journal.before = contents.metadata
+        self._journal.previous_metadata = contents.metadata
         self._majority.remember(contents.metadata.nodes)
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:
             self._ownership.awaits_previous_owner = True
-        for source, into in self._journal.taken():
+        for source, into in self._journal.imported_shards():
             is_own = into not in self._replicas
             self._assignments.moves.destinations[source] = self._rejoin.next_shard_id(into) if is_own else into
             if self._replicas.get(source) is not None:
@@ -131,7 +131,7 @@ class Recovery:
     def process_pending(self, now_ms: int) -> None:
         """Continue recovery once all former peers are back, or the wait for them has timed out."""
         if not self._is_waiting:
-            self._journal.before = None
+            self._journal.previous_metadata = None
             return
         if not self._member_list.mine.joined:
             return

@@ -45,25 +45,25 @@ from ..schema.journal import (
 from ..schema.values import Pause, ShardId
 from .compaction import Compaction
 
-FOLD_COUNT = 20_000
+COMPACT_AFTER_COUNT = 20_000
 """The number of changed jobs that triggers a compaction, which takes about 20 ms. Most have finished by then."""
-FOLD_BYTES = 8 * 1024 * 1024
+COMPACT_AFTER_BYTES = 8 * 1024 * 1024
 """The size of entries that triggers a compaction, or a quarter of the shard's arguments if that is larger."""
-NEXT = 0
+NEXT_TICKET = 0
 """A placeholder for the ticket of the next write."""
-TAKEN_MAX_COUNT = 1_000
+IMPORTED_MAX_COUNT = 1_000
 """How many ids of imported shards a segment stores. The oldest is evicted."""
 
 
 @dataclass(slots=True)
-class _Shelf:
+class _Segment:
     number: int
     log: ShardLog | Replica
     name: ShardId
-    folding: Compaction = field(default_factory=Compaction)
-    headers: int = 0
-    taken: dict[ShardId, None] = field(default_factory=dict[ShardId, None])
-    looked_count: int = 0  # The number of changed jobs after the last pruning.
+    compaction: Compaction = field(default_factory=Compaction)
+    header_count: int = 0
+    imported: dict[ShardId, None] = field(default_factory=dict[ShardId, None])
+    pruned_count: int = 0  # The number of changed jobs after the last pruning.
 
 
 class JournalWriter:
@@ -77,246 +77,250 @@ class JournalWriter:
 
     def __init__(
         self,
-        roster: Roster,
+        member_list: Roster,
         shards: Shards,
         replicas: Replicas,
         outbox: Outbox,
-        parts_of: Callable[[ShardId], Iterable[ShardId]],
+        sources_of: Callable[[ShardId], Iterable[ShardId]],
         wait_ms: int = 0,
         *,
-        is_on: bool,
+        is_enabled: bool,
     ) -> None:
-        self._roster = roster
+        self._member_list = member_list
         self._shards = shards
         self._replicas = replicas
         self._outbox = outbox
-        self._parts_of = parts_of
-        self.is_on = is_on
-        self.failed = False  # A write has failed, and nothing is written any more.
-        self._shelves: dict[int, _Shelf] = {}  # Keyed by the `id()` of the shard log or replica.
-        self._next = 1
+        self._sources_of = sources_of
+        self.is_enabled = is_enabled
+        self.has_failed = False  # A write has failed, and nothing is written any more.
+        self._segments: dict[int, _Segment] = {}  # Keyed by the `id()` of the shard log or replica.
+        self._next_segment = 1
         self._ticket = 0
         # Unconfirmed writes: the ticket, the start time, and the last index written of each log.
-        self._under_way: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
+        self._in_flight: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
         self._wait_ms = wait_ms
-        self._look_at_ms: int | None = None  # When to check for an overdue write.
-        self._is_late = self._lacks_room = False
-        self._put_off: list[JournalOp] = []  # Segment operations deferred while the journal is late.
-        self._has_all_with: int | None = None  # The ticket of the write that brings a late journal up to date.
-        self._noted: tuple[int, ShardId | None, bool, list[Pause]] | None = None
+        self._check_at_ms: int | None = None  # When to check for an overdue write.
+        self._is_late = self._is_disk_full = False
+        self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
+        self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
+        self._written_metadata: tuple[int, ShardId | None, bool, list[Pause]] | None = None
         # The metadata from before the restart. It is kept until this process knows which members still exist.
-        self.before: ClusterMetadata | None = None
-        if is_on:
+        self.previous_metadata: ClusterMetadata | None = None
+        if is_enabled:
             shards.keep_entries()
             replicas.keeps_entries = True
 
     @property
-    def keeps(self) -> bool:
+    def is_current(self) -> bool:
         """Whether the node has a working journal that receives every entry."""
-        return self.is_on and not self.failed and not self._is_late
+        return self.is_enabled and not self.has_failed and not self._is_late
 
     @property
-    def takes_work(self) -> bool:
+    def can_keep_ready_jobs(self) -> bool:
         """Whether a stopping node may leave ready jobs in the journal, because the user configured it for restarts."""
-        return self.keeps and not self._wait_ms
+        return self.is_current and not self._wait_ms
 
-    def place(self, log: ShardLog | Replica, found: StoredSegment) -> None:
+    def attach(self, log: ShardLog | Replica, stored: StoredSegment) -> None:
         """Associate a recovered shard or replica with the segment that it was read from."""
-        taken = dict.fromkeys(found.imported)
-        folding = Compaction(found.next_chunk, found.chunks_bytes)
-        shelf = _Shelf(found.segment, log, found.shard_id, folding, len(found.contents.headers), taken)
-        self._shelves[id(log)] = shelf
-        self._next = max(self._next, found.segment + 1)
-        for entry in found.entries:
-            _touch(shelf, entry, log.shard)
+        imported = dict.fromkeys(stored.imported)
+        compaction = Compaction(stored.next_chunk, stored.chunks_bytes)
+        segment = _Segment(stored.segment, log, stored.shard_id, compaction, len(stored.contents.headers), imported)
+        self._segments[id(log)] = segment
+        self._next_segment = max(self._next_segment, stored.segment + 1)
+        for entry in stored.entries:
+            _track_entry(segment, entry, log.shard)
 
     # --- writing --------------------------------------------------------------------------------------------------
 
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
         """Write all changes since the last flush. `delayed` is the id of the delayed shard, if known."""
         self._outbox.pending_work.journal = False
-        if not self.is_on or self.failed:
+        if not self.is_enabled or self.has_failed:
             return
         shards_may_differ = self._outbox.pending_work.cluster or self._is_late
-        steps: list[JournalOp] = []
+        ops: list[JournalOp] = []
         written: list[tuple[ShardLog | Replica, int]] = []
-        here = self._all() if shards_may_differ else self._with_entries()
-        for log, name in here:
-            shelf = self._shelves.get(id(log)) or self._take(log, name, steps)
-            if shelf.name != name:
-                shelf.name = name
-                steps.append(RenameSegment(shelf.number, name))
-            number: int | None = None
-            if self._is_late and self._has_all_with is None:
-                self._remember(shelf, log)
-            elif self._has_all_with == NEXT:
-                number = self._bring_up(shelf, log, steps, now_ms)
+        logs = self._all_logs() if shards_may_differ else self._logs_with_entries()
+        for log, name in logs:
+            segment = self._segments.get(id(log)) or self._create_segment(log, name, ops)
+            if segment.name != name:
+                segment.name = name
+                ops.append(RenameSegment(segment.number, name))
+            last_index: int | None = None
+            if self._is_late and self._catch_up_ticket is None:
+                self._track_only(segment, log)
+            elif self._catch_up_ticket == NEXT_TICKET:
+                last_index = self._write_state(segment, log, ops, now_ms)
             elif log.kept_entries or type(log) is Replica:
-                number = self._add(shelf, log, steps, now_ms)
-            if number is not None:
-                written.append((log, number))
+                last_index = self._write_entries(segment, log, ops, now_ms)
+            if last_index is not None:
+                written.append((log, last_index))
         if shards_may_differ:
-            if len(here) < len(self._shelves):
-                self._clear(steps)
-            self._note(delayed, steps)
-        if self._is_late and self._has_all_with is None:
-            self._put_off += steps
-        elif steps:
+            if len(logs) < len(self._segments):
+                self._delete_segments(ops)
+            self._write_metadata(delayed, ops)
+        if self._is_late and self._catch_up_ticket is None:
+            self._deferred_ops += ops
+        elif ops:
             self._ticket += 1
-            if self._has_all_with == NEXT:
-                steps, self._put_off = self._put_off + steps, []
-                self._has_all_with = self._ticket
-            self._under_way.append((self._ticket, now_ms, written))
-            self._outbox.add_effect(Persist(self._ticket, steps))
-            if self._wait_ms and self._look_at_ms is None:
-                self._look_at_ms = now_ms + self._wait_ms
+            if self._catch_up_ticket == NEXT_TICKET:
+                ops, self._deferred_ops = self._deferred_ops + ops, []
+                self._catch_up_ticket = self._ticket
+            self._in_flight.append((self._ticket, now_ms, written))
+            self._outbox.add_effect(Persist(self._ticket, ops))
+            if self._wait_ms and self._check_at_ms is None:
+                self._check_at_ms = now_ms + self._wait_ms
 
-    def _all(self) -> list[tuple[ShardLog | Replica, ShardId]]:
+    def _all_logs(self) -> list[tuple[ShardLog | Replica, ShardId]]:
         return [*[(log, log.id) for log in self._shards], *[(replica, name) for name, replica in self._replicas]]
 
-    def _with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
+    def _logs_with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
         """Return the logs that have new entries. In a steady cluster, all have a segment and nothing else changes."""
-        return [(shelf.log, shelf.name) for shelf in self._shelves.values() if shelf.log.kept_entries]
+        return [(segment.log, segment.name) for segment in self._segments.values() if segment.log.kept_entries]
 
-    def _clear(self, steps: list[JournalOp]) -> None:
+    def _delete_segments(self, ops: list[JournalOp]) -> None:
         """Delete the segments of shards that are no longer on this node.
 
         A segment keeps its log alive, so no other object can have the same `id()`.
         """
-        here = {id(log) for log, _ in self._all()}
-        for key in [key for key in self._shelves if key not in here]:
-            steps.append(DeleteSegment(self._shelves.pop(key).number))
+        logs = {id(log) for log, _ in self._all_logs()}
+        for key in [key for key in self._segments if key not in logs]:
+            ops.append(DeleteSegment(self._segments.pop(key).number))
 
-    def _take(self, log: ShardLog | Replica, name: ShardId, steps: list[JournalOp]) -> _Shelf:
-        shelf = self._shelves[id(log)] = _Shelf(self._next, log, name)
-        self._next += 1
-        is_copy = isinstance(log, Replica)
-        steps.append(CreateSegment(shelf.number, name, is_copy, log.behind_ms if isinstance(log, Replica) else 0))
-        return shelf
+    def _create_segment(self, log: ShardLog | Replica, name: ShardId, ops: list[JournalOp]) -> _Segment:
+        segment = self._segments[id(log)] = _Segment(self._next_segment, log, name)
+        self._next_segment += 1
+        is_replica = isinstance(log, Replica)
+        ops.append(CreateSegment(segment.number, name, is_replica, log.behind_ms if isinstance(log, Replica) else 0))
+        return segment
 
-    def _note(self, delayed: ShardId | None, steps: list[JournalOp]) -> None:
+    def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
-        pauses = self._roster.pauses.known
-        known = (self._roster.view, delayed, self.before is None, pauses)
-        if not self._roster.mine.joined or self._noted == known:
+        pauses = self._member_list.pauses.known
+        known = (self._member_list.view, delayed, self.previous_metadata is None, pauses)
+        if not self._member_list.mine.joined or self._written_metadata == known:
             return
-        self._noted = known
-        nodes = {row.life.node: None for row in self._roster.others if row.joined}
-        if self.before is not None:
-            nodes.update(dict.fromkeys(self.before.nodes))
-            delayed = delayed or self.before.delayed
-        steps.append(ClusterMetadata([*nodes], delayed, pauses))
+        self._written_metadata = known
+        nodes = {member.life.node: None for member in self._member_list.others if member.joined}
+        if self.previous_metadata is not None:
+            nodes.update(dict.fromkeys(self.previous_metadata.nodes))
+            delayed = delayed or self.previous_metadata.delayed
+        ops.append(ClusterMetadata([*nodes], delayed, pauses))
 
-    def _add(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[JournalOp], now_ms: int) -> int | None:
+    def _write_entries(
+        self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
+    ) -> int | None:
         """Write the new entries of one shard. Return the last index written, or None if it is unchanged."""
         if isinstance(log, Replica) and log.pieces:
             # Entries that arrived with the chunks are already applied, so the compaction includes them.
-            return self._bring_up(shelf, log, steps, now_ms)
+            return self._write_state(segment, log, ops, now_ms)
         entries = log.kept_entries
         if not entries:
             return None
         log.kept_entries = []
         if isinstance(log, ShardLog):
             log.seal()
-        steps.append(AppendToSegment(shelf.number, entries))
+        ops.append(AppendToSegment(segment.number, entries))
         for entry in entries:
-            _touch(shelf, entry, log.shard)
-        if self._is_full(shelf, log.shard):
-            steps.append(self._fold(shelf, log, now_ms))
+            _track_entry(segment, entry, log.shard)
+        if self._needs_compaction(segment, log.shard):
+            ops.append(self._compact(segment, log, now_ms))
         return log.shard.last_index
 
-    def _bring_up(self, shelf: _Shelf, log: ShardLog | Replica, steps: list[JournalOp], now_ms: int) -> int | None:
+    def _write_state(self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int) -> int | None:
         """Write the current state of all changed jobs. Return the last index written, or None if not in sync."""
-        _take_note(shelf, log)
-        steps.append(self._fold(shelf, log, now_ms))
+        _track_unwritten(segment, log)
+        ops.append(self._compact(segment, log, now_ms))
         batch = log.shard.open_batch
         if batch:
-            steps.append(AppendToSegment(shelf.number, [*batch]))
+            ops.append(AppendToSegment(segment.number, [*batch]))
             for entry in batch:
-                _touch(shelf, entry, log.shard)
+                _track_entry(segment, entry, log.shard)
         if isinstance(log, Replica):
             return log.number if log.is_whole else None
         return log.shard.last_index
 
-    def _remember(self, shelf: _Shelf, log: ShardLog | Replica) -> None:
+    def _track_only(self, segment: _Segment, log: ShardLog | Replica) -> None:
         """Record which jobs have changed while the journal is late, so that a later compaction writes them."""
-        _take_note(shelf, log)
-        if shelf.folding.count > 2 * max(FOLD_COUNT, shelf.looked_count) and not log.shard.open_batch:
-            shelf.folding.forget_gone(log.shard)
-            shelf.looked_count = shelf.folding.count
+        _track_unwritten(segment, log)
+        if segment.compaction.count > 2 * max(COMPACT_AFTER_COUNT, segment.pruned_count) and not log.shard.open_batch:
+            segment.compaction.prune(log.shard)
+            segment.pruned_count = segment.compaction.count
 
-    def _is_full(self, shelf: _Shelf, shard: Shard) -> bool:
-        folding = shelf.folding
-        full = folding.count >= FOLD_COUNT or folding.bytes >= max(FOLD_BYTES, shard.bytes // 4)
-        return full and not shard.open_batch
+    def _needs_compaction(self, segment: _Segment, shard: Shard) -> bool:
+        compaction = segment.compaction
+        is_over_threshold = compaction.count >= COMPACT_AFTER_COUNT or compaction.bytes >= max(
+            COMPACT_AFTER_BYTES, shard.bytes // 4
+        )
+        return is_over_threshold and not shard.open_batch
 
-    def _fold(self, shelf: _Shelf, of: ShardLog | Replica, now_ms: int) -> CompactSegment:
-        shard = of.shard
-        first_portion = shelf.folding.number
-        portions, ended = shelf.folding.fold(shard)
-        first, headers = shelf.headers, shard.headers.from_number(shelf.headers)
-        shelf.headers += len(headers)
+    def _compact(self, segment: _Segment, log: ShardLog | Replica, now_ms: int) -> CompactSegment:
+        shard = log.shard
+        first_chunk = segment.compaction.next_chunk
+        chunks, results = segment.compaction.compact(shard)
+        first, headers = segment.header_count, shard.headers.from_number(segment.header_count)
+        segment.header_count += len(headers)
         # A snapshot does not list the shards that were merged into it.
-        shelf.taken.update(dict.fromkeys(self._parts_of(shelf.name)))
-        is_whole = not isinstance(of, Replica) or of.is_whole
+        segment.imported.update(dict.fromkeys(self._sources_of(segment.name)))
+        is_in_sync = not isinstance(log, Replica) or log.is_whole
         forget_at_ms = max(
-            [it.at_ms + it.ttl_ms for it in ended.results]
-            + [at_ms for _, at_ms in (*ended.keyed_ids, *ended.tombstones)],
+            [item.at_ms + item.ttl_ms for item in results.results]
+            + [at_ms for _, at_ms in (*results.keyed_ids, *results.tombstones)],
             default=0,
         )
         return CompactSegment(
-            shelf.number,
+            segment.number,
             shard.primary,
             shard.epoch,
-            shard.last_index - len(shard.open_batch) if is_whole else -1,
+            shard.last_index - len(shard.open_batch) if is_in_sync else -1,
             sorted(shard.requested_replica_counts),
-            list(shelf.taken)[-TAKEN_MAX_COUNT:],
+            list(segment.imported)[-IMPORTED_MAX_COUNT:],
             first,
             headers,
-            first_portion,
-            portions,
-            shelf.folding.needed,
+            first_chunk,
+            chunks,
+            segment.compaction.first_needed_chunk,
             export_schedules(shard),
             list(shard.dead),
-            ended if forget_at_ms else None,
+            results if forget_at_ms else None,
             forget_at_ms,
             now_ms,
         )
 
     # --- completed writes ---------------------------------------------------------------------------------------------
 
-    def on_persisted(self, ticket: int) -> None:
+    def handle_persisted(self, ticket: int) -> None:
         """Record that the journal has completed all writes up to `ticket`."""
-        while self._under_way and self._under_way[0][0] <= ticket:
-            for log, number in self._under_way.popleft()[2]:
+        while self._in_flight and self._in_flight[0][0] <= ticket:
+            for log, last_index in self._in_flight.popleft()[2]:
                 if isinstance(log, Replica):
-                    self._replicas.on_written(log, number)
+                    self._replicas.on_written(log, last_index)
                 else:
-                    log.written = number
-        if self._has_all_with is not None and ticket >= self._has_all_with > NEXT:
-            self._has_all_with = None
-            self._be_late(is_late=False)
+                    log.written = last_index
+        if self._catch_up_ticket is not None and ticket >= self._catch_up_ticket > NEXT_TICKET:
+            self._catch_up_ticket = None
+            self._set_late(is_late=False)
         if self._is_late:
             self._catch_up()
 
-    def on_fault(self, fault: DiskFault, why: str) -> None:
+    def handle_fault(self, fault: DiskFault, reason: str) -> None:
         """Handle a failed write: the journal is either broken or its disk is full."""
         if fault is DiskFault.FAILED:
             if self._wait_ms:
-                self._do_without(why)
+                self._disable(reason)
             else:
-                self.failed = True
-                self._outbox.emit(DiskFailed(why))
+                self.has_failed = True
+                self._outbox.emit(DiskFailed(reason))
         elif self._wait_ms:
-            self._lacks_room = True
-            self._be_late(is_late=True)
+            self._is_disk_full = True
+            self._set_late(is_late=True)
         elif not self._replicas.disk_is_full:
             self._replicas.disk_is_full = True
             self._outbox.emit(DiskFull(is_over=False))
 
-    def on_room(self) -> None:
+    def handle_disk_space(self) -> None:
         """Resume writing, because the disk has space again."""
-        self._lacks_room = False
+        self._is_disk_full = False
         self._catch_up()
         if self._replicas.disk_is_full:
             self._replicas.disk_is_full = False
@@ -326,22 +330,22 @@ class JournalWriter:
 
     def deadline_ms(self) -> int | None:
         """Return when to check for an overdue write."""
-        return self._look_at_ms
+        return self._check_at_ms
 
     def tick(self, now_ms: int) -> None:
         """Mark the journal as late if a write has been outstanding for too long."""
-        if self._look_at_ms is None or now_ms < self._look_at_ms:
+        if self._check_at_ms is None or now_ms < self._check_at_ms:
             return
-        self._look_at_ms = None
-        if self._under_way:
-            _, since_ms, _ = self._under_way[0]
+        self._check_at_ms = None
+        if self._in_flight:
+            _, since_ms, _ = self._in_flight[0]
             if now_ms - since_ms >= self._wait_ms:
-                self._be_late(is_late=True)
+                self._set_late(is_late=True)
             else:
-                self._look_at_ms = since_ms + self._wait_ms
+                self._check_at_ms = since_ms + self._wait_ms
 
-    def _be_late(self, *, is_late: bool) -> None:
-        self._has_all_with = None
+    def _set_late(self, *, is_late: bool) -> None:
+        self._catch_up_ticket = None
         if self._is_late is not is_late:
             self._is_late = self._replicas.journal_is_late = is_late
             self._shards.wait_for_journal(waits=not is_late)
@@ -350,23 +354,23 @@ class JournalWriter:
 
     def _catch_up(self) -> None:
         """Schedule the write that brings a late journal up to date, if it has no outstanding writes and has space."""
-        if self._is_late and self._has_all_with is None and not (self._under_way or self._lacks_room):
-            self._has_all_with = NEXT
+        if self._is_late and self._catch_up_ticket is None and not (self._in_flight or self._is_disk_full):
+            self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
 
-    def _do_without(self, why: str) -> None:
-        self.is_on = self._is_late = False
-        self._look_at_ms = None
-        self._under_way.clear()
+    def _disable(self, reason: str) -> None:
+        self.is_enabled = self._is_late = False
+        self._check_at_ms = None
+        self._in_flight.clear()
         self._shards.keep_no_more()
         self._replicas.keep_no_more()
-        self._outbox.emit(JournalLost(why))
+        self._outbox.emit(JournalLost(reason))
 
-    def taken(self) -> Iterator[tuple[ShardId, ShardId]]:
+    def imported_shards(self) -> Iterator[tuple[ShardId, ShardId]]:
         """Yield (source, destination) for every shard that was merged into a journaled shard."""
-        for shelf in self._shelves.values():
-            for source in shelf.taken:
-                yield source, shelf.name
+        for segment in self._segments.values():
+            for source in segment.imported:
+                yield source, segment.name
 
     def check(self) -> None:
         """Check that no change is left unwritten.
@@ -374,28 +378,30 @@ class JournalWriter:
         Raises:
             Bug: Entries or shard changes were not flushed.
         """
-        if not self.keeps or not self._shelves:
+        if not self.is_current or not self._segments:
             return
-        if any(log.kept_entries for log, _ in self._all()):
+        if any(log.kept_entries for log, _ in self._all_logs()):
             raise Bug("entries were not flushed to the journal")
-        if {id(log): name for log, name in self._all()} != {key: it.name for key, it in self._shelves.items()}:
+        if {id(log): name for log, name in self._all_logs()} != {
+            key: item.name for key, item in self._segments.items()
+        }:
             raise Bug("the journal's segments do not match the local shards and replicas")
 
 
-def _take_note(shelf: _Shelf, log: ShardLog | Replica) -> None:
+def _track_unwritten(segment: _Segment, log: ShardLog | Replica) -> None:
     """Mark the jobs in a log's unwritten entries and chunks as changed, so that the next compaction writes them."""
     if isinstance(log, Replica):
-        pieces, log.pieces = log.pieces, []
-        for piece in pieces:
-            shelf.folding.touch_piece(piece)
+        chunks, log.pieces = log.pieces, []
+        for chunk in chunks:
+            segment.compaction.track_chunk(chunk)
     else:
         log.seal()
     entries, log.kept_entries = log.kept_entries, []
     for entry in entries:
-        _touch(shelf, entry, log.shard)
+        _track_entry(segment, entry, log.shard)
 
 
-def _touch(shelf: _Shelf, entry: Entry, shard: Shard) -> None:
-    shelf.folding.touch(entry, shard)
+def _track_entry(segment: _Segment, entry: Entry, shard: Shard) -> None:
+    segment.compaction.track_entry(entry, shard)
     if isinstance(entry, Imported):
-        shelf.taken[entry.source] = None
+        segment.imported[entry.source] = None

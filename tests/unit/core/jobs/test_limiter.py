@@ -377,7 +377,7 @@ HOURLY = TaskSpec("hourly", limits=(LimitSpec("hourly()", starts=1, per_ms=3_600
 
 
 def test_slow_rate_limit_survives_restart_after_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "FOLD_COUNT", 1)
+    monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)
     cluster = formed("a", disks=True, specs=(HOURLY,))
     jobs = cluster.peers["a"].put("hourly", 2)
     cluster.run(1_000)

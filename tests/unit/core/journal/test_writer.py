@@ -151,7 +151,7 @@ def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
 def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
     shard, folding = slice_of(A, 1, 10), Compaction()
     there = [JobId(number) for number in range(1, 11)]
-    folding.touch(Put(HEADER, [(job, NO_PARAMS) for job in there], 1_000), shard)
+    folding.track_entry(Put(HEADER, [(job, NO_PARAMS) for job in there], 1_000), shard)
     for first in range(100, 1_100, 100):
         jobs = [JobId(number) for number in range(first, first + 100)]
         entries = [
@@ -161,11 +161,11 @@ def test_pruning_forgets_jobs_that_expired_before_compaction() -> None:
         ]
         for entry in entries:
             shard.apply(entry)
-            folding.touch(entry, shard)
+            folding.track_entry(entry, shard)
     shard.results.expire(10**10)
     assert folding.count == 1_010
-    folding.forget_gone(shard)
+    folding.prune(shard)
     assert folding.count == 10
-    portions, _ = folding.fold(shard)
+    portions, _ = folding.compact(shard)
     assert [job for portion in portions for job, _ in portion.contents.ready] == there
     assert [job for portion in portions for job in portion.removed] == []

@@ -138,9 +138,9 @@ class Home:
         self.log = ShardLog(slice_ or Shard("own", LIFE, 1, Limits()))
         shards = Shards(self.log)
         replicas = Replicas(shards, Limits(), self.outbox)
-        self.journal = JournalWriter(roster, shards, replicas, self.outbox, lambda shard_id: (), is_on=True)
+        self.journal = JournalWriter(roster, shards, replicas, self.outbox, lambda shard_id: (), is_enabled=True)
         if found is not None:
-            self.journal.place(self.log, found)
+            self.journal.attach(self.log, found)
 
     def decide(self, *entries: Entry) -> Persist | None:
         for entry in entries:
@@ -287,7 +287,7 @@ def test_journal_of_other_cluster_or_newer_version_is_refused(tmp_path: Path) ->
 @pytest.fixture
 def compacts_on_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Compact on every write, into chunks of a few jobs, and rewrite all chunks once half of their data is stale."""
-    monkeypatch.setattr(journal, "FOLD_COUNT", 1)
+    monkeypatch.setattr(journal, "COMPACT_AFTER_COUNT", 1)
     for name, value in {"PORTION_BYTES": 400, "SLACK_BYTES": 0, "AGAIN_FACTOR": 0, "RECORD_BYTES": 40}.items():
         monkeypatch.setattr(compaction, name, value)
 
@@ -1125,7 +1125,7 @@ def test_small_write_is_appended_without_compaction(tmp_path: Path) -> None:
 
 
 def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "FOLD_COUNT", 1)
+    monkeypatch.setattr(journal, "COMPACT_AFTER_COUNT", 1)
     persist = Home().decide(
         put(1, 2), Assigned([JobId(1)], LIFE, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])
     )
