@@ -209,7 +209,7 @@ def test_the_times_of_each_profile_are_those_that_the_page_on_hosts_tells() -> N
     text = (DOCS / "hosts.md").read_text(encoding="utf-8")
     for name, it in PROFILES.items():
         suspect_ms = it.silence_ms + it.ping_ms
-        spans_ms = (it.beat_ms, it.silence_ms, suspect_ms, suspect_ms + it.suspicion_ms)
+        spans_ms = (it.heartbeat_ms, it.silence_ms, suspect_ms, suspect_ms + it.suspicion_ms)
         row = " | ".join([name, *(f"{ms / 1000:g} s" for ms in spans_ms)])
         assert f"| {row} |" in text
         assert f"up to {it.suspicion_max} times as long" in " ".join(text.split())

@@ -29,8 +29,8 @@ from zhero.codec.matching import read_param, unique_key
 from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
-from zhero.core.membership.pauses import Matches
-from zhero.core.membership.pauses import never as matches_never
+from zhero.core.membership.pauses import ParamsMatcher
+from zhero.core.membership.pauses import never_matches as matches_never
 from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
 from zhero.core.schema.facts import (
     DeadLetterDropped,
@@ -118,7 +118,7 @@ class Node:
         limits: Limits | None = None,
         start_ms: int = START_MS,
         calendar: NextCronTime = no_cron_times,
-        matches: Matches = matches_never,
+        matches: ParamsMatcher = matches_never,
     ) -> None:
         self.now_ms = start_ms
         self.engine = Engine(

@@ -63,7 +63,7 @@ LINES: dict[str, Line] = {
     "the best replica does not take over": Line(
         "P1",
         "failover.takeover",
-        "            if winner == self._member_list.mine.life:",
+        "            if winner == self._member_list.local.incarnation:",
         "            if False:",
         "deaths",
     ),
@@ -108,8 +108,8 @@ LINES: dict[str, Line] = {
     "a recovery query omits the local assignments": Line(
         "P2",
         "failover.census",
-        "query.assignments[self._member_list.mine.life] = self._assignments.list_for_shard(shard_id)",
-        "query.assignments[self._member_list.mine.life] = []",
+        "query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)",
+        "query.assignments[self._member_list.local.incarnation] = []",
         "deaths",
     ),
     "a report is forgotten before it is acknowledged": Line(
@@ -128,7 +128,7 @@ LINES: dict[str, Line] = {
     "a node with unconfirmed membership starts jobs": Line(
         "P2",
         "engine",
-        "self._dispatcher.is_unconfirmed = self._membership.is_doubtful",
+        "self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed",
         "self._dispatcher.is_unconfirmed = False",
     ),
     "an owner resumes immediately after a blocked loop": Line(
@@ -138,7 +138,7 @@ LINES: dict[str, Line] = {
         "P2",
         "failover.placement",
         "                reassign_after_rejoin(log, incarnation, current)",
-        "                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.how_ended(incarnation))",
+        "                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))",
     ),
     # --- P3: no job starts early ---
     "a takeover uses the wrong clock offset": Line(
@@ -235,7 +235,7 @@ LINES: dict[str, Line] = {
     "a successor does not announce that a shard moved": Line(
         "P6",
         "failover.transfer",
-        "            self._outbox.send_reliable(member.life, ShardMoved(shard_id, into))",
+        "            self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))",
         "            pass",
         "calm",
     ),

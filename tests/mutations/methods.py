@@ -145,7 +145,7 @@ def refute_nothing(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, now_m
 
 
 def accept_an_old_life(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, better: Any, now_ms: int) -> None:
-    swim._roster.gone.pop(told.member.incarnation, None)
+    swim._roster.departed.pop(told.member.incarnation, None)
     hear(swim, sender, told, better, now_ms)
 
 
@@ -162,11 +162,11 @@ def say_it_once(pack: Any, link: Link, peer: Any, session: Any, loose: Any, now_
 
 
 def count_an_own_pause(notice: Any, probing: FailureDetector, now_ms: int) -> None:
-    probing._turned_at_ms = now_ms
+    probing._last_input_at_ms = now_ms
 
 
 def believe_every_death(hear: Any, swim: Swim, row: Any, told: MemberUpdate, now_ms: int) -> None:
-    swim.die(row, DeathCause.REPORTED, now_ms)
+    swim.declare_dead(row, DeathCause.REPORTED, now_ms)
 
 
 def know_only_refusals(probed: Any, probing: FailureDetector, life: Any, found: ProbeResult, now_ms: int) -> None:

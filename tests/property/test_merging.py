@@ -25,7 +25,7 @@ from zhero.core.jobs.history import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, export_schedules
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.entries import (
@@ -258,7 +258,7 @@ def test_outdated_occurrence_that_may_have_started_is_not_repeated(how: str) -> 
     if how == "worker is gone":
         requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD, is_progress_unknown=True)
     else:
-        roster = Roster(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
+        roster = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
         Dispositions(roster, cast("Waiters", None), Outbox()).handle_missing(log, A, [job], 3_000)
     log.shard.check()
     assert list(log.shard.live()) == []

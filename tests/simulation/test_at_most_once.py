@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.schema.entries import DoubtCleared
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.scene import Scene
@@ -62,5 +62,5 @@ def test_at_most_once_job_never_starts_twice(scene: Scene, first: int, cleared: 
 
 
 def test_second_start_is_detected_if_in_doubt_state_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Roster, "ended_in_sight", lambda roster, life: True)
+    monkeypatch.setattr(MemberList, "has_stopped_for_certain", lambda roster, life: True)
     assert any("at most once" in broken(seed, SPLIT) for seed in range(20))

@@ -6,7 +6,7 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox, Persist
@@ -41,7 +41,7 @@ def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
     shards = Shards(ShardLog(Shard("own", home, 1, Limits())))
     replicas = Replicas(shards, Limits(), outbox)
     journal = JournalWriter(
-        Roster(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
+        MemberList(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
     )
     for job, held in own.ready.items():
         shards.own.append(Put(own.headers.header_of(held), [(job, NO_PARAMS)], 1_000 + job))

@@ -13,7 +13,7 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox, Persist
@@ -471,7 +471,7 @@ class Keeper:
         self.replicas = Replicas(shards, Limits(), self.outbox)
         self.parts: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
-            Roster(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_enabled=True
+            MemberList(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_enabled=True
         )
         self.replicas.on_follow(self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000)
 

@@ -30,8 +30,8 @@ from .jobs.shard import Shard
 from .journal.writer import JournalWriter
 from .limits import Limits, Profile
 from .membership.membership import Membership
-from .membership.pauses import Matches
-from .membership.roster import Gone, Roster, Row
+from .membership.pauses import ParamsMatcher
+from .membership.roster import DepartedMember, Member, MemberList
 from .recovery import Recovery
 from .replication.backup import Replicas
 from .replication.home import Replication
@@ -54,14 +54,14 @@ class Components:
         profile: Profile,
         journal: bool,
         calendar: NextCronTime,
-        matches: Matches,
+        matches: ParamsMatcher,
         read_param: ReadParam,
         key_of: KeyOf,
         values: ValueCodec,
     ) -> None:
         self._limits = limits
         outbox = self.outbox = Outbox()
-        member_list = self.member_list = Roster(me, matches)
+        member_list = self.member_list = MemberList(me, matches)
         self.membership = Membership(
             member_list,
             profile,
@@ -77,7 +77,7 @@ class Components:
         majority = self.majority = self.membership.majority
         shards = self.shards = Shards(ShardLog(Shard("own", me.incarnation, 1, limits)))
         self.replication = Replication(
-            *(member_list, shards, majority, limits, outbox, self.membership.link.has_room),
+            *(member_list, shards, majority, limits, outbox, self.membership.link.has_capacity),
             lambda: placement.takeover.count_jobs_without_primary(),
         )
         self.replicas = Replicas(shards, limits, outbox)
@@ -211,32 +211,32 @@ class Components:
         self.placement.reset_after_rejoin(old_incarnation, now_ms)
         self.calls.reset_after_rejoin(now_ms)
         for member in self.member_list.others:
-            self.membership.show_tasks(member.life)
+            self.membership.send_task_table(member.incarnation)
         self.placement.rejoin.start_after_rejoin(now_ms)
-        self.outbox.emit(Rejoined(self.member_list.mine.member.incarnation))
+        self.outbox.emit(Rejoined(self.member_list.local.info.incarnation))
 
     def apply_member_changes(self, now_ms: int) -> None:
         """Notify the components of the members that have joined or left since the last call."""
         member_list = self.member_list
-        while member_list.arrived or member_list.departed:
-            arrived, member_list.arrived = member_list.arrived, []
-            departed, member_list.departed = member_list.departed, []
+        while member_list.new_arrivals or member_list.new_departures:
+            arrived, member_list.new_arrivals = member_list.new_arrivals, []
+            departed, member_list.new_departures = member_list.new_departures, []
             for member in arrived:
                 self._handle_member_added(member)
                 self.calls.routing.handle_member_added(now_ms)
             for departure in departed:
                 self._handle_member_removed(departure, now_ms)
 
-    def _handle_member_added(self, member: Row) -> None:
-        if member.life in self.member_list:
-            if not self.member_list.is_crowd:
-                self.membership.show_tasks(member.life)
+    def _handle_member_added(self, member: Member) -> None:
+        if member.incarnation in self.member_list:
+            if not self.member_list.is_large:
+                self.membership.send_task_table(member.incarnation)
             self.placement.handle_member_added(member)
             if self.draining.is_active or self.draining.is_recovery_node:
                 self.draining.announce_leaving(member)
 
-    def _handle_member_removed(self, departure: Gone, now_ms: int) -> None:
-        incarnation = departure.member.incarnation
+    def _handle_member_removed(self, departure: DepartedMember, now_ms: int) -> None:
+        incarnation = departure.info.incarnation
         self.placement.handle_member_removed(departure, now_ms)
         self.calls.handle_member_removed(incarnation, now_ms)
         self.draining.handle_member_removed(incarnation)
@@ -245,7 +245,7 @@ class Components:
     # --- changes of primary -------------------------------------------------------------------------------------------
 
     def _handle_owner_changed(self, now_ms: int) -> None:
-        if self.ownership.is_local and self.ownership.owner == self.member_list.mine.member.incarnation:
+        if self.ownership.is_local and self.ownership.owner == self.member_list.local.info.incarnation:
             self.scheduler.handle_tasks_changed({}, now_ms)
         self.calls.routing.resend_to_new_owner(now_ms)
 
@@ -255,9 +255,9 @@ class Components:
         waiters = self.waiters.take_waiters(log)
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)
-            term = log.term + 1 if log.home == self.member_list.mine.member.incarnation else 1
+            term = log.term + 1 if log.home == self.member_list.local.info.incarnation else 1
             self.shards.begin(
-                ShardLog(Shard("own", self.member_list.mine.member.incarnation, log.shard.epoch, self._limits), term)
+                ShardLog(Shard("own", self.member_list.local.info.incarnation, log.shard.epoch, self._limits), term)
             )
         else:
             self.shards.lose_delayed()

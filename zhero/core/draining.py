@@ -30,7 +30,7 @@ from .failover.takeover import Takeover
 from .failover.transfer import Handoffs
 from .journal.writer import JournalWriter
 from .membership.membership import Membership
-from .membership.roster import Roster, Row
+from .membership.roster import Member, MemberList
 from .replication.backup import Replicas
 from .replication.home import Replication
 from .replication.log import ShardLog, Shards
@@ -63,7 +63,7 @@ class Draining:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         membership: Membership,
         admission: Admission,
@@ -123,7 +123,7 @@ class Draining:
             for member in self._member_list.others:
                 self.announce_leaving(member)
             if (
-                self._member_list.others or self._member_list.gone
+                self._member_list.others or self._member_list.departed
             ):  # A node that has always been alone expects no successor.
                 self._expects_successor_until_ms = now_ms + self._shards.own.shard.limits.successor_wait_ms
         self._admission.is_draining = True
@@ -145,10 +145,11 @@ class Draining:
         """Mark this node as a temporary recovery node, which announces from the start that it is leaving."""
         self.is_recovery_node = self._takeover.skips_graceful_leavers = True
 
-    def announce_leaving(self, member: Row) -> None:
+    def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving. The notice is a `ReplicaAck` that refers to no replica."""
         self._outbox.send_reliable(
-            member.life, ReplicaAck(ShardId("own", self._member_list.mine.life, 0), NO_REPLICA, is_leaving=True)
+            member.incarnation,
+            ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True),
         )
 
     def _notify_client(self, client: Incarnation, now_ms: int) -> None:
@@ -200,7 +201,7 @@ class Draining:
                     continue
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
-                    target = self._caught_up_backup(log) or successor.life
+                    target = self._caught_up_backup(log) or successor.incarnation
                     self._transfer.hand_off(log, target, partial(self._handle_handoff_result, target), now_ms)
         else:  # Other draining members may need a job from this node.
             self._dispatcher.is_closed = self._stop_by_ms is not None
@@ -224,14 +225,14 @@ class Draining:
         if now_ms >= self._stop_by_ms or not self._assignments.has_stoppable_runs:
             self._leave(now_ms)
 
-    def _starts_jobs(self, successor: Row | None) -> bool:
+    def _starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node still starts jobs."""
         if self._stop_by_ms is not None:
             return False
         if self._last_start_ms is None and (successor is not None or self._journal.is_current):
             return False
         if self.has_waiting_jobs and not any(
-            member.has_workers and not member.leaves for member in self._member_list.others
+            member.has_workers and not member.is_leaving for member in self._member_list.others
         ):
             return True  # Otherwise no member would run the job that a running job waits for.
         return successor is None and not self._journal.can_keep_ready_jobs
@@ -263,7 +264,7 @@ class Draining:
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
         """Record that runs which could not be interrupted are over, or a restart would count them as crashes."""
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         runs = [item for item in log.shard.records.values() if item.worker == local]
         # The restart finishes the others as lost or cancelled, without counting a crash.
         jobs = [item.job for item in runs if not (item.header.once or item.target or item.cancel_requested)]
@@ -275,22 +276,24 @@ class Draining:
         members = [
             self._member_list.get(incarnation) for incarnation, item in log.followers.items() if item.receipt >= 0
         ]
-        return any(member is not None and not member.leaves for member in members)
+        return any(member is not None and not member.is_leaving for member in members)
 
-    def _choose_successor(self) -> Row | None:
+    def _choose_successor(self) -> Member | None:
         """Return the member that receives this node's shards: the oldest member that stays.
 
         If all members are leaving, return the oldest of them, but only once this node has run all that it can. A node
         with a journal needs no successor in that case.
         """
-        local = self._member_list.mine
-        members = [member for member in self._member_list.peers if member.life not in self._refused_by]
+        local = self._member_list.local
+        members = [member for member in self._member_list.peers if member.incarnation not in self._refused_by]
         successor = min(
-            members, key=lambda member: (member.leaves, member.lagging, member.joined, member.life), default=None
+            members,
+            key=lambda member: (member.is_leaving, member.is_lagging, member.join_number, member.incarnation),
+            default=None,
         )
-        if successor is None or not successor.leaves:
+        if successor is None or not successor.is_leaving:
             return successor
-        is_last = (local.joined, local.life) < (successor.joined, successor.life)
+        is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)
         return None if is_last or self._journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
@@ -303,9 +306,11 @@ class Draining:
         candidates = [
             member
             for member in self._member_list.peers
-            if not (member.leaves or member.lagging or member.life in self._refused_by)
+            if not (member.is_leaving or member.is_lagging or member.incarnation in self._refused_by)
         ]
-        return next((member.life for member in candidates if self._replication.has_all(log, member.life)), None)
+        return next(
+            (member.incarnation for member in candidates if self._replication.has_all(log, member.incarnation)), None
+        )
 
     def _handle_handoff_result(self, successor: Incarnation, into: ShardId | None, now_ms: int) -> None:
         if into is None:
@@ -317,7 +322,7 @@ class Draining:
             incarnation in self._member_list for log in self._shards for incarnation in log.shard.assigned_counts
         ):
             return True  # The results of assigned jobs must be recorded here.
-        are_others_leaving = any(member.leaves for member in self._member_list.peers)
+        are_others_leaving = any(member.is_leaving for member in self._member_list.peers)
         if are_others_leaving and self._ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.is_current:
@@ -327,7 +332,7 @@ class Draining:
 
     def _has_work(self) -> bool:
         """Return whether this node can run any ready job. Jobs that are due later do not count."""
-        local = self._member_list.mine
+        local = self._member_list.local
         return local.has_workers and any(
             task in local.specs and task not in self._member_list.pauses.tasks
             for log in self._shards

@@ -42,8 +42,8 @@ from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
 from .failover.phases import Phase
 from .jobs.limited import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
-from .membership.pauses import Matches
-from .membership.pauses import never as matches_never
+from .membership.pauses import ParamsMatcher
+from .membership.pauses import never_matches as matches_never
 from .membership.roster import definition_of
 from .message_router import MessageRouter
 from .replication.backup import Replicas
@@ -84,7 +84,7 @@ class Engine:
         has_older_local_node: bool = False,
         journal: bool = False,
         calendar: NextCronTime = no_cron_times,
-        matches: Matches = matches_never,
+        matches: ParamsMatcher = matches_never,
         read_param: ReadParam = read_no_param,
         key_of: KeyOf = key_of_bytes,
         values: ValueCodec = NO_VALUE_CODEC,
@@ -153,12 +153,12 @@ class Engine:
     @property
     def me(self) -> MemberInfo:
         """This node's identity. Its incarnation changes when the node rejoins."""
-        return self._member_list.mine.member
+        return self._member_list.local.info
 
     @property
     def has_joined(self) -> bool:
         """Whether the node has joined the cluster. Until then, enqueue calls wait."""
-        return self._member_list.mine.joined > 0
+        return self._member_list.local.join_number > 0
 
     @property
     def is_stable(self) -> bool:
@@ -177,13 +177,13 @@ class Engine:
     @property
     def heartbeat_ms(self) -> int:
         """The interval between heartbeats."""
-        return self._membership.beat_ms
+        return self._membership.heartbeat_ms
 
     def make_heartbeat(self, now_ms: int) -> Frame:
         """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
         self._inspection.minutes.advance(now_ms)
-        slots = 0 if self._assignments.is_closed else self._member_list.mine.slots
-        return self._membership.beat(now_ms, slots, self._replicas.full())
+        slots = 0 if self._assignments.is_closed else self._member_list.local.slots
+        return self._membership.make_heartbeat(now_ms, slots, self._replicas.full())
 
     @property
     def shards(self) -> Shards:
@@ -199,7 +199,7 @@ class Engine:
         """Return whether another member's function accepts the call's arguments, and this node's does not."""
         job = parse_definition(call.definition).called_with(b"".join([params for _, params in call.jobs]))
         definitions = {
-            member.life: definition_of(member.specs[call.task])
+            member.incarnation: definition_of(member.specs[call.task])
             for member in self._member_list
             if call.task in member.specs
         }
@@ -253,7 +253,7 @@ class Engine:
         self._detect_pause(now_ms)
         self._task_tables.set_local_tasks(specs, now_ms)
         for member in self._member_list.others:
-            self._membership.show_tasks(member.life)
+            self._membership.send_task_table(member.incarnation)
         return self._process_all(now_ms)
 
     def call(self, ref: int, call: Call, now_ms: int, *, more: bool = False) -> list[Effect]:
@@ -279,9 +279,9 @@ class Engine:
         self._detect_pause(now_ms)
         member_list, router, sender = self._member_list, self._router, frame.sender
         for message in self._membership.receive(frame, now_ms):
-            if member_list.arrived or member_list.departed:
+            if member_list.new_arrivals or member_list.new_departures:
                 self._components.apply_member_changes(now_ms)
-            if sender in member_list.rows:
+            if sender in member_list.members:
                 handler = router.handlers.get(type(message), router.handle_unexpected)
             else:
                 handler = router.handle_client_message
@@ -292,30 +292,30 @@ class Engine:
                 self._pending_work.cluster = True
         if not self._pending_work.cluster:
             return self._defer_processing() if more else self.process_pending(now_ms)
-        if self._membership.has_farewells:
+        if self._membership.has_leave_messages:
             # A leaving member's handoff may have arrived in the same frame.
             self._placement.handoffs.process_pending(now_ms, may_wait=False)
-            self._membership.hear_farewells(now_ms)
+            self._membership.process_leave_messages(now_ms)
         # Before the next frame, membership changes must be applied and a client's earlier calls must be processed.
-        may_wait = sender in member_list.rows and not (member_list.arrived or member_list.departed)
+        may_wait = sender in member_list.members and not (member_list.new_arrivals or member_list.new_departures)
         return self._defer_processing() if more and may_wait else self.process_pending(now_ms)
 
     def set_seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
         """Update the addresses of the nodes to join."""
         self._detect_pause(now_ms)
-        self._membership.on_seeds(endpoints, now_ms)
+        self._membership.update_seeds(endpoints, now_ms)
         return self._process_all(now_ms)
 
     def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> list[Effect]:
         """Handle a hint that an established connection to a member was lost."""
         self._detect_pause(now_ms)
-        self._membership.on_lost(incarnation, now_ms)
+        self._membership.handle_connection_lost(incarnation, now_ms)
         return self._process_all(now_ms)
 
     def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> list[Effect]:
         """Handle the result of a `Probe`."""
         self._detect_pause(now_ms)
-        self._membership.on_probed(incarnation, result, now_ms)
+        self._membership.handle_probe_result(incarnation, result, now_ms)
         return self._process_all(now_ms)
 
     def become_recovery_node(self) -> None:
@@ -325,7 +325,7 @@ class Engine:
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the contents of the journal. This must be the first input, even if the journal is empty."""
         self._recovery.restore(contents)
-        self._member_list.pauses.learn(contents.metadata.pauses, now_ms)
+        self._member_list.pauses.merge(contents.metadata.pauses, now_ms)
         self._task_tables.refresh(now_ms)
         self._membership.start(self._seeds, self._has_older_local_node, now_ms)
         return self._process_all(now_ms)
@@ -359,13 +359,13 @@ class Engine:
         """
         self._detect_pause(now_ms)
         self._draining.has_waiting_jobs = waiting > 0
-        local = self._member_list.mine
+        local = self._member_list.local
         if (count > 0) != local.has_workers:
-            self._member_list.rematch()
+            self._member_list.clear_matches()
             self._pending_work.cluster = True
         local.slots = count - ahead
         # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
-        local.capacity = local.slots if self._majority.is_on else count
+        local.capacity = local.slots if self._majority.is_enabled else count
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
@@ -402,7 +402,7 @@ class Engine:
     def set_wall_clock_offset(self, offset_ms: int, now_ms: int) -> list[Effect]:
         """Set the wall clock minus the engine's clock, in milliseconds. The offset is 0 at startup."""
         self._detect_pause(now_ms)
-        self._member_list.pauses.ahead_ms = offset_ms
+        self._member_list.pauses.wall_clock_offset_ms = offset_ms
         self._scheduler.handle_clock_change(offset_ms, now_ms)
         return self._process_all(now_ms)
 
@@ -429,7 +429,7 @@ class Engine:
 
     @property
     def _runs_schedules(self) -> bool:
-        return not self._admission.is_draining and self._majority.holds
+        return not self._admission.is_draining and self._majority.has_lease
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
@@ -504,8 +504,8 @@ class Engine:
         if pending_work.journal:
             self._journal.flush(self._ownership.delayed_shard_id, now_ms)
         pending_work.cluster = pending_work.cluster and not self._is_steady()
-        if outbox.reliable or outbox.unreliable or link.awake:
-            link.pack(now_ms)
+        if outbox.reliable or outbox.unreliable or link.active_peers:
+            link.flush(now_ms)
         return outbox.drain()
 
     def _process_all(self, now_ms: int) -> list[Effect]:
@@ -516,9 +516,9 @@ class Engine:
     def _process_cluster(self, now_ms: int) -> None:
         """Update membership and the primaries of shards. This runs first, because job processing depends on it."""
         pending_work = self._pending_work
-        self._membership.settle(now_ms)
+        self._membership.process_pending(now_ms)
         self._components.apply_member_changes(now_ms)
-        if self._majority.take_end_of_wait():
+        if self._majority.take_wait_ended():
             self._calls.resume_deferred(now_ms)
         self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.process_pending(now_ms)
@@ -528,7 +528,7 @@ class Engine:
         self._reports.retry_early_reports(now_ms)
         self._ownership.announce_if_new(now_ms)
         self._calls.routing.process_pending(now_ms)
-        self._dispatcher.is_unconfirmed = self._membership.is_doubtful
+        self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_jobs(self, now_ms: int) -> None:
@@ -592,7 +592,7 @@ class Engine:
         return (
             self._placement.is_idle
             and self._recovery.is_idle
-            and not (self._draining.is_active or self._majority.is_on)
+            and not (self._draining.is_active or self._majority.is_enabled)
         )
 
     def _is_steady(self) -> bool:
@@ -601,7 +601,7 @@ class Engine:
             self._has_stable_primaries()
             and self._membership.is_member
             and self._replication.is_steady
-            and not (self._membership.is_doubtful or self._dispatcher.is_unconfirmed or self._shards.own.frozen)
+            and not (self._membership.is_unconfirmed or self._dispatcher.is_unconfirmed or self._shards.own.frozen)
             and not self._replicas.disk_is_full
             and self._reports.deadline_ms() is None
         )
@@ -628,7 +628,7 @@ class Engine:
         if now_ms == self._pause_checked_at_ms and not self._pending_work.cluster:
             return
         self._pause_checked_at_ms = now_ms
-        paused_ms = self._membership.notice(now_ms)
+        paused_ms = self._membership.detect_pause(now_ms)
         if paused_ms:
             self._pending_work.cluster = True
             self._draining.handle_process_pause(paused_ms, now_ms)

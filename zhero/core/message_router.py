@@ -105,9 +105,9 @@ class MessageRouter:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
-            self._outbox.send(sender, Welcome(self._member_list.mine.member, self._limits.payload_max_bytes, now_ms))
+            self._outbox.send(sender, Welcome(self._member_list.local.info, self._limits.payload_max_bytes, now_ms))
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))
-        elif sender not in self._member_list.gone:  # Late messages from a departed member are expected.
+        elif sender not in self._member_list.departed:  # Late messages from a departed member are expected.
             self.handle_unexpected(sender, message, now_ms)

@@ -29,7 +29,7 @@ from .jobs.snapshot import export_all
 from .journal.writer import JournalWriter
 from .limits import Limits
 from .membership.majority import Majority
-from .membership.roster import Roster
+from .membership.roster import MemberList
 from .replication.backup import Replica, Replicas
 from .replication.log import ShardLog, Shards
 from .schema.effects import Outbox
@@ -44,7 +44,7 @@ class Recovery:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
@@ -105,7 +105,7 @@ class Recovery:
             job_count += len(shard)
         self._former_peers = contents.metadata.nodes
         self._journal.previous_metadata = contents.metadata
-        self._majority.remember(contents.metadata.nodes)
+        self._majority.restore_voters(contents.metadata.nodes)
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:
@@ -133,16 +133,16 @@ class Recovery:
         if not self._is_waiting:
             self._journal.previous_metadata = None
             return
-        if not self._member_list.mine.joined:
+        if not self._member_list.local.join_number:
             return
         self._routing.expect_returning_member(now_ms)
         if self._until_ms is None:
             self._until_ms = now_ms + self._limits.solo_after_ms
-        nodes = {member.life.node for member in self._member_list.others}
+        nodes = {member.incarnation.node for member in self._member_list.others}
         has_timed_out = now_ms >= self._until_ms
         if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
             # In a minority, wait: the majority may have taken the shards over.
-            if self._has_frozen_shards and self._majority.holds:
+            if self._has_frozen_shards and self._majority.has_lease:
                 self._has_frozen_shards = False
                 self._rejoin.start_after_restart(now_ms)
             if has_timed_out or not self._former_peers:
@@ -167,7 +167,7 @@ class Recovery:
             self._replicas.drop(shard_id)
             return True
         if has_timed_out:
-            replica.followers = [member.life for member in self._member_list.others]
+            replica.followers = [member.incarnation for member in self._member_list.others]
             self._takeover.start(shard_id, now_ms)
         return has_timed_out
 
@@ -178,14 +178,14 @@ class Recovery:
     def handle_shard_moved(self, log: ShardLog) -> None:
         """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
         into = self._assignments.moves.destinations.get(log.id)
-        if into is not None and log.home != self._member_list.mine.life:
+        if into is not None and log.home != self._member_list.local.incarnation:
             name = self._rejoin.next_shard_id(log.id)
             for source in [source for source, item in self._assignments.moves.destinations.items() if item == name]:
                 self._assignments.moves.destinations[source] = into
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
-        return self._until_ms if self._is_waiting and self._majority.holds else None
+        return self._until_ms if self._is_waiting and self._majority.has_lease else None
 
 
 def _imported_sources(segment: StoredSegment) -> list[ShardId]:

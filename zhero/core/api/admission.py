@@ -108,11 +108,11 @@ class Admission:
     def validate(self, call: Enqueue) -> Refused | None:
         """Validate an enqueue call, regardless of free capacity. Return the refusal, or None if the call is valid."""
         limits = self._limits
-        fenced = not self._majority.holds
+        fenced = not self._majority.has_lease
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
-            return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
+            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
         if not 0 < len(call.jobs) <= limits.batch_max_count:
             return Refused(Refusal.TOO_LARGE, f"{len(call.jobs)} jobs in one call, limit {limits.batch_max_count}")
         if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
@@ -222,8 +222,8 @@ class Admission:
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
         """Return a refusal if `count` new jobs of `size` bytes cannot be accepted into the shard now, or else None."""
         limits = self._limits
-        if not self._majority.holds:
-            return Refused(Refusal.NO_MAJORITY, self._majority.why_not())
+        if not self._majority.has_lease:
+            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
         if self.is_closed:
             return self._stopping_refusal()
         is_steady = not self._outbox.pending_work.cluster  # In a steady cluster, no disk and no backup is full.

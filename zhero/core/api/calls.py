@@ -15,7 +15,7 @@ from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import NAME_MAX_LENGTH, Limits, Profile
 from ..membership.membership import Membership
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.home import Replication
 from ..replication.log import Shards
 from ..schema.effects import Caller, Outbox, PeerCaller
@@ -57,7 +57,7 @@ class Calls:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         membership: Membership,
         ownership: Ownership,
@@ -153,11 +153,13 @@ class Calls:
         """Return whether the call must wait until this node has joined and knows which shards it has."""
         majority = self._membership.majority
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
-            may_accept = majority.holds and not self._admission.is_closed
+            may_accept = majority.has_lease and not self._admission.is_closed
             return isinstance(call, Enqueue) and may_accept and self._shards.own.frozen
-        will_refuse = not majority.holds and isinstance(call, Enqueue)
+        will_refuse = not majority.has_lease and isinstance(call, Enqueue)
         is_not_ready = (
-            not self._membership.is_member or majority.is_awaited or (self._shards.own.frozen and not will_refuse)
+            not self._membership.is_member
+            or majority.is_awaiting_first_lease
+            or (self._shards.own.frozen and not will_refuse)
         )
         return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
 

@@ -10,7 +10,7 @@ from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.membership import Membership
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.home import Replication
 from ..schema.effects import Caller, Outbox
 from ..schema.requests import (
@@ -48,7 +48,7 @@ class ClusterCalls:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         membership: Membership,
         ownership: Ownership,
         replication: Replication,
@@ -110,7 +110,7 @@ class ClusterCalls:
             elif ref is None:
                 ref = self._gather.start(caller, call, page, now_ms, more=more)
             else:
-                self._gather.handle_response(self._member_list.mine.life, PeerResponse(ref, page, more), now_ms)
+                self._gather.handle_response(self._member_list.local.incarnation, PeerResponse(ref, page, more), now_ms)
 
         self._pages.send(self._own_pages(call), add_page, now_ms)
 
@@ -118,7 +118,7 @@ class ClusterCalls:
         """Pause or resume jobs in the whole cluster, and answer once the other members know."""
         pauses = self._member_list.pauses
         is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
-        update = pauses.word(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
+        update = pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
         if not is_known:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
         elif not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
@@ -129,7 +129,7 @@ class ClusterCalls:
                     "the pause is invalid: its filter is too large or its duration is out of range",
                 ),
             )
-        elif pauses.is_full(update):
+        elif pauses.lacks_capacity_for(update):
             self._replies.send(
                 caller,
                 Refused(Refusal.QUEUE_FULL, f"the cluster has {PAUSES_MAX_COUNT} pauses, resume some tasks first"),
@@ -139,10 +139,10 @@ class ClusterCalls:
         ):
             self._replies.send(caller, ActionResult(False))
         else:
-            pauses.learn([update], now_ms)
+            pauses.merge([update], now_ms)
             self._on_paused(now_ms)
             for member in self._member_list.others:
-                self._membership.show_tasks(member.life)
+                self._membership.send_task_table(member.incarnation)
             if self._member_list.others:
                 # Messages arrive in order, so a member that answers this query has received the pause.
                 self._pausing[caller] = None

@@ -11,7 +11,7 @@ from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Caller
 from ..schema.entries import CancelRequested
@@ -36,7 +36,7 @@ class EnqueueCalls:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         ownership: Ownership,
         scheduler: Scheduler,
@@ -97,7 +97,7 @@ class EnqueueCalls:
         """Return whether the owner is another member that is not stopping, and the call fits into a frame."""
         owner = self._ownership.owner
         member = None if owner is None else self._member_list.get(owner)
-        if member is None or member is self._member_list.mine or member.leaves or member.lagging:
+        if member is None or member is self._member_list.local or member.is_leaving or member.is_lagging:
             return False
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 

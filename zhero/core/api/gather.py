@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..schema.effects import Caller, Outbox
 from ..schema.requests import (
     Answer,
@@ -76,7 +76,7 @@ class _Query:
 class Gather:
     """The open cluster-wide queries of this node."""
 
-    def __init__(self, member_list: Roster, profile: Profile, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, profile: Profile, outbox: Outbox) -> None:
         self._member_list = member_list
         self._profile = profile
         self._outbox = outbox
@@ -94,12 +94,12 @@ class Gather:
         Returns:
             The ref of the query, or 0 if it is already complete.
         """
-        others = {member.life: member.member.name for member in self._member_list.others}
+        others = {member.incarnation: member.info.name for member in self._member_list.others}
         query = _Query(caller, call, now_ms + self._profile.answer_ms, others.copy(), [])
         query.add(own, more)
         if more:
-            local = self._member_list.mine
-            query.awaiting[local.life] = local.member.name
+            local = self._member_list.local
+            query.awaiting[local.incarnation] = local.info.name
         for ref in [ref for ref, item in self._queries.items() if item.caller == caller]:
             # A repeated query replaces the earlier one, but keeps its deadline. In seed 7000368, answers from before a
             # job was accepted were returned for a query made after it.
@@ -116,7 +116,7 @@ class Gather:
 
     def is_listing(self, caller: Caller) -> bool:
         """Return whether this node is still scanning its own jobs for a query of this caller."""
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         return any(item.caller == caller and local in item.awaiting for item in self._queries.values())
 
     def handle_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:

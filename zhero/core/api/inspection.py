@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import Follower, Shards
 from ..schema.requests import (
     ClusterStatus,
@@ -55,7 +55,7 @@ class Inspection:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         counters: Mapping[str, Mapping[str, int]],
         now_ms: int,
@@ -154,7 +154,7 @@ class Inspection:
             backlog = self._backlog(now_ms) if call.task is None else None
             waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
-            members.append(MemberStats(self._member_list.mine.member, tasks, durations_ms, backlog, waits, lag_ms))
+            members.append(MemberStats(self._member_list.local.info, tasks, durations_ms, backlog, waits, lag_ms))
         minutes = [] if call.task is None else self.minutes.counts_for(call.task, now_ms)
         return Stats(totals, tasks, [], dict(self.dropped), members, minutes)
 
@@ -176,7 +176,7 @@ class Inspection:
             schedules=schedules,
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
-            mixed=sorted(self._member_list.mixed),
+            mixed=sorted(self._member_list.mismatch_counts),
             pauses=self._member_list.pauses.active,
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
@@ -194,9 +194,9 @@ class Inspection:
 
     def _is_safe_backup(self, backup: tuple[Incarnation, Follower]) -> bool:
         """Return whether the backup has an in-sync replica, and either stays or leaves after this node."""
-        member, local = self._member_list.get(backup[0]), self._member_list.mine
+        member, local = self._member_list.get(backup[0]), self._member_list.local
         stays_longer = member is not None and (
-            not member.leaves or (member.joined, member.life) < (local.joined, local.life)
+            not member.is_leaving or (member.join_number, member.incarnation) < (local.join_number, local.incarnation)
         )
         return stays_longer and backup[1].receipt >= 0
 

@@ -9,7 +9,7 @@ from ..dispatch.flows import revive_flow
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Caller, Outbox
@@ -41,7 +41,7 @@ class JobCalls:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         replication: Replication,
         scheduler: Scheduler,
@@ -113,7 +113,7 @@ class JobCalls:
                 self.cancel_now(log, child, now_ms)
             return False
         worker = shard.records[job].worker
-        if worker == self._member_list.mine.life:
+        if worker == self._member_list.local.incarnation:
             self._stop(job)
         elif worker is not None:
             self._outbox.send_reliable(worker, RecallJobs(log.id, [job]))
@@ -141,7 +141,7 @@ class JobCalls:
         """Store a checkpoint, if the caller is the job's current worker."""
         log = self._shards.holding(call.job)
         record = None if log is None else log.shard.record(call.job)
-        worker = self._member_list.mine.life if isinstance(caller, int) else caller[0]
+        worker = self._member_list.local.incarnation if isinstance(caller, int) else caller[0]
         if len(call.state) > CHECKPOINT_MAX_BYTES:
             self._replies.send(
                 caller,
@@ -190,6 +190,8 @@ class JobCalls:
         if dead.target is None or dead.target in self._member_list:
             return None
         candidates = [
-            member.life for member in self._member_list if dead.header.task in member.specs and member.has_workers
+            member.incarnation
+            for member in self._member_list
+            if dead.header.task in member.specs and member.has_workers
         ]
-        return candidates[0] if candidates else self._member_list.mine.life
+        return candidates[0] if candidates else self._member_list.local.incarnation

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from ..limits import Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import Accepted, Answer, Refusal, Refused
@@ -22,7 +22,7 @@ class Replies:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         limits: Limits,
         outbox: Outbox,
         correct_refusal: Callable[[Caller, Answer], Answer],

@@ -17,7 +17,7 @@ from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import (
     AbandonRequest,
@@ -92,7 +92,7 @@ class Routing:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         limits: Limits,
         outbox: Outbox,
         owner: Callable[[], Incarnation | None],
@@ -135,7 +135,7 @@ class Routing:
         if request.to_owner:
             owner = self._owner()
             # This node may still count as the owner while it hands the shard off. Another owner follows soon.
-            is_other = owner is not None and owner in self._member_list and owner != self._member_list.mine.life
+            is_other = owner is not None and owner in self._member_list and owner != self._member_list.local.incarnation
             request.awaiting = [owner] if owner is not None and is_other else []
         else:
             candidates = [
@@ -143,7 +143,7 @@ class Routing:
                 for member in self._member_list.others
                 if member.protocol != 0 or not isinstance(call, SaveCheckpoint)
             ]
-            request.awaiting = [member.life for member in candidates]
+            request.awaiting = [member.incarnation for member in candidates]
         for incarnation in request.awaiting:
             self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:
@@ -260,7 +260,7 @@ class Routing:
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
-            if request.to_owner and (asked is None or asked.lagging):
+            if request.to_owner and (asked is None or asked.is_lagging):
                 del self._requests[ref]
                 request.may_run = request.may_run or bool(request.awaiting)
                 self._send(request, now_ms)
@@ -299,7 +299,7 @@ class Routing:
         """
         members = (self._member_list.get(incarnation) for incarnation in request.awaiting)
         return any(
-            member is not None and not member.lagging and member.standing is MemberState.ALIVE for member in members
+            member is not None and not member.is_lagging and member.state is MemberState.ALIVE for member in members
         )
 
     def deadline_ms(self) -> int | None:

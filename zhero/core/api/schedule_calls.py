@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..dispatch.scheduler import Scheduler
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import Shards
 from ..schema.effects import Caller
 from ..schema.requests import ActionResult, Call, Refusal, Refused, StartTask, StopTask
@@ -16,7 +16,7 @@ class ScheduleCalls:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         scheduler: Scheduler,
         routing: Routing,

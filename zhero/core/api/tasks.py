@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import Shards
 from ..schema.effects import Outbox
 from ..schema.facts import TaskMissing, TaskMixed, TaskPaused
@@ -33,7 +33,7 @@ class TaskTables:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         ownership: Ownership,
         admission: Admission,
@@ -56,12 +56,12 @@ class TaskTables:
 
     def set_local_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
         """Set the tasks of this node."""
-        self._apply_specs(self._member_list.define(specs), now_ms)
+        self._apply_specs(self._member_list.set_local_tasks(specs), now_ms)
         self._report_mixed()
 
     def refresh(self, now_ms: int) -> None:
         """Merge the task tables again, after a member has sent its table or has left."""
-        old_specs = self._member_list.gather_specs()
+        old_specs = self._member_list.merge_specs()
         if old_specs != self._member_list.specs:
             self._apply_specs(old_specs, now_ms)
         self._report_mixed()
@@ -74,9 +74,9 @@ class TaskTables:
         """Apply the current pauses to the shards and schedules, and emit an event for each change."""
         member_list, pauses = self._member_list, self._member_list.pauses
         pauses.has_changed = False
-        member_list.rehash()
-        member_list.rematch()
-        self._shards.hold(*pauses.some)
+        member_list.update_tasks_hash()
+        member_list.clear_matches()
+        self._shards.hold(*pauses.partial_pauses)
         if self._ownership.is_local:
             self._scheduler.handle_resumed(now_ms)
         active = {(item.task, item.where): item for item in pauses.active}
@@ -89,7 +89,7 @@ class TaskTables:
         self._remind_at_ms = deadline_after(now_ms, REMIND_MS) if active else None
 
     def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
-        now = self._member_list.pauses.now(now_ms)
+        now = self._member_list.pauses.wall_clock_ms(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
         self._outbox.emit(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
@@ -121,11 +121,11 @@ class TaskTables:
 
     def _report_mixed(self) -> None:
         """Emit one event for each task that members have newly come to define differently."""
-        for task, others in self._member_list.mixed.items():
+        for task, others in self._member_list.mismatch_counts.items():
             if task not in self._mixed:
                 functions = {member.specs[task].function for member in self._member_list if task in member.specs} - {""}
                 self._outbox.emit(TaskMixed(task, others, tuple(sorted(functions)) if len(functions) > 1 else ()))
-        self._mixed = set(self._member_list.mixed)
+        self._mixed = set(self._member_list.mismatch_counts)
 
     def report_missing(self) -> None:
         """Emit one event for each task that newly has waiting jobs and that no member has."""

@@ -21,7 +21,7 @@ from functools import partial
 from ...errors import Bug
 from ..jobs.limited import ReadParam
 from ..membership.majority import Majority
-from ..membership.roster import Roster, Row
+from ..membership.roster import Member, MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
@@ -57,7 +57,7 @@ class Dispatcher:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         majority: Majority,
         assignments: Assignments,
@@ -133,12 +133,12 @@ class Dispatcher:
             return False
         replica_count, group = single
         work = group.header.work_key
-        if work not in member_list.matched:
+        if work not in member_list.matched_work:
             return False
         is_committed = log.committed(replica_count) >= group.index
         backup = None if is_committed or not log.followers else self._backup_for_early_assignment(log, replica_count)
         member = self._next_worker(work, now_ms) if is_committed or backup is not None else None
-        if member is None or not (is_committed or member.life == backup):
+        if member is None or not (is_committed or member.incarnation == backup):
             return self._fairness_wait_until_ms is None
         del log.shard.uncommitted.queues[replica_count]
         self._assign_single(log, member, group.jobs[0], now_ms, 0 if is_committed else group.index)
@@ -149,35 +149,37 @@ class Dispatcher:
         backup = log.only_backup(replica_count)
         if backup is None or log.written is None:
             return backup
-        member = self._member_list.rows.get(backup)
+        member = self._member_list.members.get(backup)
         return backup if member is not None and (member.protocol or 0) >= WAITS_FOR_JOURNAL else None
 
-    def _next_worker(self, work: WorkKey, now_ms: int) -> Row | None:
+    def _next_worker(self, work: WorkKey, now_ms: int) -> Member | None:
         """Return the worker whose turn it is to run a job with this work key, or None if none can take it now."""
         if not self._member_list.others:
-            local = self._member_list.mine
-            return local if work in local.runs and self._free_capacity(local) > 0 else None
+            local = self._member_list.local
+            return local if work in local.eligible_work and self._free_capacity(local) > 0 else None
         capacities = self._free_capacities({work})
         if not capacities:
             return None
         incarnation = self._workers.next_worker(capacities)
-        return None if self._must_wait(incarnation, capacities, now_ms) else self._member_list.rows[incarnation]
+        return None if self._must_wait(incarnation, capacities, now_ms) else self._member_list.members[incarnation]
 
-    def _assign_single(self, log: ShardLog, member: Row, job: JobId, now_ms: int, after_index: int) -> None:
-        shard, worker_state = log.shard, self._workers[member.life]
-        log.append(Assigned([job], member.life))
+    def _assign_single(self, log: ShardLog, member: Member, job: JobId, now_ms: int, after_index: int) -> None:
+        shard, worker_state = log.shard, self._workers[member.incarnation]
+        log.append(Assigned([job], member.incarnation))
         self.wait_times.observe(shard, (job,), now_ms)
         in_flight, params = shard.in_flight_batches[job], shard.in_flight_jobs[job][PREFIX_BYTES:]
         worker_state.virtual_time += STRIDE // (member.slots or 1)
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
-        if member is self._member_list.mine:
+        if member is self._member_list.local:
             self._assignments.accept_local(
                 log.id, [Run(job, in_flight.header, params, 1, 1, shard.epoch, in_flight.enqueued_at_ms)]
             )
             return
         self._flush_entries(log, now_ms)
         batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
-        self._outbox.send_reliable(member.life, AssignJobs(log.id, [batch], False, after_index), 325 + len(params))
+        self._outbox.send_reliable(
+            member.incarnation, AssignJobs(log.id, [batch], False, after_index), 325 + len(params)
+        )
         worker_state.has_offered = False
 
     def process_pending(self, now_ms: int) -> None:
@@ -198,7 +200,7 @@ class Dispatcher:
             if not self.is_closed:
                 self._assign_to_backups(now_ms)
             self._send_assignments(waiting)
-        if self._member_list.renamed:
+        if self._member_list.unmatched_programs:
             self._report_renamed_functions()
         self._pending_work.dispatch = self._fairness_wait_until_ms is not None
 
@@ -212,7 +214,7 @@ class Dispatcher:
 
     def _report_renamed_functions(self) -> None:
         """Emit `FunctionMissing`, once per function, when jobs run a different function than they were enqueued for."""
-        renamed, self._member_list.renamed = self._member_list.renamed, []
+        renamed, self._member_list.unmatched_programs = self._member_list.unmatched_programs, []
         for task, function in renamed:
             if task in self._member_list.specs and (task, function) not in self._reported_renames:
                 self._reported_renames.add((task, function))
@@ -225,24 +227,24 @@ class Dispatcher:
             if log.shard.has_queued and not log.frozen:
                 waiting.update(log.shard.waiting_work())
         if waiting:
-            self._member_list.match(waiting)
+            self._member_list.match_workers(waiting)
         return waiting
 
     @property
     def has_local_work(self) -> bool:
         """Whether this node's shards have ready jobs that this node can run itself."""
-        return not self.is_closed and not self._waiting_work().isdisjoint(self._member_list.mine.runs)
+        return not self.is_closed and not self._waiting_work().isdisjoint(self._member_list.local.eligible_work)
 
-    def _free_capacity(self, member: Row) -> int:
-        if member is self._member_list.mine:
+    def _free_capacity(self, member: Member) -> int:
+        if member is self._member_list.local:
             return self._assignments.free_capacity - (
-                self._uncommitted_counts.get(member.life, 0) if self._uncommitted_counts else 0
+                self._uncommitted_counts.get(member.incarnation, 0) if self._uncommitted_counts else 0
             )
-        if member.lagging or not member.slots:
+        if member.is_lagging or not member.slots:
             return 0
-        worker_state = self._workers.get(member.life)
+        worker_state = self._workers.get(member.incarnation)
         window = None if worker_state is None else worker_state.window
-        return (member.slots if window is None else window) - self._assigned_count(member.life)
+        return (member.slots if window is None else window) - self._assigned_count(member.incarnation)
 
     def _assigned_count(self, incarnation: Incarnation) -> int:
         count = 0
@@ -254,7 +256,7 @@ class Dispatcher:
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if not log.frozen]
         if not self._member_list.others:  # a single node needs no load balancing
-            local = self._member_list.mine
+            local = self._member_list.local
             capacity = self._free_capacity(local)
             while capacity > 0 and (
                 count := self._assign_from_shards(logs, local, min(capacity, ASSIGN_MAX_COUNT), now_ms)
@@ -263,7 +265,7 @@ class Dispatcher:
                 if not any(log.shard.has_ready for log in logs):
                     break
             return
-        rows, capacities = self._member_list.rows, self._free_capacities(waiting)
+        rows, capacities = self._member_list.members, self._free_capacities(waiting)
         while capacities:
             incarnation = self._workers.next_worker(capacities)
             if self._must_wait(incarnation, capacities, now_ms):
@@ -290,8 +292,8 @@ class Dispatcher:
 
     def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
         wanted = log.shard.uncommitted.work(replica_count)
-        self._member_list.match(wanted)
-        rows, capacities = self._member_list.rows, self._free_capacities(wanted)
+        self._member_list.match_workers(wanted)
+        rows, capacities = self._member_list.members, self._free_capacities(wanted)
         has_assigned = False
         while (
             backup in capacities
@@ -299,7 +301,7 @@ class Dispatcher:
             and not self._must_wait(backup, capacities, now_ms)
         ):
             member, count = rows[backup], self._batch_size(backup, capacities)
-            jobs = log.shard.take_uncommitted(count, replica_count, member.runs)
+            jobs = log.shard.take_uncommitted(count, replica_count, member.eligible_work)
             if not jobs:
                 break
             has_assigned = True
@@ -313,8 +315,8 @@ class Dispatcher:
     def _free_capacities(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
         """Return the free capacity of each worker that has some and accepts any of the work keys in `wanted`."""
         capacities: dict[Incarnation, int] = {}
-        for incarnation, member in self._member_list.rows.items():
-            if not wanted.isdisjoint(member.runs) and (capacity := self._free_capacity(member)) > 0:
+        for incarnation, member in self._member_list.members.items():
+            if not wanted.isdisjoint(member.eligible_work) and (capacity := self._free_capacity(member)) > 0:
                 capacities[incarnation] = capacity
         self._workers.limit_lag()
         return capacities
@@ -326,32 +328,32 @@ class Dispatcher:
             ASSIGN_MAX_COUNT if len(capacities) == 1 else max(1, capacities[incarnation] // BATCH_DIVISOR),
         )
 
-    def _charge(self, member: Row, count: int, capacities: dict[Incarnation, int]) -> None:
+    def _charge(self, member: Member, count: int, capacities: dict[Incarnation, int]) -> None:
         """Account for `count` jobs assigned to `member`: advance its turn and reduce its free capacity."""
-        self._workers[member.life].virtual_time += count * STRIDE // max(1, member.slots)
-        capacities[member.life] -= count
-        if capacities[member.life] <= 0:
-            del capacities[member.life]
+        self._workers[member.incarnation].virtual_time += count * STRIDE // max(1, member.slots)
+        capacities[member.incarnation] -= count
+        if capacities[member.incarnation] <= 0:
+            del capacities[member.incarnation]
 
     def _must_wait(self, incarnation: Incarnation, capacities: dict[Incarnation, int], now_ms: int) -> bool:
         """Return whether a worker is so far ahead of a responsive worker that it must let that worker catch up."""
         must_wait = False
         for other in self._workers.lagging_workers(incarnation, capacities, now_ms):
             member = self._member_list.get(other)
-            if member is not None and not member.lagging and self._assigned_count(other):
+            if member is not None and not member.is_lagging and self._assigned_count(other):
                 must_wait = True
                 self._fairness_wait_until_ms = earliest(
                     self._fairness_wait_until_ms, self._workers[other].responsive_until_ms
                 )
         return must_wait
 
-    def _assign_from_shards(self, logs: list[ShardLog], member: Row, count: int, now_ms: int) -> int:
+    def _assign_from_shards(self, logs: list[ShardLog], member: Member, count: int, now_ms: int) -> int:
         """Assign up to `count` jobs to `member`, and return how many were assigned.
 
         The shards take turns, so a job that has just become due never waits behind a flood in the other shard.
         """
         # the order is kept per worker, or each worker could always get the same shard
-        worker_state = self._workers[member.life]
+        worker_state = self._workers[member.incarnation]
         if worker_state.reverses_shards:
             logs = logs[::-1]
         assigned_count = 0
@@ -362,10 +364,10 @@ class Dispatcher:
         worker_state.reverses_shards ^= assigned_count > 0 and len(logs) > 1
         return assigned_count
 
-    def _assign_from_shard(self, log: ShardLog, member: Row, count: int, now_ms: int) -> int:
-        jobs = log.shard.take(count, member.life, member.runs)
+    def _assign_from_shard(self, log: ShardLog, member: Member, count: int, now_ms: int) -> int:
+        jobs = log.shard.take(count, member.incarnation, member.eligible_work)
         if jobs:
-            self._assign_jobs(log, member.life, jobs, now_ms)
+            self._assign_jobs(log, member.incarnation, jobs, now_ms)
         return len(jobs)
 
     def _assign_jobs(self, log: ShardLog, incarnation: Incarnation, jobs: list[JobId], now_ms: int) -> None:
@@ -386,7 +388,7 @@ class Dispatcher:
                 continue
             else:
                 header, attempt = in_flight.header, 1
-            if attempt > 1 or header.once or limiter_states or self._majority.is_on:
+            if attempt > 1 or header.once or limiter_states or self._majority.is_enabled:
                 replica_count = shard.replica_count_of(header)
                 if replica_count or shard.is_journaled:
                     self._start(log, incarnation, immediate)
@@ -424,7 +426,7 @@ class Dispatcher:
             return  # the next primary will check this assignment
         if record.cancel_requested:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
-        elif worker == self._member_list.mine.life and self._assignments.is_closed:
+        elif worker == self._member_list.local.incarnation and self._assignments.is_closed:
             log.append(Unassigned([job]))
         else:
             self._start(log, worker, [job])
@@ -448,7 +450,7 @@ class Dispatcher:
         if not jobs:
             return
         batches = batch_runs(log.shard, jobs)
-        if worker == self._member_list.mine.life:
+        if worker == self._member_list.local.incarnation:
             self._assignments.accept_local(log.id, [run for batch in batches for run in batch.runs()])
         else:
             self._outgoing.setdefault((worker, log.name), (log, []))[1].extend(batches)
@@ -460,30 +462,30 @@ class Dispatcher:
         served = {incarnation for incarnation, _ in outgoing}
         for (incarnation, _), (log, batches) in outgoing.items():
             member = self._member_list.get(incarnation)
-            has_more = member is not None and not waiting.isdisjoint(member.runs)
+            has_more = member is not None and not waiting.isdisjoint(member.eligible_work)
             after_index = self._after_indexes.pop((incarnation, log.name), 0)
             for part, size in split_into_messages(batches):
                 self._outbox.send_reliable(incarnation, AssignJobs(log.id, part, has_more, after_index), size)
         for member in self._member_list.others:
-            worker_state = self._workers.get(member.life)
+            worker_state = self._workers.get(member.incarnation)
             if worker_state is None:
                 continue
             if worker_state.has_offered:
-                if member.life in self._uncommitted_counts and member.life not in served:
+                if member.incarnation in self._uncommitted_counts and member.incarnation not in served:
                     continue  # keep the offered slot: the assignment that is being committed will use it
                 worker_state.has_offered = False
-                if member.life not in served:
-                    self._outbox.send_reliable(member.life, NoWork())
+                if member.incarnation not in served:
+                    self._outbox.send_reliable(member.incarnation, NoWork())
             elif (
                 waiting
                 and not worker_state.is_notified
                 and worker_state.window is not None
                 and worker_state.window < member.slots
-                and member.life not in served
-                and not waiting.isdisjoint(member.runs)
+                and member.incarnation not in served
+                and not waiting.isdisjoint(member.eligible_work)
             ):
                 worker_state.is_notified = True
-                self._outbox.send_reliable(member.life, WorkAvailable())
+                self._outbox.send_reliable(member.incarnation, WorkAvailable())
 
     # --- lost assignments ---------------------------------------------------------------------------------------------
 
@@ -515,7 +517,7 @@ class Dispatcher:
                     if previous.get((log.id, record.job)) == record.attempt:
                         overdue.setdefault(record.worker, []).append(record.job)
             for incarnation, jobs in overdue.items():
-                if incarnation == self._member_list.mine.life:
+                if incarnation == self._member_list.local.incarnation:
                     lost.append((log, [job for job in jobs if not self._assignments.holds(job, log.id)]))
                 elif incarnation in self._member_list:
                     for first in range(0, len(jobs), ASSIGN_MAX_COUNT):
@@ -528,7 +530,7 @@ class Dispatcher:
         """Yield, by shard, the jobs that this node rejected and whose old primary left without learning of it."""
         if not self._has_missing_assignments:
             return
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         for log in self._shards.logs:
             assigned = [record.job for record in log.shard.records.values() if record.worker == local]
             lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
@@ -554,7 +556,7 @@ class Dispatcher:
 
         This happens when a primary hands off its shard before it learns that this node had no capacity for some jobs.
         """
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         return (
             sum([log.shard.assigned_counts.get(local, 0) for log in self._shards]) > self._assignments.in_flight_count
         )

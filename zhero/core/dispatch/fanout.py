@@ -11,7 +11,7 @@ This module has no state. The shard records which child jobs are pending.
 from __future__ import annotations
 
 from ..jobs.shard import Shard
-from ..membership.roster import Roster, Row
+from ..membership.roster import Member, MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.entries import BroadcastStarted, Done
 from ..schema.records import FinishedJob, broadcast_outcome
@@ -21,7 +21,7 @@ from ..schema.values import Incarnation, JobId, JobState, Outcome, Status, child
 class FanOut:
     """The component that creates the child jobs of broadcasts, and finishes a broadcast after its last child."""
 
-    def __init__(self, member_list: Roster, shards: Shards) -> None:
+    def __init__(self, member_list: MemberList, shards: Shards) -> None:
         self._member_list = member_list
         self._shards = shards
 
@@ -34,7 +34,7 @@ class FanOut:
             if log.frozen or not log.shard.has_broadcasts:
                 continue
             wanted = log.shard.broadcast_work()
-            self._member_list.match(wanted)
+            self._member_list.match_workers(wanted)
             paused = self._member_list.pauses.tasks
             runnable = {work for work in wanted if work[0] in self._member_list.specs and work[0] not in paused}
             for job in log.shard.take_broadcasts(runnable):
@@ -50,9 +50,9 @@ class FanOut:
         targets: list[Incarnation] = []
         skipped: list[Incarnation] = []
         for member in self._member_list:
-            incarnation = member.member.incarnation
+            incarnation = member.info.incarnation
             # A member whose task table is not known yet gets a child job too. It is skipped later if it lacks the task.
-            can_run = (not member.tasks or work in member.runs) and not member.lacks_workers
+            can_run = (not member.tasks_hash or work in member.eligible_work) and not member.lacks_workers
             # Skip a member that is still running an earlier occurrence, so that it builds no backlog and delays no
             # others.
             can_run = can_run and not (info.number and _is_busy(shard, member, info.task))
@@ -72,14 +72,15 @@ class FanOut:
         shard, member = log.shard, self._member_list.get(incarnation)
         if member is None:
             return
-        is_leaving = member.lacks_workers and member is not self._member_list.mine
+        is_leaving = member.lacks_workers and member is not self._member_list.local
         wanted = shard.pinned_work(incarnation).keys()
-        self._member_list.match(wanted)
+        self._member_list.match_workers(wanted)
         paused = self._member_list.pauses.tasks
         unrunnable = {
             work
             for work in wanted
-            if member.lacks(work[0]) or (member.tasks and work not in member.runs and work[0] not in paused)
+            if member.lacks_task(work[0])
+            or (member.tasks_hash and work not in member.eligible_work and work[0] not in paused)
         }
         if not is_leaving and not unrunnable:
             return
@@ -102,10 +103,10 @@ class FanOut:
             log.append(Done([job], [broadcast_outcome(list(children.finished.values()))], now_ms))
 
 
-def _is_busy(shard: Shard, member: Row, task: str) -> bool:
+def _is_busy(shard: Shard, member: Member, task: str) -> bool:
     """Return whether `member` still has a child job from an earlier occurrence of `task`."""
     return any(
-        member.member.incarnation in children.pending.values()
+        member.info.incarnation in children.pending.values()
         and shard.records[job].header.task == task
         and job in shard.occurrences
         for job, children in shard.broadcasts.items()

@@ -11,7 +11,7 @@ is empty.
 
 from __future__ import annotations
 
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..schema.effects import Outbox
 from ..schema.messages import NoWork, WindowUpdate, WorkAvailable
 from ..schema.values import Incarnation
@@ -27,7 +27,7 @@ class FlowControl:
         throttled: The primaries whose window is not open.
     """
 
-    def __init__(self, member_list: Roster, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, outbox: Outbox) -> None:
         self._member_list = member_list
         self._outbox = outbox
         self._is_local_turn = True
@@ -50,7 +50,7 @@ class FlowControl:
         if primary in self.throttled or self.waiting:
             self.throttled[primary] = None
             return self.counts.get(primary, 0)
-        local = self._member_list.mine
+        local = self._member_list.local
         return local.capacity if local.capacity > local.slots and not is_closed else None
 
     def throttle(self, primary: Incarnation) -> int:
@@ -63,7 +63,7 @@ class FlowControl:
 
         If `has_local_work` is true, the ready jobs of this node's own shards get every second turn.
         """
-        local = self._member_list.mine
+        local = self._member_list.local
         remaining, share = free_count, 1
         # Capacity exceeds slots while jobs are short. Offering one slot at a time would then cost a round trip per job.
         if local.capacity > local.slots and self.waiting:

@@ -23,7 +23,7 @@ from ..jobs.batches import split_batch
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT, Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, RetryAt, Revived
 from ..schema.records import JobRecord
@@ -84,7 +84,7 @@ class WorkflowRunner:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         waiters: Waiters,
         limits: Limits,
@@ -283,7 +283,7 @@ class WorkflowRunner:
         """Finish a job of a workflow with `outcome`, without running it."""
         # The transition table requires an assignment first, so the primary assigns the job to itself.
         attempt = log.shard.record_of(job).attempt + 1
-        log.append(Adopted([job], [attempt], self._member_list.mine.life))
+        log.append(Adopted([job], [attempt], self._member_list.local.incarnation))
         if outcome.status is Status.SUCCEEDED:
             log.append(RetryAt(job, outcome, now_ms + FAR_FUTURE_MS, uses_retry=False))
         else:

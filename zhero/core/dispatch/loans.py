@@ -15,7 +15,7 @@ from dataclasses import replace
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import Shards
 from ..schema.effects import Outbox
 from ..schema.messages import (
@@ -82,7 +82,7 @@ class Assignments:
     """
 
     def __init__(
-        self, member_list: Roster, majority: Majority, outbox: Outbox, shards: Shards, start_gate: StartGate
+        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: Shards, start_gate: StartGate
     ) -> None:
         self.start_gate = start_gate
         self.moves = ShardMoves()
@@ -115,11 +115,11 @@ class Assignments:
     @property
     def free_capacity(self) -> int:
         """The number of jobs that this node can accept now, not counting slots that are offered to primaries."""
-        if self.is_closed or not self._majority.holds:
+        if self.is_closed or not self._majority.has_lease:
             return 0
         offers = self.flow_control.offered
         offered = sum(offers.values()) if offers else 0
-        return self._member_list.mine.capacity - len(self._in_flight) - len(self._queued) - offered
+        return self._member_list.local.capacity - len(self._in_flight) - len(self._queued) - offered
 
     @property
     def has_waiting_primaries(self) -> bool:
@@ -198,7 +198,7 @@ class Assignments:
         flow_control.offered.pop(sender, None)
         returned: list[JobId] = []
         to_start: list[Run] = []
-        specs, in_flight, queued, unacked = self._member_list.mine.specs, self._in_flight, self._queued, self._unacked
+        specs, in_flight, queued, unacked = self._member_list.local.specs, self._in_flight, self._queued, self._unacked
         is_fenced = shard_id in self.moves.destinations or shard_id in self._fenced
         initial_capacity = capacity = self.free_capacity
         runs = message.runs
@@ -262,7 +262,7 @@ class Assignments:
             return False
         if (
             old != shard_id
-            and old.primary.node != self._member_list.mine.life.node
+            and old.primary.node != self._member_list.local.incarnation.node
             and old.primary in self._member_list
         ):
             return False
@@ -285,7 +285,7 @@ class Assignments:
             if assignment is None or assignment.shard_id is None:
                 continue
             assignment.has_started = True
-            if assignment.shard_id.primary.node == self._member_list.mine.life.node:
+            if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
                 local.append(job)
             else:
                 self._started.setdefault(assignment.shard_id, []).append(job)
@@ -299,7 +299,7 @@ class Assignments:
             assignment = self._in_flight.get(job)
             if assignment is None or assignment.shard_id is None:
                 continue
-            if assignment.shard_id.primary.node == self._member_list.mine.life.node:
+            if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
                 local[job] = progress
             else:
                 self._progress.setdefault(assignment.shard_id, {})[job] = progress
@@ -345,7 +345,7 @@ class Assignments:
             if is_local:
                 local.setdefault(shard_id, []).extend(shard_reports)
             elif (
-                shard_id.primary.node != self._member_list.mine.life.node
+                shard_id.primary.node != self._member_list.local.incarnation.node
             ):  # otherwise the shard's primary is not known yet
                 self._reports.setdefault(shard_id, []).extend(shard_reports)
                 self._pending_work.assignments = True
@@ -361,7 +361,7 @@ class Assignments:
 
     def _start_queued(self, job: JobId) -> None:
         """Start the queued run of a job whose earlier run has ended, unless this node lacks a majority."""
-        if self._majority.holds:
+        if self._majority.has_lease:
             assignment = self._in_flight[job] = self._queued.pop(job)
             self._outbox.start([assignment.run])
 
@@ -414,7 +414,7 @@ class Assignments:
             assignment.is_unstoppable = True
         if assignment is None or assignment.shard_id is None:
             return False
-        if assignment.shard_id.primary.node == self._member_list.mine.life.node:
+        if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
             return True
         self._outbox.send_reliable(assignment.shard_id.primary, CannotStop(assignment.shard_id, job))
         return False
@@ -512,7 +512,7 @@ class Assignments:
         self._started.pop(source, None)
         self._progress.pop(source, None)
         self._reports.pop(source, None)
-        is_local = destination.primary == self._member_list.mine.life
+        is_local = destination.primary == self._member_list.local.incarnation
         if is_local:
             self._newly_local.add(destination)
         for assignment in self._unacked.values():

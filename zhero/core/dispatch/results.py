@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from ..jobs.shard import Shard
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
 from ..schema.facts import DeadLetterDropped, JobFinished
@@ -40,7 +40,7 @@ class ReportRouter:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         dispositions: Dispositions,
         dispatcher: Dispatcher,
@@ -67,20 +67,20 @@ class ReportRouter:
     def handle_local_started(self, jobs: Sequence[JobId], now_ms: int) -> None:
         """Record that `jobs`, from this node's own shards, have started on this node."""
         for log in self._shards:
-            self._dispositions.handle_started(log, self._member_list.mine.life, jobs, now_ms)
+            self._dispositions.handle_started(log, self._member_list.local.incarnation, jobs, now_ms)
 
     def handle_local_progress(self, updates: Mapping[JobId, Progress]) -> None:
         """Record the progress of jobs from this node's own shards that run on this node."""
         for log in self._shards:
             for job, progress in updates.items():
-                log.shard.set_progress(job, self._member_list.mine.life, progress)
+                log.shard.set_progress(job, self._member_list.local.incarnation, progress)
 
     def handle_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
         """Apply the reports of runs that finished on this node, grouped by shard."""
         for shard_id, shard_reports in reports.items():
             log = self._shards.deciding(shard_id)
             if log is not None:
-                self._dispositions.handle_reports(log, self._member_list.mine.life, shard_reports, now_ms)
+                self._dispositions.handle_reports(log, self._member_list.local.incarnation, shard_reports, now_ms)
 
     # --- reports from other workers -----------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class ReportRouter:
             for report in message.reports:
                 _buffer_report(log, sender, report.job, report)
             return
-        reports, grown_at_ms = message.reports, self._member_list.grown_at_ms
+        reports, grown_at_ms = message.reports, self._member_list.last_added_at_ms
         # After a network partition heals, a worker can learn of a handoff before the handoff arrives here. Keep its
         # reports, unacknowledged, until their jobs arrive or no handoff can be expected any more.
         if grown_at_ms is not None and now_ms < grown_at_ms + EARLY_REPORT_MS:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from ..limits import DURATION_MAX_MS
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import DeadLettered, Done, Entry, Orphaned, RetryAt, Unassigned
@@ -39,7 +39,7 @@ _CANCELLED = Outcome(Status.CANCELLED)
 class Dispositions:
     """The component that applies worker reports to the jobs of which this node is the primary."""
 
-    def __init__(self, member_list: Roster, waiters: Waiters, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, waiters: Waiters, outbox: Outbox) -> None:
         self._member_list = member_list
         self._waiters = waiters
         self._outbox = outbox
@@ -107,7 +107,7 @@ class Dispositions:
             self._count_started(uncounted)
         if done:
             log.append(Done(list(done), list(done.values()), now_ms))
-        if worker != self._member_list.mine.life:
+        if worker != self._member_list.local.incarnation:
             ack = ReportsAcked(log.id, [report.job for report in reports])
             log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
 

@@ -13,7 +13,7 @@ from itertools import compress
 
 from ...errors import Bug
 from ..limits import Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
@@ -25,7 +25,7 @@ COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 class Waiters:
     """The callers that wait for job results or cancellations, and the per-task job counters."""
 
-    def __init__(self, member_list: Roster, shards: Shards, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, shards: Shards, limits: Limits, outbox: Outbox) -> None:
         self._member_list = member_list
         self._shards = shards
         self._limits = limits
@@ -148,7 +148,7 @@ class Waiters:
 
     def _member(self, member: Incarnation) -> MemberInfo:
         """Return the details of a member, or a placeholder with only its id if the member has been forgotten."""
-        found = self._member_list.member(member)
+        found = self._member_list.find_info(member)
         return MemberInfo(member, member.node.hex()[:8], "", 0, "") if found is None else found
 
     # --- counters -----------------------------------------------------------------------------------------------------

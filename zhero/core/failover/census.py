@@ -14,7 +14,7 @@ from dataclasses import field
 
 from ..dispatch.loans import Assignments
 from ..lazy_dataclass import dataclass
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..schema.effects import Outbox
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
 from ..schema.values import Incarnation, MemberState, ShardId
@@ -54,7 +54,7 @@ class RecoveryQuery:
 class RecoveryQueries:
     """Sends recovery queries and collects the replies."""
 
-    def __init__(self, member_list: Roster, assignments: Assignments, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, assignments: Assignments, outbox: Outbox) -> None:
         self._member_list = member_list
         self._assignments = assignments
         self._outbox = outbox
@@ -79,9 +79,9 @@ class RecoveryQueries:
         """
         self.cancel(shard_id)
         self._last_ref += 1
-        others = {member.life: None for member in self._member_list.others}
+        others = {member.incarnation: None for member in self._member_list.others}
         query = RecoveryQuery(shard_id, now_ms, on_done, on_late_reply, others)
-        query.assignments[self._member_list.mine.life] = self._assignments.list_for_shard(shard_id)
+        query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)
         query.moved_into = self._known_destination(shard_id)
         self._queries[self._last_ref] = query
         for incarnation in others:
@@ -114,7 +114,7 @@ class RecoveryQueries:
         elif message.has_replica and query.moved_into is None:
             query.moved_into = message.into  # a node with a replica of that shard will take it over
         elif moved_into is not None and moved_into.primary.node != query.shard_id.primary.node:
-            query.is_successor_rejoining = self._member_list.of_node(moved_into.primary.node) is not None
+            query.is_successor_rejoining = self._member_list.get_by_node(moved_into.primary.node) is not None
         if message.more:
             return
         del query.awaiting[sender]
@@ -143,7 +143,7 @@ class RecoveryQueries:
         member = self._member_list.get(incarnation)
         if member is None:
             return False
-        is_slow = member.lagging or member.standing is not MemberState.ALIVE
+        is_slow = member.is_lagging or member.state is not MemberState.ALIVE
         until_ms = query.started_at_ms + (SLOW_MEMBER_TIMEOUT_MS if is_slow else QUERY_TIMEOUT_MS)
         if now_ms >= until_ms:
             return False

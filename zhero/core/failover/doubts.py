@@ -13,7 +13,7 @@ gave its shard to another node earlier.
 from __future__ import annotations
 
 from ..jobs.shard import Shard
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.log import ShardLog, Shards
 from ..schema.entries import Done
 from ..schema.values import JobId, JobState, NodeId, Outcome, Status
@@ -46,7 +46,7 @@ def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:
 class InDoubtJobs:
     """Finishes jobs in doubt whose old primary has returned but does not report them."""
 
-    def __init__(self, member_list: Roster, shards: Shards) -> None:
+    def __init__(self, member_list: MemberList, shards: Shards) -> None:
         self._member_list = member_list
         self._shards = shards
         self._returned_at_ms: dict[NodeId, int] = {}
@@ -68,7 +68,7 @@ class InDoubtJobs:
 
     def _check_returned_nodes(self, logs: list[ShardLog], now_ms: int) -> None:
         nodes = dict.fromkeys(node for log in logs for node in _former_primaries(log.shard).values())
-        returned = [node for node in nodes if self._member_list.of_node(node) is not None]
+        returned = [node for node in nodes if self._member_list.get_by_node(node) is not None]
         self._returned_at_ms = {node: self._returned_at_ms.get(node, now_ms) for node in returned}
         for node, since_ms in self._returned_at_ms.items():
             if now_ms >= since_ms + HANDOFF_WAIT_MS:

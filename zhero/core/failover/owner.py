@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from ..jobs.shard import Shard
 from ..limits import Limits
 from ..membership.majority import Majority
-from ..membership.roster import Roster, Row
+from ..membership.roster import Member, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
@@ -50,7 +50,7 @@ class Ownership:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         majority: Majority,
         limits: Limits,
@@ -95,13 +95,17 @@ class Ownership:
         log, current = self._shards.delayed, self._delayed_shard_id
         if current is None or self._needs_announcement:
             return False
-        return current.primary != self._member_list.mine.life if log is None else current == log.id and not log.frozen
+        return (
+            current.primary != self._member_list.local.incarnation
+            if log is None
+            else current == log.id and not log.frozen
+        )
 
     # --- changes of owner ---------------------------------------------------------------------------------------------
 
     def prepare_shard(self, term: int) -> ShardLog:
         """Create a delayed shard that this node can fill before it becomes the owner. Other nodes do not see it yet."""
-        log = ShardLog(Shard("delayed", self._member_list.mine.life, term, self._limits), term)
+        log = ShardLog(Shard("delayed", self._member_list.local.incarnation, term, self._limits), term)
         self._shards.prepare(log)
         return log
 
@@ -134,15 +138,15 @@ class Ownership:
     def announce(self) -> None:
         """Announce to all members that this node is the owner, if it is."""
         log = self._shards.delayed
-        if log is not None and log.home == self._member_list.mine.life:
+        if log is not None and log.home == self._member_list.local.incarnation:
             for member in self._member_list.others:
-                self._outbox.send_reliable(member.life, OwnerAnnouncement(log.id))
+                self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
-    def handle_member_added(self, member: Row) -> None:
+    def handle_member_added(self, member: Member) -> None:
         """Announce to a new member that this node is the owner, if it is."""
         log = self._shards.delayed
-        if log is not None and log.home == self._member_list.mine.life:
-            self._outbox.send_reliable(member.life, OwnerAnnouncement(log.id))
+        if log is not None and log.home == self._member_list.local.incarnation:
+            self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_announcement(self, sender: Incarnation, message: OwnerAnnouncement, now_ms: int) -> None:
         shard_id = message.shard_id
@@ -155,7 +159,7 @@ class Ownership:
         local_log = self._shards.delayed
         if (
             local_log is not None
-            and local_log.home == self._member_list.mine.life
+            and local_log.home == self._member_list.local.incarnation
             and self._outranks(local_log.id, shard_id)
         ):
             self._outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
@@ -176,7 +180,7 @@ class Ownership:
 
     def _rank(self, shard_id: ShardId) -> tuple[int, int, Incarnation]:
         member = self._member_list.get(shard_id.primary)
-        join_number = member.joined if member is not None else 1 << 62
+        join_number = member.join_number if member is not None else 1 << 62
         return -shard_id.term, join_number, shard_id.primary
 
     def _set_delayed_shard(self, shard_id: ShardId, now_ms: int) -> None:
@@ -186,7 +190,7 @@ class Ownership:
         self._delayed_shard_id = shard_id
         member = self._member_list.get(shard_id.primary)
         if member is not None:
-            self._outbox.emit(OwnerChanged(member.member, shard_id.term, member is self._member_list.mine))
+            self._outbox.emit(OwnerChanged(member.info, shard_id.term, member is self._member_list.local))
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
@@ -213,7 +217,7 @@ class Ownership:
 
     def relinquish(self, now_ms: int) -> None:
         """Record that this node is no longer the owner, after it has handed off the delayed shard."""
-        if self._delayed_shard_id is not None and self._delayed_shard_id.primary == self._member_list.mine.life:
+        if self._delayed_shard_id is not None and self._delayed_shard_id.primary == self._member_list.local.incarnation:
             self._delayed_shard_id = None
             self._ownerless_since_ms = now_ms
 
@@ -221,16 +225,16 @@ class Ownership:
 
     def process_pending(self, takeover: Takeover, transfer: Handoffs, replicas: Replicas, now_ms: int) -> None:
         """Claim ownership if there is no owner, yield to a better owner, or supersede a blocked one."""
-        local, log = self._member_list.mine, self._shards.delayed
+        local, log = self._member_list.local, self._shards.delayed
         self._pending_claim_at_ms = None
-        if not local.joined:
+        if not local.join_number:
             return
         current = self._delayed_shard_id
         if log is not None:
             must_yield = current is not None and current != log.id and current.primary in self._member_list
-            if must_yield and not log.frozen and current is not None and current.primary != local.life:
+            if must_yield and not log.frozen and current is not None and current.primary != local.incarnation:
                 transfer.hand_off(log, current.primary, lambda into, at_ms: None, now_ms)
-            elif current is None and not self._needs_announcement and not log.frozen and log.home == local.life:
+            elif current is None and not self._needs_announcement and not log.frozen and log.home == local.incarnation:
                 self.resume(now_ms)  # the other owner died before the handoff
         elif current is None:
             if self._may_claim(now_ms) and not takeover.is_pending("delayed"):
@@ -238,9 +242,9 @@ class Ownership:
                 self.announce_if_new(now_ms)
             elif now_ms < self._claim_at_ms() and not self.is_closed:
                 self._pending_claim_at_ms = self._claim_at_ms()
-        elif current.primary != local.life:
+        elif current.primary != local.incarnation:
             owner = self._member_list.get(current.primary)
-            if owner is not None and owner.lagging and owner.age_ms >= SUPERSEDE_AFTER_MS:
+            if owner is not None and owner.is_lagging and owner.loop_lag_ms >= SUPERSEDE_AFTER_MS:
                 self._supersede(current, takeover, replicas, now_ms)
 
     def _supersede(self, current: ShardId, takeover: Takeover, replicas: Replicas, now_ms: int) -> None:
@@ -250,20 +254,23 @@ class Ownership:
         candidates = [
             incarnation
             for incarnation in replica.followers
-            if (member := self._member_list.get(incarnation)) is not None and not member.lagging
+            if (member := self._member_list.get(incarnation)) is not None and not member.is_lagging
         ]
-        if candidates and candidates[0] == self._member_list.mine.life:
+        if candidates and candidates[0] == self._member_list.local.incarnation:
             takeover.start(current, now_ms)
 
     def _claim_at_ms(self) -> int:
         return self._ownerless_since_ms + CLAIM_DELAY_MS if self._member_list.peers else 0
 
     def _is_oldest(self) -> bool:
-        local = self._member_list.mine
-        return all((local.joined, local.life) < (member.joined, member.life) for member in self._member_list.peers)
+        local = self._member_list.local
+        return all(
+            (local.join_number, local.incarnation) < (member.join_number, member.incarnation)
+            for member in self._member_list.peers
+        )
 
     def _may_claim(self, now_ms: int) -> bool:
-        is_allowed = self._majority.holds and not self.is_closed and not self.awaits_previous_owner
+        is_allowed = self._majority.has_lease and not self.is_closed and not self.awaits_previous_owner
         return is_allowed and self._is_oldest() and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:

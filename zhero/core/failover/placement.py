@@ -20,7 +20,7 @@ from ..dispatch.loans import Assignments
 from ..dispatch.verdicts import Dispositions
 from ..limits import Limits
 from ..membership.majority import Majority
-from ..membership.roster import Gone, Roster, Row
+from ..membership.roster import DepartedMember, Member, MemberList
 from ..replication.backup import Replicas
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
@@ -57,7 +57,7 @@ class Placement:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
@@ -129,28 +129,28 @@ class Placement:
         """Run the owner election after this node has become a member."""
         self.ownership.process_pending(self.takeover, self.handoffs, self._replicas, now_ms)
 
-    def handle_member_added(self, member: Row) -> None:
+    def handle_member_added(self, member: Member) -> None:
         """Send a new member what it may have missed about the owner and about moved shards."""
         self.ownership.handle_member_added(member)
-        self.handoffs.announce_imports(member.life)
+        self.handoffs.announce_imports(member.incarnation)
 
-    def handle_member_removed(self, departed: Gone, now_ms: int) -> None:
+    def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
         """Handle the end of a member's incarnation.
 
         Its jobs are requeued, unless the same process has already rejoined and still runs them. Takeovers of its shards
         start.
         """
-        incarnation = departed.member.incarnation
+        incarnation = departed.info.incarnation
         self.ownership.handle_member_removed(incarnation, now_ms)
         self.handoffs.handle_member_removed(incarnation, now_ms)
-        current = self._member_list.now(incarnation)
+        current = self._member_list.current_incarnation(incarnation)
         self._assignments.forget_primary(incarnation, current)
         self._dispatcher.forget_member(incarnation)
         for log in self._shards:
             if log.frozen:
                 continue
             if current is None:
-                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.how_ended(incarnation))
+                requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))
             else:
                 reassign_after_rejoin(log, incarnation, current)
         self.takeover.handle_member_removed(departed, now_ms)
@@ -183,7 +183,7 @@ class Placement:
             self._assignments.unfence(message.shard_id, sender)
             return
         # Keep replicas of this node's own earlier shards: it is already verifying them, and the query decides.
-        if message.shard_id.primary.node != self._member_list.mine.life.node and not message.more:
+        if message.shard_id.primary.node != self._member_list.local.incarnation.node and not message.more:
             self.takeover.drop(message.shard_id, now_ms)  # else this node asks already whose it is, and all will tell
         if self.handoffs.detect_duplicate(sender, message):
             return
@@ -246,7 +246,7 @@ class Placement:
             elif self.rejoin.is_verifying(log.id):
                 yield log.id, Phase.VERIFYING
             else:
-                is_from_journal = is_recovering and log.home.boot != self._member_list.mine.life.boot
+                is_from_journal = is_recovering and log.home.boot != self._member_list.local.incarnation.boot
                 yield log.id, Phase.RECOVERED if is_from_journal else Phase.RETIRED
         for shard_id, replica in self._replicas:
             replica_phase = Phase.FOLLOWING if replica.is_whole else Phase.LOADING
@@ -268,7 +268,7 @@ class Placement:
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return pairs (waiting node, awaited node) for shards that cannot resume yet. They must not form a cycle."""
-        local_node = self._member_list.mine.life.node
+        local_node = self._member_list.local.incarnation.node
         outgoing = [(local_node, other) for other in self.rejoin.awaited_nodes()]
         return outgoing + [(other, local_node) for other in self.takeover.blocked_nodes()]
 

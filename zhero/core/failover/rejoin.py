@@ -23,7 +23,7 @@ from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
 from ..limits import Limits
 from ..membership.majority import Majority
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
@@ -51,7 +51,7 @@ class Rejoin:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         assignments: Assignments,
         queries: RecoveryQueries,
@@ -100,12 +100,12 @@ class Rejoin:
     def _verify_all(self, now_ms: int, *, restarted: bool) -> None:
         self.returned_shards.clear()
         for log in self._shards:
-            if restarted and log.home == self._member_list.mine.life:
+            if restarted and log.home == self._member_list.local.incarnation:
                 continue  # created by this process, so there is nothing to verify
             self.last_indexes.setdefault(log.id, log.last)
             if not restarted:
                 self._before_freeze(log, now_ms)
-            log.append(PrimaryRejoined(self._member_list.mine.life, restarted))
+            log.append(PrimaryRejoined(self._member_list.local.incarnation, restarted))
             self._replication.renew(log)
             self._freeze_and_verify(log, now_ms)
 
@@ -126,7 +126,7 @@ class Rejoin:
         """Start the recovery queries that are due. In majority mode they wait for the quorum lease."""
         if not self._verifying:
             self.returned_shards.clear()
-        if self._majority.holds:
+        if self._majority.has_lease:
             for shard_id in self._verifying:
                 if not self._queries.is_in_progress(shard_id) and now_ms >= self._retry_at_ms.get(shard_id, 0):
                     self._retry_at_ms.pop(shard_id, None)
@@ -146,7 +146,9 @@ class Rejoin:
         return bool(self._verifying)
 
     def _handle_query_result(self, query: RecoveryQuery, now_ms: int) -> None:
-        if self._majority.is_on and (query.is_successor_rejoining or not self._majority.is_enough(query.assignments)):
+        if self._majority.is_enabled and (
+            query.is_successor_rejoining or not self._majority.is_quorum(query.assignments)
+        ):
             return  # the result is not conclusive, so the query is repeated
         log = self._verifying.get(query.shard_id)
         if log is None:
@@ -173,7 +175,7 @@ class Rejoin:
             return
         del self._verifying[query.shard_id]
         self._successors.pop(query.shard_id, None)
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         is_restarted = log.home.boot != local.boot
         is_taken_over = (
             destination != query.shard_id and destination.primary in self._member_list and destination.primary != local
@@ -204,12 +206,12 @@ class Rejoin:
         it waits for former members, because the sender does not wait for them. Otherwise the sender could take over
         from a shorter replica (seed 7100012).
         """
-        local, shard_id = self._member_list.mine.life, self._assignments.moves.resolve(message.shard_id)
+        local, shard_id = self._member_list.local.incarnation, self._assignments.moves.resolve(message.shard_id)
         if shard_id not in self.last_indexes or shard_id.primary.boot == local.boot or sender.node == local.node:
             return False
         has_all = shard_id != message.shard_id or 0 < message.next_index <= self._durable_index(shard_id) + 1
-        self.is_takeover_imminent = self.is_takeover_imminent or (has_all and self._majority.holds)
-        return has_all and self._majority.holds
+        self.is_takeover_imminent = self.is_takeover_imminent or (has_all and self._majority.has_lease)
+        return has_all and self._majority.has_lease
 
     def _restore(self, old_log: ShardLog, restored_id: ShardId, returned: ReturnedShard, now_ms: int) -> None:
         """Replace a shard with a longer replica that a backup has returned, and verify it again."""
@@ -228,7 +230,7 @@ class Rejoin:
         old_next_id, new_next_id = self.next_shard_id(old_log.id), self.next_shard_id(restored_id)
         for part in self._assignments.moves.sources_of(old_next_id):
             log.append(Imported(part, Chunk()))  # record the earlier imports in the journal
-        log.append(PrimaryRejoined(self._member_list.mine.life, restarted=True))
+        log.append(PrimaryRejoined(self._member_list.local.incarnation, restarted=True))
         if restored_id != old_log.id:
             self._assignments.handle_shard_moved(ShardMoved(old_log.id, restored_id))
         if old_next_id != new_next_id:
@@ -240,7 +242,7 @@ class Rejoin:
 
     def next_shard_id(self, shard_id: ShardId) -> ShardId:
         """Return the id that a shard of an earlier incarnation will have when this node resumes it."""
-        return ShardId(shard_id.name, self._member_list.mine.life, shard_id.term + (shard_id.name == "delayed"))
+        return ShardId(shard_id.name, self._member_list.local.incarnation, shard_id.term + (shard_id.name == "delayed"))
 
     def _forget_indexes(self, shard_id: ShardId) -> None:
         """Drop the indexes of a shard whose verification has finished."""
@@ -267,7 +269,7 @@ class Rejoin:
         if (
             successor is None
             or successor.primary in self._member_list
-            or self._member_list.of_node(successor.primary.node) is None
+            or self._member_list.get_by_node(successor.primary.node) is None
         ):
             return None
         return successor
@@ -279,13 +281,13 @@ class Rejoin:
         successor is about to be taken over here (members of the first release rely on that), or both took over each
         other's shard and this node has the higher id.
         """
-        local = self._member_list.mine.life.node
+        local = self._member_list.local.incarnation.node
         is_mutual = destination.primary.node == local
         return not (self._takeover.has_query_result(successor) or (is_mutual and local > successor.primary.node))
 
     def _wins_mutual_takeover(self, other: Incarnation) -> bool:
         """Return whether this node also took over a shard of the other node, and has the higher node id."""
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         moved = self._assignments.moves.destinations.items()
         took_over = any(
             source.primary.node == other.node and destination.primary.node == local.node
@@ -301,8 +303,8 @@ class Rejoin:
                 assigned_by_worker.setdefault(record.worker, []).append(record.job)
         self._forget_indexes(log.id)
         log.frozen = False
-        if log.home != self._member_list.mine.life:
-            log.home = self._member_list.mine.life
+        if log.home != self._member_list.local.incarnation:
+            log.home = self._member_list.local.incarnation
             log.term += log.name == "delayed"
         # never declared dead: keep the id and the replicas, unless a node that is now gone had superseded this one
         else:
@@ -318,4 +320,4 @@ class Rejoin:
 
     def deadline_ms(self) -> int | None:
         """Return the time at which the next query is repeated, or None."""
-        return min(self._retry_at_ms.values(), default=None) if self._majority.holds else None
+        return min(self._retry_at_ms.values(), default=None) if self._majority.has_lease else None

@@ -14,7 +14,7 @@ from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..schema.effects import Outbox
 from ..schema.messages import HandoffChunk
 from ..schema.records import Chunk
@@ -44,7 +44,7 @@ class ReturnedShard:
 class ReturnedShards:
     """Collects the replicas that backups send back to this node, and keeps the longest one of each shard."""
 
-    def __init__(self, member_list: Roster, limits: Limits) -> None:
+    def __init__(self, member_list: MemberList, limits: Limits) -> None:
         self._member_list = member_list
         self._limits = limits
         self._chunks: dict[tuple[Incarnation, ShardId], list[Chunk]] = {}
@@ -57,7 +57,7 @@ class ReturnedShards:
             ValueError: The chunks do not form a valid shard. They are discarded.
         """
         shard_id = message.shard_id
-        if shard_id.primary.node != self._member_list.mine.life.node:
+        if shard_id.primary.node != self._member_list.local.incarnation.node:
             return
         chunks = self._chunks.setdefault((sender, shard_id), [])
         chunks.append(message.chunk)

@@ -36,7 +36,7 @@ from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
-from ..membership.roster import Gone, Roster
+from ..membership.roster import DepartedMember, MemberList
 from ..replication.backup import Replicas
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox
@@ -127,7 +127,7 @@ class Takeover:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         majority: Majority,
         replicas: Replicas,
@@ -149,7 +149,9 @@ class Takeover:
         self._pending: dict[ShardId, _PendingTakeover] = {}
         self._imports: dict[ShardId, _Import] = {}
         self._assigned_at_import: dict[ShardId, dict[Incarnation, list[JobId]]] = {}  # kept for members that reply late
-        self._reelection_ms = REELECTION_MS + (QUERY_TIMEOUT_MS + majority.takeover_ms if majority.is_on else 0)
+        self._reelection_ms = REELECTION_MS + (
+            QUERY_TIMEOUT_MS + majority.takeover_delay_ms if majority.is_enabled else 0
+        )
         self._deferred_queries: list[tuple[Incarnation, QueryAssignments]] = []
         self.is_closed = False  # this node is leaving
         self.skips_graceful_leavers = (
@@ -201,7 +203,7 @@ class Takeover:
         pending = self._pending.get(shard_id)
         if pending is None:
             return (
-                self._member_list.of_node(shard_id.primary.node) is None
+                self._member_list.get_by_node(shard_id.primary.node) is None
             )  # a primary that has returned reports its own shard
         if (
             shard_id in self._assignments.moves.partial
@@ -214,7 +216,7 @@ class Takeover:
             for incarnation in self._other_backups(shard_id)
             if pending.positions.get(incarnation) != no_replica
         ]
-        return all(self._member_list.mine.life < incarnation for incarnation in others)
+        return all(self._member_list.local.incarnation < incarnation for incarnation in others)
 
     def count_jobs_without_primary(self) -> int:
         """Count the jobs that have one copy fewer because their primary is gone."""
@@ -222,13 +224,13 @@ class Takeover:
 
     # --- election -----------------------------------------------------------------------------------------------------
 
-    def handle_member_removed(self, departed: Gone, now_ms: int) -> None:
+    def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
         """Start takeovers for the shards of a departed member."""
-        incarnation = departed.member.incarnation
+        incarnation = departed.info.incarnation
         # A leaving node still takes over, because it may have the only replica. The exception is a primary that left
         # without finding a successor: then all nodes are stopping, and a takeover would put its jobs into several
         # journals.
-        if not (self.skips_graceful_leavers and departed.standing is MemberState.LEFT):
+        if not (self.skips_graceful_leavers and departed.state is MemberState.LEFT):
             for shard_id in self._replicas.of(incarnation):
                 self.start(shard_id, now_ms)
         for pending in self._pending.values():
@@ -248,7 +250,7 @@ class Takeover:
 
     def _other_backups(self, shard_id: ShardId) -> list[Incarnation]:
         replica = self._replicas.get(shard_id)
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         return (
             []
             if replica is None
@@ -277,7 +279,7 @@ class Takeover:
         for sender, message in deferred:
             if sender in self._member_list:
                 self.handle_recovery_query(sender, message, now_ms)
-        if not self._majority.holds:
+        if not self._majority.has_lease:
             return
         for shard_id, pending in list(self._pending.items()):
             if self._queries.is_in_progress(shard_id) or shard_id in self._imports:
@@ -290,14 +292,14 @@ class Takeover:
                     continue
                 pending.returned_to, pending.since_ms = None, now_ms
             primary = self._member_list.get(shard_id.primary)
-            if primary is not None and not primary.lagging and pending.query_result is None:
+            if primary is not None and not primary.is_lagging and pending.query_result is None:
                 if pending.is_superseding:
                     self._cancel_supersession(shard_id)
                 else:
                     self.drop(shard_id, now_ms)  # the replica came from the journal, and its primary is now a member
                 continue
             successor, has_replica = self._find_successor(shard_id, infer=True)
-            if has_replica or (successor is not None and successor.primary == self._member_list.mine.life):
+            if has_replica or (successor is not None and successor.primary == self._member_list.local.incarnation):
                 self.drop(shard_id, now_ms)
                 continue
             if pending.query_result is not None:
@@ -317,7 +319,7 @@ class Takeover:
             ]
             if missing and now_ms < pending.since_ms + ELECTION_TIMEOUT_MS:
                 continue
-            pending.positions[self._member_list.mine.life] = _position_of(self._replicas.reach(shard_id))
+            pending.positions[self._member_list.local.incarnation] = _position_of(self._replicas.reach(shard_id))
             live_positions = {
                 incarnation: position
                 for incarnation, position in pending.positions.items()
@@ -325,7 +327,7 @@ class Takeover:
             }
             furthest = max(live_positions.values())
             winner = min(incarnation for incarnation, position in live_positions.items() if position == furthest)
-            if winner == self._member_list.mine.life:
+            if winner == self._member_list.local.incarnation:
                 self._queries.start(
                     shard_id,
                     self._handle_query_result,
@@ -338,8 +340,8 @@ class Takeover:
 
     def _must_wait(self, shard_id: ShardId) -> bool:
         """Return whether the import must wait although the recovery query has finished."""
-        member = self._member_list.of_node(shard_id.primary.node)
-        if self._majority.is_on and member is not None and member.life.boot == shard_id.primary.boot:
+        member = self._member_list.get_by_node(shard_id.primary.node)
+        if self._majority.is_enabled and member is not None and member.incarnation.boot == shard_id.primary.boot:
             return True  # the primary has rejoined and will verify the shard; a new process might not
         target = self._shards.own if shard_id.name == "own" else self._shards.delayed
         # A frozen target may be about to move, and jobs imported into it now would be lost.
@@ -380,17 +382,17 @@ class Takeover:
     def _handle_query_result(self, query: RecoveryQuery, now_ms: int) -> None:
         """Act on a finished recovery query: import the shard now, or once the old primary must have stopped."""
         pending = self._pending.get(query.shard_id)
-        is_majority_mode = self._majority.is_on
+        is_majority_mode = self._majority.is_enabled
         if pending is not None and query.moved_into == query.shard_id:  # the restarted primary has claimed the shard
-            primary = self._member_list.of_node(query.shard_id.primary.node)
-            pending.returned_to, pending.since_ms = None if primary is None else primary.life, now_ms
+            primary = self._member_list.get_by_node(query.shard_id.primary.node)
+            pending.returned_to, pending.since_ms = None if primary is None else primary.incarnation, now_ms
             return
         if pending is None or query.moved_into is not None or not (is_majority_mode or self._must_wait(query.shard_id)):
             self._start_import(query, now_ms)
-        elif not is_majority_mode or self._majority.is_enough(query.assignments):
+        elif not is_majority_mode or self._majority.is_quorum(query.assignments):
             pending.query_result, pending.import_at_ms = (
                 query,
-                now_ms + (self._majority.takeover_ms if is_majority_mode else 0),
+                now_ms + (self._majority.takeover_delay_ms if is_majority_mode else 0),
             )
         else:
             pending.positions.clear()
@@ -407,7 +409,7 @@ class Takeover:
         """Cancel the takeover from a primary whose event loop runs again, and keep the replica."""
         primary = self._member_list.get(shard_id.primary)
         if primary is not None:
-            primary.age_ms = 0  # its next heartbeat will confirm this
+            primary.loop_lag_ms = 0  # its next heartbeat will confirm this
         if self._pending.pop(shard_id, None) is not None:
             self._queries.cancel(shard_id)
             self.broadcast(ShardMoved(shard_id, shard_id))
@@ -420,7 +422,7 @@ class Takeover:
             self._abandon(shard_id)
             return
         target = self._shards.own if shard_id.name == "own" else self._become_owner(shard_id.term + 1)
-        clock_offset_ms = self._member_list.behind_ms(shard_id.primary)
+        clock_offset_ms = self._member_list.clock_offset_ms(shard_id.primary)
         shard, target_shard = replica.shard, target.shard
         reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
         first_batch = {job for job in chain(shard.occurrences, reported) if job in shard} | shard.common_jobs(
@@ -476,7 +478,7 @@ class Takeover:
     def _merge_chunk(self, shard_import: _Import, chunk: Chunk, now_ms: int) -> None:
         try:
             # If the primary only became unreachable, it may still start its at-most-once jobs, so they are in doubt.
-            is_source_current = self._member_list.ended_in_sight(shard_import.shard_id.primary)
+            is_source_current = self._member_list.has_stopped_for_certain(shard_import.shard_id.primary)
             shard_import.job_count += merge(
                 shard_import.target,
                 chunk.shifted(shard_import.clock_offset_ms),
@@ -604,7 +606,7 @@ class Takeover:
     def broadcast(self, moved: ShardMoved) -> None:
         """Send the new location of a shard to all other members."""
         for member in self._member_list.others:
-            self._outbox.send_reliable(member.life, moved)
+            self._outbox.send_reliable(member.incarnation, moved)
 
     def requeue_orphans(self, target: ShardLog, now_ms: int, *, only_node: NodeId | None = None) -> None:
         """Requeue or finish the jobs in a shard that are assigned or pinned to departed members.
@@ -622,13 +624,13 @@ class Takeover:
         for incarnation in sorted(
             member for member in members if member not in self._member_list and only_node in (None, member.node)
         ):
-            current = self._member_list.now(incarnation)
+            current = self._member_list.current_incarnation(incarnation)
             if current is None:
                 requeue_jobs_of(
                     target,
                     incarnation,
                     now_ms,
-                    final_state=self._member_list.how_ended(incarnation),
+                    final_state=self._member_list.final_state(incarnation),
                     is_progress_unknown=True,
                 )
             else:
@@ -669,7 +671,7 @@ class Takeover:
             if self.awaits_takeover(self._assignments.moves.resolve(message.shard_id)):
                 self._deferred_queries.append((sender, message))  # reply when the successor shard has a new primary
                 return
-        elif self._majority.is_on and primary is not None and not primary.lagging:
+        elif self._majority.is_enabled and primary is not None and not primary.is_lagging:
             self._deferred_queries.append((sender, message))  # reply when the primary no longer counts as alive here
             return
         successor, has_replica = self._find_successor(
@@ -677,7 +679,7 @@ class Takeover:
         )
         if (
             successor is not None
-            and successor.primary == self._member_list.mine.life
+            and successor.primary == self._member_list.local.incarnation
             and self._shards.get(successor) is None
         ):
             # This node has returned too, and has not yet verified the successor shard.
@@ -722,7 +724,7 @@ class Takeover:
             return None
         if shard_id in self.expected:
             # The backups listed in a replica from the journal may be gone, so include all members in the election.
-            replica.followers = [member.life for member in self._member_list.others]
+            replica.followers = [member.incarnation for member in self._member_list.others]
         return shard_id
 
     def _find_successor(self, shard_id: ShardId, *, infer: bool) -> tuple[ShardId | None, bool]:
@@ -745,7 +747,7 @@ class Takeover:
             latest = self._assignments.moves.resolve(other_id)
             if (
                 _is_later(other_id, into)
-                and latest.primary == self._member_list.mine.life
+                and latest.primary == self._member_list.local.incarnation
                 and other_id not in self._damaged
             ):
                 return latest, False
@@ -777,7 +779,7 @@ class Takeover:
             default=None,
         )
         for shard_id, pending in self._pending.items():
-            if self._queries.is_in_progress(shard_id) or shard_id in self._imports or not self._majority.holds:
+            if self._queries.is_in_progress(shard_id) or shard_id in self._imports or not self._majority.has_lease:
                 continue
             if pending.returned_to is not None:
                 earliest_ms = earliest(earliest_ms, pending.since_ms + RETURN_TIMEOUT_MS)

@@ -26,7 +26,7 @@ from ..dispatch.loans import Assignments
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.backup import Replicas
 from ..replication.home import Replication
 from ..replication.log import ShardLog, Shards
@@ -127,7 +127,7 @@ class Handoffs:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         assignments: Assignments,
         replication: Replication,
@@ -233,7 +233,7 @@ class Handoffs:
         if (
             into != shard_id
             and into.primary in self._member_list
-            and into.primary not in (handoff.successor, self._member_list.mine.life)
+            and into.primary not in (handoff.successor, self._member_list.local.incarnation)
         ):
             self.hand_off(handoff.log, into.primary, handoff.on_done, now_ms)  # the successor has passed its shard on
             return
@@ -253,7 +253,7 @@ class Handoffs:
         log.term = (max(log.term, into.term) if log.name == "delayed" else log.term) + 1
         moved = ShardMoved(old_id, log.id)
         for member in self._member_list.others:
-            self._outbox.send_reliable(member.life, moved)
+            self._outbox.send_reliable(member.incarnation, moved)
         self._assignments.handle_shard_moved(moved)
 
     # --- successor ----------------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ class Handoffs:
             raise ValueError("the handoff chunk is invalid")
         # Both estimates of the offset include transit time, so they are never too small, and no job runs early.
         clock_offset_ms = now_ms - message.at_ms
-        heartbeat_offset_ms = self._member_list.behind_ms(sender)
+        heartbeat_offset_ms = self._member_list.clock_offset_ms(sender)
         if heartbeat_offset_ms is not None:
             clock_offset_ms = min(clock_offset_ms, heartbeat_offset_ms)
         if message.replica_index:
@@ -319,7 +319,8 @@ class Handoffs:
         if incoming is None or incoming.log is not None:
             return False
         return any(
-            record.worker is not None and self._member_list.now(record.worker) is None for record in incoming.records()
+            record.worker is not None and self._member_list.current_incarnation(record.worker) is None
+            for record in incoming.records()
         )
 
     def _build_next_chunk(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> bool:
@@ -351,10 +352,10 @@ class Handoffs:
         But every cycle has a node that receives from a lower incarnation, and that node refuses.
         """
         handoff = self._outgoing.get(log.id)
-        if handoff is None or self._member_list.mine.life <= sender:
+        if handoff is None or self._member_list.local.incarnation <= sender:
             return False
         neighbours = self._member_list.get(sender), self._member_list.get(handoff.successor)
-        return handoff.successor == sender or all(member is not None and member.leaves for member in neighbours)
+        return handoff.successor == sender or all(member is not None and member.is_leaving for member in neighbours)
 
     def _accept(self, sender: Incarnation, shard_id: ShardId, now_ms: int) -> None:
         incoming = self._incoming.pop(shard_id, None)
@@ -373,11 +374,11 @@ class Handoffs:
         finish_in_doubt_as_lost(target, sender.node, now_ms)
         into = target.id
         for member in self._member_list.others:
-            self._outbox.send_reliable(member.life, ShardMoved(shard_id, into))
+            self._outbox.send_reliable(member.incarnation, ShardMoved(shard_id, into))
         self._takeover.requeue_orphans(target, now_ms)
         self._assignments.handle_shard_moved(ShardMoved(shard_id, into))
         staying_count = sum(
-            not member.leaves for member in self._member_list.peers
+            not member.is_leaving for member in self._member_list.peers
         )  # the source may be the only other member
         replica_count = min(target.shard.limits.backups, staying_count)
         target.when_committed(replica_count, lambda: self._confirm(sender, shard_id, into))
@@ -416,7 +417,7 @@ class Handoffs:
             if moved_id.primary.node == own.home.node or (latest(moved_id) == own.id and not own.frozen)
         ]
         imported = [moved_id for moved_id in imported if moved_id not in self._assignments.moves.partial]
-        local = self._member_list.mine.life
+        local = self._member_list.local.incarnation
         delayed_ids = [
             moved_id
             for moved_id, into in self._assignments.moves.destinations.items()
@@ -442,7 +443,7 @@ class Handoffs:
             or self._assignments.moves.resolve(into) == own
         ):
             return False
-        if not awaits_takeover and self._member_list.mine.life > into.primary:
+        if not awaits_takeover and self._member_list.local.incarnation > into.primary:
             self._outbox.send_reliable(sender, ShardMoved(shard_id, own))  # the other node is lower, so it hands off
         elif shard_id not in self._duplicates:
             self._duplicates[shard_id] = _DuplicateImport(into)
@@ -462,7 +463,7 @@ class Handoffs:
                 continue  # it is part of a shard that this node is about to import
             if latest != own.id or into == own.id:
                 del self._duplicates[shard_id]
-            elif into.primary in self._member_list and self._member_list.mine.life > into.primary:
+            elif into.primary in self._member_list and self._member_list.local.incarnation > into.primary:
                 self._outbox.send_reliable(into.primary, ShardMoved(shard_id, own.id))
                 del self._duplicates[shard_id]
             elif (
@@ -478,7 +479,7 @@ class Handoffs:
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Fail or redirect the handoffs to a departed member, and drop the handoffs from it."""
-        current = self._member_list.now(incarnation)
+        current = self._member_list.current_incarnation(incarnation)
         for shard_id, handoff in list(self._outgoing.items()):
             if handoff.successor == incarnation and current is not None:
                 # the process has rejoined and may already have the shard, so send it there again

@@ -25,7 +25,7 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_schedules
 from ..lazy_dataclass import dataclass
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import ShardLog, Shards
 from ..schema.effects import Outbox, Persist
@@ -77,7 +77,7 @@ class JournalWriter:
 
     def __init__(
         self,
-        member_list: Roster,
+        member_list: MemberList,
         shards: Shards,
         replicas: Replicas,
         outbox: Outbox,
@@ -197,11 +197,11 @@ class JournalWriter:
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
         pauses = self._member_list.pauses.known
-        known = (self._member_list.view, delayed, self.previous_metadata is None, pauses)
-        if not self._member_list.mine.joined or self._written_metadata == known:
+        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, pauses)
+        if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
-        nodes = {member.life.node: None for member in self._member_list.others if member.joined}
+        nodes = {member.incarnation.node: None for member in self._member_list.others if member.join_number}
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed

@@ -32,16 +32,16 @@ from ..schema.effects import Outbox
 from ..schema.facts import MajorityLost, MajorityRegained
 from ..schema.gossip import Ping
 from ..schema.values import Incarnation, MemberState, NodeId
-from .roster import Gone, Roster
+from .roster import DepartedMember, MemberList
 
-FORGET_MS = 10_000
+DEAD_VOTER_RETENTION_MS = 10_000
 """Time for which a dead member remains a voter. It passes only while this node has the lease."""
-UNKNOWN = 1 << 62
+UNKNOWN_JOIN_NUMBER = 1 << 62
 """Join number for a voter that is known only from the journal."""
 
 
 @dataclass(slots=True)
-class _Seat:
+class _Voter:
     """A node that counts when the size of a majority is computed.
 
     Attributes:
@@ -51,7 +51,7 @@ class _Seat:
         gone_since_ms: When the node stopped being a member, or None if it is one.
     """
 
-    joined: int
+    join_number: int
     counts_at_ms: int = 0
     gone_since_ms: int | None = None
 
@@ -59,163 +59,183 @@ class _Seat:
 class Majority:
     """The quorum lease of this node. If majority mode is off, the node always has the lease."""
 
-    def __init__(self, roster: Roster, profile: Profile, limits: Limits, outbox: Outbox) -> None:
-        self.is_on = limits.majority
-        self.holds = not self.is_on
+    def __init__(self, member_list: MemberList, profile: Profile, limits: Limits, outbox: Outbox) -> None:
+        self.is_enabled = limits.majority
+        self.has_lease = not self.is_enabled
         self._quorum = limits.quorum
-        self._roster = roster
+        self._member_list = member_list
         self._outbox = outbox
-        self._beat_ms = profile.heartbeat_ms
-        self.fence_ms = profile.silence_ms + 2 * profile.ping_ms
-        self._grace_ms = max(limits.solo_after_ms, self.fence_ms)
-        self._vouched_ms: dict[Incarnation, int] = {}
-        self._seats: dict[NodeId, _Seat] = {}
-        self._since_ms: int | None = None  # None while this node has no lease
-        self._had_one = False
-        self._is_waited_for = self.is_on
-        self._waits_until_ms: int | None = None  # None until this node has joined
-        self._ask_at_ms = 0
+        self._heartbeat_ms = profile.heartbeat_ms
+        self.lease_ms = profile.silence_ms + 2 * profile.ping_ms
+        self._grace_ms = max(limits.solo_after_ms, self.lease_ms)
+        self._granted_at_ms: dict[Incarnation, int] = {}
+        self._voters: dict[NodeId, _Voter] = {}
+        self._lease_since_ms: int | None = None  # None while this node has no lease
+        self._has_had_lease = False
+        self._has_waiting_callers = self.is_enabled
+        self._first_lease_deadline_ms: int | None = None  # None until this node has joined
+        self._ping_at_ms = 0
         self._now_ms = 0
 
     # --- reading --------------------------------------------------------------------------------------------------
 
     @property
-    def is_awaited(self) -> bool:
+    def is_awaiting_first_lease(self) -> bool:
         """Whether the first lease may still arrive, so that callers should wait instead of being refused."""
-        if not self.is_on or self._had_one:
+        if not self.is_enabled or self._has_had_lease:
             return False
-        return self._waits_until_ms is None or self._now_ms < self._waits_until_ms
+        return self._first_lease_deadline_ms is None or self._now_ms < self._first_lease_deadline_ms
 
     @property
-    def takeover_ms(self) -> int:
+    def takeover_delay_ms(self) -> int:
         """The time to wait before starting the jobs of a member that a majority has declared dead."""
         # Add a tenth to the lease to allow for clock drift.
-        return self.fence_ms * 11 // 10 if self.is_on else 0
+        return self.lease_ms * 11 // 10 if self.is_enabled else 0
 
-    def is_enough(self, lives: Collection[Incarnation]) -> bool:
+    def is_quorum(self, incarnations: Collection[Incarnation]) -> bool:
         """Return whether the given members and this node together form a majority."""
-        if not self.is_on:
+        if not self.is_enabled:
             return True
-        nodes = {life.node for life in lives if life in self._roster} | {self._roster.mine.life.node}
+        nodes = {incarnation.node for incarnation in incarnations if incarnation in self._member_list} | {
+            self._member_list.local.incarnation.node
+        }
         if self._quorum:
             return len(nodes) >= self._quorum
-        seats = self._counting()
-        if 2 * len(nodes) == len(seats):
+        voters = self._active_voters()
+        if 2 * len(nodes) == len(voters):
             # In an even split, the half with the oldest member wins.
-            return min(seats, key=lambda node: (self._seats[node].joined, node)) in nodes
-        return 2 * len(nodes) > len(seats)
+            return min(voters, key=lambda node: (self._voters[node].join_number, node)) in nodes
+        return 2 * len(nodes) > len(voters)
 
-    def _counting(self) -> list[NodeId]:
+    def _active_voters(self) -> list[NodeId]:
         """Return the voters that already count."""
-        return [node for node, it in self._seats.items() if it.counts_at_ms <= self._now_ms]
+        return [node for node, voter in self._voters.items() if voter.counts_at_ms <= self._now_ms]
 
-    def answers_since(self, life: Incarnation, at_ms: int) -> bool:
+    def has_replied_since(self, incarnation: Incarnation, at_ms: int) -> bool:
         """Return whether the member has answered a ping sent after `at_ms`. Always True if majority mode is off."""
-        return not self.is_on or self._vouched_ms.get(life, 0) > at_ms
+        return not self.is_enabled or self._granted_at_ms.get(incarnation, 0) > at_ms
 
-    def why_not(self) -> str:
+    def describe_missing_quorum(self) -> str:
         """Return a message for users that explains why this node has no lease."""
-        seen = 1 + len(self._vouching())
+        reachable_count = 1 + len(self._granting_members())
         if self._quorum:
-            return f"too few members are reachable ({seen}), and quorum is {self._quorum}"
-        return f'only {seen} of {len(self._counting())} members are reachable, and partition is "majority"'
+            return f"too few members are reachable ({reachable_count}), and quorum is {self._quorum}"
+        return (
+            f'only {reachable_count} of {len(self._active_voters())} members are reachable, and partition is "majority"'
+        )
 
     # --- changing -------------------------------------------------------------------------------------------------
 
-    def remember(self, nodes: Iterable[NodeId]) -> None:
+    def restore_voters(self, nodes: Iterable[NodeId]) -> None:
         """Add the nodes that were members before the restart, according to the journal, as voters."""
         for node in nodes:
-            self._seats.setdefault(node, _Seat(UNKNOWN))
+            self._voters.setdefault(node, _Voter(UNKNOWN_JOIN_NUMBER))
 
-    def on_vouched(self, sender: Incarnation, asked_ms: int, now_ms: int) -> None:
+    def record_grant(self, sender: Incarnation, pinged_at_ms: int, now_ms: int) -> None:
         """Record a member's reply to the ping that this node sent at `pinged_at_ms`."""
-        if self.is_on and self._vouched_ms.get(sender, 0) < asked_ms <= now_ms:
-            self._vouched_ms[sender] = asked_ms
-            if sender.node in self._seats:
-                self._seats[sender.node].counts_at_ms = 0
+        if self.is_enabled and self._granted_at_ms.get(sender, 0) < pinged_at_ms <= now_ms:
+            self._granted_at_ms[sender] = pinged_at_ms
+            if sender.node in self._voters:
+                self._voters[sender.node].counts_at_ms = 0
 
-    def be_reborn(self) -> None:
+    def reset_after_rejoin(self) -> None:
         """Discard all grants, because they were given to the previous incarnation."""
-        self._vouched_ms.clear()
+        self._granted_at_ms.clear()
 
-    def notice(self, now_ms: int) -> None:
+    def update_lease(self, now_ms: int) -> None:
         """Gain or lose the lease according to the current grants. Call this before each input and after changes."""
-        if not self.is_on:
+        if not self.is_enabled:
             return
         self._now_ms = now_ms
-        mine = self._roster.mine
-        if mine.joined and self._waits_until_ms is None:
-            self._waits_until_ms = now_ms + self._grace_ms
-        self._seat(now_ms)
-        enough = bool(mine.joined) and self.is_enough(self._vouching())
-        if enough and self._since_ms is None:
-            self._since_ms, self.holds = now_ms, True
-            if self._had_one:
+        local = self._member_list.local
+        if local.join_number and self._first_lease_deadline_ms is None:
+            self._first_lease_deadline_ms = now_ms + self._grace_ms
+        self._update_voters(now_ms)
+        has_quorum = bool(local.join_number) and self.is_quorum(self._granting_members())
+        if has_quorum and self._lease_since_ms is None:
+            self._lease_since_ms, self.has_lease = now_ms, True
+            if self._has_had_lease:
                 self._outbox.emit(MajorityRegained())
-            self._had_one = True
-            self._seat(now_ms)
-        elif not enough and self._since_ms is not None:
-            self._since_ms, self.holds = None, False
-            self._outbox.emit(MajorityLost(self.why_not()))
+            self._has_had_lease = True
+            self._update_voters(now_ms)
+        elif not has_quorum and self._lease_since_ms is not None:
+            self._lease_since_ms, self.has_lease = None, False
+            self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
 
-    def take_end_of_wait(self) -> bool:
+    def take_wait_ended(self) -> bool:
         """Return True once, when the callers that waited for the first lease can continue."""
-        ended = self._is_waited_for and not self.is_awaited
-        self._is_waited_for = self._is_waited_for and not ended
-        return ended
+        has_ended = self._has_waiting_callers and not self.is_awaiting_first_lease
+        self._has_waiting_callers = self._has_waiting_callers and not has_ended
+        return has_ended
 
-    def _vouching(self) -> list[Incarnation]:
-        since_ms = self._now_ms - self.fence_ms
-        return [life for life, asked_ms in self._vouched_ms.items() if asked_ms > since_ms and life in self._roster]
+    def _granting_members(self) -> list[Incarnation]:
+        since_ms = self._now_ms - self.lease_ms
+        return [
+            incarnation
+            for incarnation, pinged_at_ms in self._granted_at_ms.items()
+            if pinged_at_ms > since_ms and incarnation in self._member_list
+        ]
 
-    def _seat(self, now_ms: int) -> None:
+    def _update_voters(self, now_ms: int) -> None:
         """Add new members to the voters, and remove voters that have left or have been dead for long enough."""
-        here = {row.life.node: row.joined for row in self._roster if row.joined}
-        if self._since_ms is not None or not self._had_one:
-            for node, joined in here.items():
-                seat = self._seats.get(node)
-                if seat is not None:
-                    seat.joined, seat.gone_since_ms = joined, None
+        join_numbers = {
+            member.incarnation.node: member.join_number for member in self._member_list if member.join_number
+        }
+        if self._lease_since_ms is not None or not self._has_had_lease:
+            for node, join_number in join_numbers.items():
+                voter = self._voters.get(node)
+                if voter is not None:
+                    voter.join_number, voter.gone_since_ms = join_number, None
                     continue
-                dead = next((it for it in self._seats if it not in here and self._had_one), None)
-                if dead is not None:
-                    del self._seats[dead]
-                self._seats[node] = _Seat(joined, now_ms + self.fence_ms if self._had_one else 0)
-        if len(self._seats) == len(here) and all(node in here for node in self._seats):
+                replaced_node = next(
+                    (
+                        voter_node
+                        for voter_node in self._voters
+                        if voter_node not in join_numbers and self._has_had_lease
+                    ),
+                    None,
+                )
+                if replaced_node is not None:
+                    del self._voters[replaced_node]
+                self._voters[node] = _Voter(join_number, now_ms + self.lease_ms if self._has_had_lease else 0)
+        if len(self._voters) == len(join_numbers) and all(node in join_numbers for node in self._voters):
             return
-        last: dict[NodeId, Gone] = {}
-        for gone in self._roster.gone.values():
-            node = gone.member.incarnation.node
-            if node not in last or last[node].member.incarnation < gone.member.incarnation:
-                last[node] = gone
-        for node, seat in list(self._seats.items()):
-            if node in here:
-                seat.gone_since_ms = None
+        last_departure: dict[NodeId, DepartedMember] = {}
+        for departed in self._member_list.departed.values():
+            node = departed.info.incarnation.node
+            if node not in last_departure or last_departure[node].info.incarnation < departed.info.incarnation:
+                last_departure[node] = departed
+        for node, voter in list(self._voters.items()):
+            if node in join_numbers:
+                voter.gone_since_ms = None
                 continue
-            if seat.gone_since_ms is None:
-                seat.gone_since_ms = now_ms
-            is_over = self._since_ms is not None and now_ms - max(seat.gone_since_ms, self._since_ms) >= FORGET_MS
-            if is_over or (node in last and last[node].standing is MemberState.LEFT):
-                del self._seats[node]
+            if voter.gone_since_ms is None:
+                voter.gone_since_ms = now_ms
+            is_expired = (
+                self._lease_since_ms is not None
+                and now_ms - max(voter.gone_since_ms, self._lease_since_ms) >= DEAD_VOTER_RETENTION_MS
+            )
+            if is_expired or (node in last_departure and last_departure[node].state is MemberState.LEFT):
+                del self._voters[node]
 
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
         """Ping all members to renew the lease, once per heartbeat interval."""
-        if not self.is_on or now_ms < self._ask_at_ms:
+        if not self.is_enabled or now_ms < self._ping_at_ms:
             return
-        self._ask_at_ms = now_ms + self._beat_ms
-        for row in self._roster.others:
+        self._ping_at_ms = now_ms + self._heartbeat_ms
+        for member in self._member_list.others:
             # The ping's number is the time of sending, and the reply returns it.
-            self._outbox.send(row.life, Ping(now_ms))
-        for life in [life for life in self._vouched_ms if life not in self._roster]:
-            del self._vouched_ms[life]
+            self._outbox.send(member.incarnation, Ping(now_ms))
+        for incarnation in [incarnation for incarnation in self._granted_at_ms if incarnation not in self._member_list]:
+            del self._granted_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
         """Return the time of the next pings or the end of the wait for the first lease, whichever comes first."""
-        if not self.is_on:
+        if not self.is_enabled:
             return None
-        deadlines = [self._ask_at_ms] if self._roster.others else []
-        if self.is_awaited and self._waits_until_ms is not None:
-            deadlines.append(self._waits_until_ms)
+        deadlines = [self._ping_at_ms] if self._member_list.others else []
+        if self.is_awaiting_first_lease and self._first_lease_deadline_ms is not None:
+            deadlines.append(self._first_lease_deadline_ms)
         return min(deadlines, default=None)

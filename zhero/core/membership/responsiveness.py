@@ -13,15 +13,15 @@ from ..limits import Profile
 from ..schema.effects import Outbox
 from ..schema.facts import PeerUnresponsive
 from ..schema.values import Incarnation
-from .link import RESEND_MAX_TIMES, Link
-from .roster import Roster, Row
+from .link import RESEND_MAX_FACTOR, Link
+from .roster import Member, MemberList
 
-UNRESPONSIVE_TIMES = RESEND_MAX_TIMES + 2
+UNRESPONSIVE_FACTOR = RESEND_MAX_FACTOR + 2
 """Timeout as a multiple of `resend_ms`: long enough for the link to resend after a network partition has healed."""
 
 
 @dataclass(slots=True)
-class _Wait:
+class _UnackedMessage:
     """The oldest unacknowledged message to a member."""
 
     number: int
@@ -32,33 +32,37 @@ class _Wait:
 class Responsiveness:
     """Reports when a member stops acknowledging messages, and when it resumes."""
 
-    def __init__(self, roster: Roster, link: Link, profile: Profile, outbox: Outbox) -> None:
-        self._roster = roster
+    def __init__(self, member_list: MemberList, link: Link, profile: Profile, outbox: Outbox) -> None:
+        self._member_list = member_list
         self._link = link
-        self._limit_ms = UNRESPONSIVE_TIMES * profile.resend_ms
+        self._limit_ms = UNRESPONSIVE_FACTOR * profile.resend_ms
         self._outbox = outbox
-        self._waits: dict[Incarnation, _Wait] = {}
+        self._unacked: dict[Incarnation, _UnackedMessage] = {}
 
-    def on_heartbeat(self, row: Row, interval_ms: int) -> None:
+    def handle_heartbeat(self, member: Member, interval_ms: int) -> None:
         """Check a member whose heartbeat has just arrived."""
-        number, wait = self._link.oldest_unacked(row.life), self._waits.get(row.life)
-        if wait is None or wait.number != number:
-            if wait is not None:
-                del self._waits[row.life]
-                if wait.is_reported:
-                    self._outbox.emit(PeerUnresponsive(row.member, wait.waited_ms, is_over=True))
+        number, unacked = self._link.oldest_unacked(member.incarnation), self._unacked.get(member.incarnation)
+        if unacked is None or unacked.number != number:
+            if unacked is not None:
+                del self._unacked[member.incarnation]
+                if unacked.is_reported:
+                    self._outbox.emit(PeerUnresponsive(member.info, unacked.waited_ms, is_over=True))
             if number is not None:
-                self._waits[row.life] = _Wait(number)
-        elif row.lagging:  # a blocked event loop explains the delay, and has its own warning
-            wait.waited_ms = 0
+                self._unacked[member.incarnation] = _UnackedMessage(number)
+        elif member.is_lagging:  # a blocked event loop explains the delay, and has its own warning
+            unacked.waited_ms = 0
         else:
             # Count heartbeats instead of reading the clock, so that a partition or a pause of this node adds nothing.
-            wait.waited_ms += interval_ms
-            if wait.waited_ms >= self._limit_ms and not wait.is_reported:
-                wait.is_reported = True
-                self._outbox.emit(PeerUnresponsive(row.member, wait.waited_ms, is_over=False))
+            unacked.waited_ms += interval_ms
+            if unacked.waited_ms >= self._limit_ms and not unacked.is_reported:
+                unacked.is_reported = True
+                self._outbox.emit(PeerUnresponsive(member.info, unacked.waited_ms, is_over=False))
 
     def forget_departed(self) -> None:
         """Drop the state of members that have left or died."""
-        if self._waits:
-            self._waits = {life: wait for life, wait in self._waits.items() if life in self._roster}
+        if self._unacked:
+            self._unacked = {
+                incarnation: unacked
+                for incarnation, unacked in self._unacked.items()
+                if incarnation in self._member_list
+            }

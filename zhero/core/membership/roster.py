@@ -20,18 +20,18 @@ from ..limits import MEMBERS_MAX_COUNT
 from ..schema.definitions import Definition, parse_definition
 from ..schema.gossip import PROTOCOL
 from ..schema.values import Incarnation, MemberInfo, MemberState, MemberUpdate, NodeId, Pause, TaskSpec, WorkKey
-from .pauses import Matches, Pauses, never
+from .pauses import ParamsMatcher, Pauses, never_matches
 
-CROWD_COUNT = 16
+LARGE_CLUSTER_COUNT = 16
 """Cluster size above which members rely on heartbeats to announce changes, instead of also sending messages."""
-HEARD_COUNT = 25
+HEARTBEATS_PER_INTERVAL_COUNT = 25
 """Approximate maximum number of heartbeats that a node receives per `Profile` interval, in a cluster of any size."""
-_OPTIONS_COUNT = 13
+_ALWAYS_HASHED_COUNT = 13
 """Number of leading `TaskSpec` fields that every release knows."""
 
 
 @dataclass(slots=True)
-class Row:
+class Member:
     """A live member (ALIVE or SUSPECT), as this node sees it.
 
     Attributes:
@@ -61,28 +61,28 @@ class Row:
             late but is never early.
     """
 
-    member: MemberInfo
-    life: Incarnation
+    info: MemberInfo
+    incarnation: Incarnation
     specs: dict[str, TaskSpec] = field(default_factory=dict[str, TaskSpec])
-    runs: set[WorkKey] = field(default_factory=set[WorkKey])
+    eligible_work: set[WorkKey] = field(default_factory=set[WorkKey])
     capacity: int = 0
-    tasks: int = 0
+    tasks_hash: int = 0
     slots: int = 0
     busy: int = 0
-    standing: MemberState = MemberState.ALIVE
-    count: int = 0
-    joined: int = 0
-    heard_at_ms: int = 0
-    beats_count: int = 0
-    view: int = 0
-    lagging: bool = False
-    late_at_ms: int = -1 << 62
-    paused: bool = False
-    age_ms: int = 0
-    full: int = 0
-    leaves: bool = False
+    state: MemberState = MemberState.ALIVE
+    refute_count: int = 0
+    join_number: int = 0
+    last_seen_at_ms: int = 0
+    heartbeat_count: int = 0
+    view_hash: int = 0
+    is_lagging: bool = False
+    lagged_at_ms: int = -1 << 62
+    is_listener_paused: bool = False
+    loop_lag_ms: int = 0
+    full_percent: int = 0
+    is_leaving: bool = False
     protocol: int | None = None
-    behind_ms: int | None = None
+    clock_offset_ms: int | None = None
 
     @property
     def has_workers(self) -> bool:
@@ -91,37 +91,37 @@ class Row:
     @property
     def lacks_workers(self) -> bool:
         """Whether the member has reported that it has no workers or accepts no more jobs."""
-        return self.beats_count > 0 and not self.has_workers
+        return self.heartbeat_count > 0 and not self.has_workers
 
-    def lacks(self, task: str) -> bool:
+    def lacks_task(self, task: str) -> bool:
         """Return whether the member's task table is known and does not contain the task."""
-        return self.tasks != 0 and task not in self.specs
+        return self.tasks_hash != 0 and task not in self.specs
 
     @property
-    def rumour(self) -> MemberUpdate:
+    def as_update(self) -> MemberUpdate:
         """The update that describes this member to other nodes."""
-        return MemberUpdate(self.member, self.standing, self.count, self.joined)
+        return MemberUpdate(self.info, self.state, self.refute_count, self.join_number)
 
 
 @dataclass(slots=True)
-class Gone:
+class DepartedMember:
     """The tombstone of an incarnation that has died or left. See `Member` and `MemberUpdate` for the fields."""
 
-    member: MemberInfo
-    standing: MemberState
-    count: int
-    joined: int
+    info: MemberInfo
+    state: MemberState
+    refute_count: int
+    join_number: int
     since_ms: int
-    behind_ms: int | None = None
-    sure: bool = False
+    clock_offset_ms: int | None = None
+    is_confirmed: bool = False
 
     @property
-    def rumour(self) -> MemberUpdate:
+    def as_update(self) -> MemberUpdate:
         """The update that describes this departure to other nodes."""
-        return MemberUpdate(self.member, self.standing, self.count, self.joined, self.sure)
+        return MemberUpdate(self.info, self.state, self.refute_count, self.join_number, self.is_confirmed)
 
 
-class Roster:
+class MemberList:
     """All members that this node knows, including itself.
 
     Attributes:
@@ -135,111 +135,113 @@ class Roster:
         matched_work: The kinds of job for which `Member.eligible_work` is up to date.
     """
 
-    def __init__(self, me: MemberInfo, matches: Matches = never) -> None:
+    def __init__(self, local_info: MemberInfo, matches: ParamsMatcher = never_matches) -> None:
         self.pauses = Pauses(matches)
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
-        self.mine = Row(me, me.incarnation, tasks=hash_of({}), beats_count=1, protocol=PROTOCOL)
-        self.gone: dict[Incarnation, Gone] = {}
+        self.local = Member(
+            local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1, protocol=PROTOCOL
+        )
+        self.departed: dict[Incarnation, DepartedMember] = {}
         self.specs: dict[str, TaskSpec] = {}
-        self.mixed: dict[str, int] = {}
+        self.mismatch_counts: dict[str, int] = {}
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
-        self.matched: set[WorkKey] = set()
-        self.renamed: list[WorkKey] = []  # cleared by the reader
-        self.arrived: list[Row] = []  # cleared by the engine, like `new_departures`
-        self.departed: list[Gone] = []
-        self.grown_at_ms: int | None = None
-        self.rows = {me.incarnation: self.mine}
-        self._lives: dict[NodeId, Incarnation] = {me.incarnation.node: me.incarnation}
-        self._view: int | None = None
-        self.others: list[Row] = []
-        self._peers: list[Row] | None = None
+        self.matched_work: set[WorkKey] = set()
+        self.unmatched_programs: list[WorkKey] = []  # cleared by the reader
+        self.new_arrivals: list[Member] = []  # cleared by the engine, like `new_departures`
+        self.new_departures: list[DepartedMember] = []
+        self.last_added_at_ms: int | None = None
+        self.members = {local_info.incarnation: self.local}
+        self._incarnation_by_node: dict[NodeId, Incarnation] = {local_info.incarnation.node: local_info.incarnation}
+        self._view_hash: int | None = None
+        self.others: list[Member] = []
+        self._peers: list[Member] | None = None
 
     # --- reading --------------------------------------------------------------------------------------------------
 
-    def __iter__(self) -> Iterator[Row]:
-        return iter(self.rows.values())
+    def __iter__(self) -> Iterator[Member]:
+        return iter(self.members.values())
 
-    def __contains__(self, life: Incarnation) -> bool:
-        return life in self.rows
+    def __contains__(self, incarnation: Incarnation) -> bool:
+        return incarnation in self.members
 
-    def get(self, life: Incarnation) -> Row | None:
+    def get(self, incarnation: Incarnation) -> Member | None:
         """Return the live member with this incarnation, or None."""
-        return self.rows.get(life)
+        return self.members.get(incarnation)
 
-    def of_node(self, node: NodeId) -> Row | None:
+    def get_by_node(self, node: NodeId) -> Member | None:
         """Return the live member with this node id, or None."""
-        life = self._lives.get(node)
-        return None if life is None else self.rows[life]
+        incarnation = self._incarnation_by_node.get(node)
+        return None if incarnation is None else self.members[incarnation]
 
-    def now(self, life: Incarnation) -> Incarnation | None:
+    def current_incarnation(self, incarnation: Incarnation) -> Incarnation | None:
         """Return the incarnation under which the same process is a member now, or None if it is not a member."""
-        row = self.of_node(life.node)
-        return row.life if row is not None and row.life.boot == life.boot else None
+        member = self.get_by_node(incarnation.node)
+        return member.incarnation if member is not None and member.incarnation.boot == incarnation.boot else None
 
-    def member(self, life: Incarnation) -> MemberInfo | None:
+    def find_info(self, incarnation: Incarnation) -> MemberInfo | None:
         """Return the details of a live or departed incarnation, or None if it is unknown."""
-        row = self.rows.get(life)
-        if row is not None:
-            return row.member
-        if life.node == self.mine.life.node:
-            return replace(self.mine.member, incarnation=life)
-        gone = self.gone.get(life)
-        return None if gone is None else gone.member
+        member = self.members.get(incarnation)
+        if member is not None:
+            return member.info
+        if incarnation.node == self.local.incarnation.node:
+            return replace(self.local.info, incarnation=incarnation)
+        departed = self.departed.get(incarnation)
+        return None if departed is None else departed.info
 
     @property
-    def peers(self) -> list[Row]:
+    def peers(self) -> list[Member]:
         """The other members that have finished joining. Only they can keep replicas and take over shards."""
         if self._peers is None:
-            self._peers = [row for row in self.others if row.joined]
+            self._peers = [member for member in self.others if member.join_number]
         return self._peers
 
     @property
-    def beat_times(self) -> int:
+    def heartbeat_scale(self) -> int:
         """The factor by which the heartbeat interval and the silence timeout grow at the current cluster size."""
-        return beat_times(len(self.rows))
+        return heartbeat_scale(len(self.members))
 
     @property
-    def is_crowd(self) -> bool:
+    def is_large(self) -> bool:
         """Whether the cluster has more than `LARGE_CLUSTER_COUNT` members.
 
         In a large cluster a node does not send each member what its next heartbeat announces anyway. Otherwise many
         nodes that start together would spend most of their time connecting to one another.
         """
-        return len(self.rows) > CROWD_COUNT
+        return len(self.members) > LARGE_CLUSTER_COUNT
 
     @property
-    def joined_max(self) -> int:
+    def max_join_number(self) -> int:
         """The highest join number among the live members."""
-        return max(row.joined for row in self.rows.values())
+        return max(member.join_number for member in self.members.values())
 
     @property
-    def view(self) -> int:
+    def view_hash(self) -> int:
         """A hash of the live incarnations and their join numbers. Nodes with equal member lists have equal hashes."""
-        if self._view is None:
+        if self._view_hash is None:
             hashed = blake2b(digest_size=8)
-            for (node, boot, life), row in sorted(self.rows.items(), key=lambda item: item[0]):
-                hashed.update(node + boot.to_bytes(8) + life.to_bytes(8) + row.joined.to_bytes(8))
-            self._view = int.from_bytes(hashed.digest())
-        return self._view
+            for (node, boot, rejoin_count), member in sorted(self.members.items(), key=lambda item: item[0]):
+                hashed.update(node + boot.to_bytes(8) + rejoin_count.to_bytes(8) + member.join_number.to_bytes(8))
+            self._view_hash = int.from_bytes(hashed.digest())
+        return self._view_hash
 
     # --- changing -------------------------------------------------------------------------------------------------
 
-    def define(self, specs: Iterable[TaskSpec]) -> dict[str, TaskSpec]:
+    def set_local_tasks(self, specs: Iterable[TaskSpec]) -> dict[str, TaskSpec]:
         """Replace this node's task table.
 
         Returns:
             The previous contents of `specs`.
         """
-        self.mine.specs = {spec.name: spec for spec in specs}
-        self.rehash()
-        return self.gather_specs()
+        self.local.specs = {spec.name: spec for spec in specs}
+        self.update_tasks_hash()
+        return self.merge_specs()
 
-    def rehash(self) -> None:
+    def update_tasks_hash(self) -> None:
         """Recompute the hash that heartbeats announce, after this node's tasks or the pauses have changed."""
-        self.mine.tasks = hash_of(self.mine.specs, self.pauses.active)
+        self.local.tasks_hash = hash_task_table(self.local.specs, self.pauses.active)
 
-    def gather_specs(self) -> dict[str, TaskSpec]:
+    def merge_specs(self) -> dict[str, TaskSpec]:
         """Rebuild `specs` from the task tables of all members.
 
         If members define a task differently, the highest version wins. Among equal versions this node's definition
@@ -248,31 +250,37 @@ class Roster:
         Returns:
             The previous contents of `specs`.
         """
-        before = dict(self.specs)
+        previous_specs = dict(self.specs)
         self.specs.clear()
-        self.rematch()
+        self.clear_matches()
         tables: dict[int, dict[str, TaskSpec]] = {}
-        counts = Counter(row.tasks for row in self.rows.values())
-        for row in sorted(self.rows.values(), key=lambda row: (row is not self.mine, row.joined, row.life)):
-            tables.setdefault(row.tasks, row.specs)
+        counts = Counter(member.tasks_hash for member in self.members.values())
+        for member in sorted(
+            self.members.values(), key=lambda member: (member is not self.local, member.join_number, member.incarnation)
+        ):
+            tables.setdefault(member.tasks_hash, member.specs)
         for specs in tables.values():
             for spec in specs.values():
                 if spec.version > self.specs.setdefault(spec.name, spec).version:
                     self.specs[spec.name] = spec
-        mixed: Counter[str] = Counter()
-        for table, specs in tables.items():
-            mixed.update({name: counts[table] for name, spec in specs.items() if _differ(spec, self.specs[name])})
-        self.mixed = dict(mixed)
+        mismatch_counts: Counter[str] = Counter()
+        for table_hash, specs in tables.items():
+            mismatch_counts.update(
+                {name: counts[table_hash] for name, spec in specs.items() if _specs_conflict(spec, self.specs[name])}
+            )
+        self.mismatch_counts = dict(mismatch_counts)
         self.signatures.clear()
         for name in self.specs if len(tables) > 1 else ():
-            found = [definition_of(specs[name]) for specs in tables.values() if name in specs]
-            signatures = {(it.required, it.optional) for it in found if it.has_signature}
+            definitions = [definition_of(specs[name]) for specs in tables.values() if name in specs]
+            signatures = {
+                (definition.required, definition.optional) for definition in definitions if definition.has_signature
+            }
             if len(signatures) > 1:
                 names = sorted({name for required, optional in signatures for name in (*required, *optional)})
                 self.signatures[name] = Definition(optional=tuple(names), has_signature=True)
-        return before
+        return previous_specs
 
-    def match(self, wanted: Set[WorkKey]) -> None:
+    def match_workers(self, wanted: Set[WorkKey]) -> None:
         """Work out which members may run each kind of job, and record the result in `Member.eligible_work`.
 
         Three conditions narrow down the members that have the task. A condition that no member meets is skipped, so
@@ -287,117 +295,135 @@ class Roster:
 
         The result is cached until `clear_matches` is called.
         """
-        for work in wanted - self.matched if not wanted <= self.matched else ():
-            task, needs = work[0], parse_definition(work[1])
+        for work in wanted - self.matched_work if not wanted <= self.matched_work else ():
+            task, required = work[0], parse_definition(work[1])
             if task in self.pauses.tasks:
-                self.matched.add(work)  # no member may run a paused task
+                self.matched_work.add(work)  # no member may run a paused task
                 continue
-            able = [row for row in self.rows.values() if task in row.specs]
-            same = [row for row in able if definition_of(row.specs[task]).is_same_program(needs)]
-            if able and not same:
-                self.renamed.append((task, needs.function))
-            if not all(row.lacks_workers for row in same):
-                able = same
-            able = [row for row in able if definition_of(row.specs[task]).accepts(needs)] or able
-            able = [row for row in able if row.specs[task].version >= needs.version] or able
+            candidates = [member for member in self.members.values() if task in member.specs]
+            same_program = [
+                member for member in candidates if definition_of(member.specs[task]).is_same_program(required)
+            ]
+            if candidates and not same_program:
+                self.unmatched_programs.append((task, required.function))
+            if not all(member.lacks_workers for member in same_program):
+                candidates = same_program
+            candidates = [
+                member for member in candidates if definition_of(member.specs[task]).accepts(required)
+            ] or candidates
+            candidates = [
+                member for member in candidates if member.specs[task].version >= required.version
+            ] or candidates
             if work[1]:
-                able = [row for row in able if not row.lacks_workers] or able
-            for row in able:
-                row.runs.add(work)
-            self.matched.add(work)
+                candidates = [member for member in candidates if not member.lacks_workers] or candidates
+            for member in candidates:
+                member.eligible_work.add(work)
+            self.matched_work.add(work)
 
-    def rematch(self) -> None:
+    def clear_matches(self) -> None:
         """Discard the cached results of `match_workers`."""
-        self.matched.clear()
-        for row in self.rows.values():
-            row.runs.clear()
+        self.matched_work.clear()
+        for member in self.members.values():
+            member.eligible_work.clear()
 
-    def is_outlived(self, life: Incarnation) -> bool:
+    def is_superseded(self, incarnation: Incarnation) -> bool:
         """Return whether a later incarnation of the same node has already departed, which makes this one obsolete."""
-        return any(gone.node == life.node and gone > life for gone in self.gone)
+        return any(departed.node == incarnation.node and departed > incarnation for departed in self.departed)
 
-    def behind_ms(self, life: Incarnation) -> int | None:
+    def clock_offset_ms(self, incarnation: Incarnation) -> int | None:
         """Return the local clock minus the clock of a live or departed member, or None if it is not known."""
-        row = self.rows.get(life)
-        if row is not None:
-            return row.behind_ms
-        gone = self.gone.get(life)
-        return None if gone is None else gone.behind_ms
+        member = self.members.get(incarnation)
+        if member is not None:
+            return member.clock_offset_ms
+        departed = self.departed.get(incarnation)
+        return None if departed is None else departed.clock_offset_ms
 
-    def name_of(self, life: Incarnation) -> str:
+    def name_of(self, incarnation: Incarnation) -> str:
         """Return the member's display name, or the start of its node id if the member is unknown."""
-        member = self.member(life)
-        return life.node.hex()[:8] if member is None else member.name
+        info = self.find_info(incarnation)
+        return incarnation.node.hex()[:8] if info is None else info.name
 
-    def add(self, told: MemberUpdate, now_ms: int) -> Row | None:
+    def add(self, update: MemberUpdate, now_ms: int) -> Member | None:
         """Add a new member and return its entry, or return None if the list is full."""
-        if len(self.rows) >= MEMBERS_MAX_COUNT:
+        if len(self.members) >= MEMBERS_MAX_COUNT:
             return None
-        life = told.member.incarnation
-        row = Row(told.member, life, count=told.refute_count, joined=told.join_number, heard_at_ms=now_ms)
-        self.rows[life] = row
-        self._lives[life.node] = life
-        self._on_changed()
-        self.arrived.append(row)
-        self.grown_at_ms = now_ms
-        return row
+        incarnation = update.member.incarnation
+        member = Member(
+            update.member,
+            incarnation,
+            refute_count=update.refute_count,
+            join_number=update.join_number,
+            last_seen_at_ms=now_ms,
+        )
+        self.members[incarnation] = member
+        self._incarnation_by_node[incarnation.node] = incarnation
+        self._rebuild_caches()
+        self.new_arrivals.append(member)
+        self.last_added_at_ms = now_ms
+        return member
 
-    def _on_changed(self) -> None:
-        self.others = [self.rows[life] for life in sorted(self.rows) if life != self.mine.life]
-        self._view = self._peers = None
+    def _rebuild_caches(self) -> None:
+        self.others = [
+            self.members[incarnation] for incarnation in sorted(self.members) if incarnation != self.local.incarnation
+        ]
+        self._view_hash = self._peers = None
 
-    def number(self, row: Row, count: int, joined: int) -> None:
+    def set_counters(self, member: Member, refute_count: int, join_number: int) -> None:
         """Store a member's refute count and join number."""
-        row.count, row.joined = count, joined
-        self._view = self._peers = None
+        member.refute_count, member.join_number = refute_count, join_number
+        self._view_hash = self._peers = None
 
-    def how_ended(self, life: Incarnation) -> MemberState | None:
+    def final_state(self, incarnation: Incarnation) -> MemberState | None:
         """Return DEAD or LEFT for an incarnation that is gone, or None if this node does not know."""
-        gone = self.gone.get(life)
-        if gone is not None:
-            return gone.standing
+        departed = self.departed.get(incarnation)
+        if departed is not None:
+            return departed.state
         # A node requeues its own runs in its journal when it stops gracefully. Any that remain were cut by a crash.
-        return MemberState.DEAD if life.node == self.mine.life.node else None
+        return MemberState.DEAD if incarnation.node == self.local.incarnation.node else None
 
-    def ended_in_sight(self, life: Incarnation) -> bool:
+    def has_stopped_for_certain(self, incarnation: Incarnation) -> bool:
         """Return whether the incarnation left gracefully or was seen to crash, and did not just become unreachable.
 
         If so, it has started no job that its backups do not know about.
         """
-        gone = self.gone.get(life)
-        return gone is not None and (gone.sure or gone.standing is MemberState.LEFT)
+        departed = self.departed.get(incarnation)
+        return departed is not None and (departed.is_confirmed or departed.state is MemberState.LEFT)
 
-    def remove(self, row: Row, standing: MemberState, now_ms: int, *, sure: bool = False) -> None:
+    def remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
         """Remove a member that has died or left, and keep a tombstone. See `MemberUpdate` for `is_confirmed`."""
-        del self.rows[row.life]
-        del self._lives[row.life.node]
-        self._on_changed()
-        gone = Gone(row.member, standing, row.count, row.joined, now_ms, row.behind_ms, sure)
-        self.departed.append(gone)
-        self.bury(gone)
+        del self.members[member.incarnation]
+        del self._incarnation_by_node[member.incarnation.node]
+        self._rebuild_caches()
+        departed = DepartedMember(
+            member.info, state, member.refute_count, member.join_number, now_ms, member.clock_offset_ms, is_confirmed
+        )
+        self.new_departures.append(departed)
+        self.add_tombstone(departed)
 
-    def bury(self, gone: Gone) -> None:
+    def add_tombstone(self, departed: DepartedMember) -> None:
         """Record a departed incarnation. If there are too many tombstones, drop the oldest."""
-        self.gone.setdefault(gone.member.incarnation, gone)
-        if len(self.gone) > MEMBERS_MAX_COUNT:
-            del self.gone[next(iter(self.gone))]
+        self.departed.setdefault(departed.info.incarnation, departed)
+        if len(self.departed) > MEMBERS_MAX_COUNT:
+            del self.departed[next(iter(self.departed))]
 
-    def forget(self, before_ms: int) -> None:
+    def expire_tombstones(self, before_ms: int) -> None:
         """Drop the tombstones of members that departed before the given time."""
-        for life in [life for life, gone in self.gone.items() if gone.since_ms < before_ms]:
-            del self.gone[life]
+        for incarnation in [
+            incarnation for incarnation, departed in self.departed.items() if departed.since_ms < before_ms
+        ]:
+            del self.departed[incarnation]
 
-    def be_reborn(self) -> None:
+    def reset_after_rejoin(self) -> None:
         """Switch the local member to its next incarnation."""
-        mine = self.mine
-        node, boot, life = mine.life
-        del self.rows[mine.life]
-        mine.life = Incarnation(node, boot, life + 1)
-        mine.member = replace(mine.member, incarnation=mine.life)
-        mine.count = 0
-        self.rows = {mine.life: mine, **self.rows}
-        self._lives[node] = mine.life
-        self._on_changed()
+        local = self.local
+        node, boot, rejoin_count = local.incarnation
+        del self.members[local.incarnation]
+        local.incarnation = Incarnation(node, boot, rejoin_count + 1)
+        local.info = replace(local.info, incarnation=local.incarnation)
+        local.refute_count = 0
+        self.members = {local.incarnation: local, **self.members}
+        self._incarnation_by_node[node] = local.incarnation
+        self._rebuild_caches()
 
     def check(self) -> None:
         """Check the invariants of the member list.
@@ -405,23 +431,27 @@ class Roster:
         Raises:
             Bug: The indexes disagree, or a size limit is exceeded.
         """
-        if {life.node: life for life in self.rows} != self._lives or len(self._lives) != len(self.rows):
-            raise Bug(f"the node index {list(self._lives.values())} does not match the members {list(self.rows)}")
-        if any(life in self.rows for life in self.gone):
+        if {incarnation.node: incarnation for incarnation in self.members} != self._incarnation_by_node or len(
+            self._incarnation_by_node
+        ) != len(self.members):
+            raise Bug(
+                f"the node index {list(self._incarnation_by_node.values())} does not match the members {list(self.members)}"
+            )
+        if any(incarnation in self.members for incarnation in self.departed):
             raise Bug("a member is both live and departed")
-        if len(self.rows) > MEMBERS_MAX_COUNT or len(self.gone) > MEMBERS_MAX_COUNT:
+        if len(self.members) > MEMBERS_MAX_COUNT or len(self.departed) > MEMBERS_MAX_COUNT:
             raise Bug("the member list is too large")
 
 
-def _differ(one: TaskSpec, other: TaskSpec) -> bool:
+def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
     """Return whether two specs have different options or belong to different programs.
 
     A difference in code or version alone is normal during a deploy, and is not a conflict.
     """
-    if one == other:
+    if first == second:
         return False
-    same_options = one == replace(other, function=one.function, definition=one.definition, version=one.version)
-    return not (same_options and definition_of(one).is_same_program(definition_of(other)))
+    same_options = first == replace(second, function=first.function, definition=first.definition, version=first.version)
+    return not (same_options and definition_of(first).is_same_program(definition_of(second)))
 
 
 def definition_of(spec: TaskSpec) -> Definition:
@@ -429,12 +459,12 @@ def definition_of(spec: TaskSpec) -> Definition:
     return parse_definition(spec.definition or spec.function)
 
 
-def beat_times(members: int) -> int:
+def heartbeat_scale(member_count: int) -> int:
     """Return the factor by which the heartbeat interval grows in a cluster of this size."""
-    return 1 + (members - 1) // HEARD_COUNT
+    return 1 + (member_count - 1) // HEARTBEATS_PER_INTERVAL_COUNT
 
 
-def hash_of(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
+def hash_task_table(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
     """Return a non-zero hash of a task table and the active pauses.
 
     Members of different releases compare this hash, and keep requesting a table whose hash differs from theirs. The
@@ -444,9 +474,13 @@ def hash_of(specs: dict[str, TaskSpec], pauses: Sequence[Pause] = ()) -> int:
     hashed = blake2b(digest_size=8)
     options = list(enumerate(fields(TaskSpec)))
     for name in sorted(specs):
-        told = [(place, it, getattr(specs[name], it.name)) for place, it in options]
+        values = [(index, option, getattr(specs[name], option.name)) for index, option in options]
         # A field that older releases do not know is left out while it has its default value.
-        text = [f"{it.name}={value!r}" for place, it, value in told if place < _OPTIONS_COUNT or value != it.default]
+        text = [
+            f"{option.name}={value!r}"
+            for index, option, value in values
+            if index < _ALWAYS_HASHED_COUNT or value != option.default
+        ]
         hashed.update(f"TaskSpec({', '.join(text)})\n".encode("utf-8", "backslashreplace"))
     for pause in pauses:
         hashed.update(f"paused {pause.task} {pause.at_ms} ".encode("utf-8", "backslashreplace") + pause.where)

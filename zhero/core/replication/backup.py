@@ -19,7 +19,7 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
-from ..membership.roster import Roster
+from ..membership.roster import MemberList
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, Put
 from ..schema.messages import (
@@ -134,7 +134,7 @@ class Replicas:
             if replica.is_whole:
                 self._owe(shard_id)
 
-    def are_needed(self, roster: Roster) -> bool:
+    def are_needed(self, roster: MemberList) -> bool:
         """Return whether a primary that is still a member depends on a replica on this node."""
         return any(not replica.is_spare and shard_id.primary in roster for shard_id, replica in self._copies.items())
 
@@ -331,7 +331,7 @@ class Replicas:
         if self._owed and not self._agenda.acks:
             raise Bug("acks are pending but not flagged as pending work")
 
-    def forget(self, roster: Roster, now_ms: int) -> None:
+    def forget(self, roster: MemberList, now_ms: int) -> None:
         """Expire the stored results of each replica by its primary's clock, and report diverged replicas."""
         for shard_id, misfit in list(self._misfits.items()):
             if shard_id.primary not in roster:
@@ -342,7 +342,7 @@ class Replicas:
         for shard_id, replica in self._copies.items():
             if replica.is_still:
                 continue
-            behind_ms = roster.behind_ms(shard_id.primary)
+            behind_ms = roster.clock_offset_ms(shard_id.primary)
             replica.shard.results.expire(now_ms - (replica.behind_ms if behind_ms is None else behind_ms))
 
     def reach(self, shard_id: ShardId) -> ReplicaPosition:

@@ -21,7 +21,7 @@ from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_results
 from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, SPARE_CAPACITY_PERCENT, Limits
 from ..membership.majority import Majority
-from ..membership.roster import Roster, Row
+from ..membership.roster import Member, MemberList
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Entry, Imported, Put
 from ..schema.facts import Degraded
@@ -61,7 +61,7 @@ class Replication:
 
     def __init__(
         self,
-        roster: Roster,
+        roster: MemberList,
         shards: Shards,
         majority: Majority,
         limits: Limits,
@@ -84,7 +84,7 @@ class Replication:
     def on_received(self, sender: Incarnation, message: ReplicaAck, now_ms: int) -> None:
         """Record how far a backup has replicated a shard, or that it has dropped its replica."""
         if message.is_leaving and (row := self._roster.get(sender)) is not None:
-            row.leaves = self._outbox.pending_work.cluster = True
+            row.is_leaving = self._outbox.pending_work.cluster = True
         log = self._shards.get(message.shard_id)
         follower = None if log is None else log.followers.get(sender)
         if log is not None and follower is not None and message.last_index == NO_REPLICA:
@@ -121,7 +121,7 @@ class Replication:
         if self.closed:
             return False
         for log in list(self._shards):
-            if log.home != self._roster.mine.life:
+            if log.home != self._roster.local.incarnation:
                 continue  # after a restart or a rejoin, this node may no longer be the primary
             self._choose(log, now_ms)
             self.flush(log, now_ms)
@@ -148,10 +148,10 @@ class Replication:
             for row in self._candidates(log):
                 # Never add a leaving member to help a slow backup: it would be removed and added again in every loop
                 # iteration (seed 7200238).
-                if len(followers) > wanted or (len(followers) == wanted and (row.lagging or row.leaves)):
+                if len(followers) > wanted or (len(followers) == wanted and (row.is_lagging or row.is_leaving)):
                     break
-                if row.life not in followers and not (full and row.full > SPARE_CAPACITY_PERCENT):
-                    self._begin(log, row.life, now_ms)
+                if row.incarnation not in followers and not (full and row.full_percent > SPARE_CAPACITY_PERCENT):
+                    self._begin(log, row.incarnation, now_ms)
                 if len(followers) >= wanted and not full and not self._is_slow(log, wanted, now_ms):
                     break
         if len(followers) > wanted:
@@ -171,7 +171,7 @@ class Replication:
                 return True
         return False
 
-    def _followers_with(self, log: ShardLog, what: Callable[[Row], bool]) -> list[Incarnation]:
+    def _followers_with(self, log: ShardLog, what: Callable[[Member], bool]) -> list[Incarnation]:
         """Return the backups of a shard whose member satisfies `predicate`."""
         found: list[Incarnation] = []
         for life in log.followers:  # a plain loop, because this runs for every enqueue
@@ -185,18 +185,18 @@ class Replication:
         if not 0 < len(log.followers) <= wanted or not self._followers_with(log, _is_full):
             return False
         return any(
-            row.life not in log.followers and row.full <= SPARE_CAPACITY_PERCENT and not row.leaves
+            row.incarnation not in log.followers and row.full_percent <= SPARE_CAPACITY_PERCENT and not row.is_leaving
             for row in self._candidates(log)
         )
 
     def _replace_leavers(self, log: ShardLog, now_ms: int) -> None:
         """Add backups until the shard has enough of them among the members that are not leaving."""
-        staying = [row for row in self._candidates(log) if not row.leaves]
+        staying = [row for row in self._candidates(log) if not row.is_leaving]
         missing = min(self._wanted(log), len(staying))
-        missing -= sum(row.life in log.followers for row in staying)
+        missing -= sum(row.incarnation in log.followers for row in staying)
         for row in staying:
-            if missing > 0 and row.life not in log.followers and not row.lagging:
-                self._begin(log, row.life, now_ms)
+            if missing > 0 and row.incarnation not in log.followers and not row.is_lagging:
+                self._begin(log, row.incarnation, now_ms)
                 missing -= 1
 
     def full_backup(self, log: ShardLog) -> str:
@@ -234,7 +234,7 @@ class Replication:
     def _is_spare(self, log: ShardLog, leaver: Incarnation) -> bool:
         """Return whether enough of the backups that are staying have everything that `leaving_member` has."""
         receipt = max(0, log.followers[leaver].receipt)
-        staying = [row.life for row in self._roster.peers if not row.leaves]
+        staying = [row.incarnation for row in self._roster.peers if not row.is_leaving]
         here = [it for life in staying if (it := log.followers.get(life)) is not None]
         enough = sum(1 for it in here if it.receipt >= receipt and it.remembered is None and not it.owes_piece)
         return enough >= min(self._wanted(log), len(staying))
@@ -252,10 +252,10 @@ class Replication:
         An unreachable backup must not be removed, because it could take over the shard from its replica.
         """
         row = self._roster.get(life)
-        beats = row is not None and row.lagging and now_ms - row.heard_at_ms < SLOW_MS
-        return beats or self._majority.answers_since(life, follower.waits_since_ms)
+        beats = row is not None and row.is_lagging and now_ms - row.last_seen_at_ms < SLOW_MS
+        return beats or self._majority.has_replied_since(life, follower.waits_since_ms)
 
-    def _candidates(self, log: ShardLog) -> list[Row]:
+    def _candidates(self, log: ShardLog) -> list[Member]:
         """Return the peers in order of preference as backups of a shard.
 
         The delayed shard prefers the oldest members, which are the next owners. A node's own shard prefers other hosts,
@@ -264,17 +264,24 @@ class Replication:
         rows = self._roster.peers
         if log.name == "delayed":
             return sorted(
-                rows, key=lambda row: (row.leaves, row.full > FULL_PERCENT, row.lagging, row.joined, row.life)
+                rows,
+                key=lambda row: (
+                    row.is_leaving,
+                    row.full_percent > FULL_PERCENT,
+                    row.is_lagging,
+                    row.join_number,
+                    row.incarnation,
+                ),
             )
-        node, host = log.shard.primary.node, _host(self._roster.mine)
+        node, host = log.shard.primary.node, _host(self._roster.local)
 
-        def rank(row: Row) -> tuple[bool, bool, bool, bool, bytes]:
+        def rank(row: Member) -> tuple[bool, bool, bool, bool, bytes]:
             return (
-                row.leaves,
-                row.full > FULL_PERCENT,
-                row.lagging,
+                row.is_leaving,
+                row.full_percent > FULL_PERCENT,
+                row.is_lagging,
                 _host(row) == host,
-                blake2b(node + row.life.node, digest_size=8).digest(),
+                blake2b(node + row.incarnation.node, digest_size=8).digest(),
             )
 
         return sorted(rows, key=rank)
@@ -387,7 +394,7 @@ class Replication:
 
     def degraded(self) -> int:
         """Count the jobs with fewer replicas than configured. The count is 0 on a node that has always been alone."""
-        if not self._roster.others and not self._roster.gone:
+        if not self._roster.others and not self._roster.departed:
             return 0
         return sum(self._lacking(log) for log in self._shards) + self._homeless()
 
@@ -417,7 +424,7 @@ class Replication:
     def _is_steady(self, log: ShardLog) -> bool:
         """Return whether a shard has enough backups, all are complete, and none needs to be replaced."""
         followers = log.followers
-        if len(followers) != min(self._wanted(log), log.others_count) or log.home != self._roster.mine.life:
+        if len(followers) != min(self._wanted(log), log.others_count) or log.home != self._roster.local.incarnation:
             return False
         if any(it.receipt < 0 or it.remembered is not None or it.owes_piece for it in followers.values()):
             return False
@@ -428,7 +435,7 @@ class Replication:
         """Return when a snapshot chunk is due, a backup becomes slow or `Degraded` is due, whichever is first."""
         at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + TELL_MS
         for log in self._shards.logs:
-            if self.closed or log.home != self._roster.mine.life:
+            if self.closed or log.home != self._roster.local.incarnation:
                 continue
             for follower in log.followers.values():
                 if follower.waits_since_ms and follower.waits_since_ms + SLOW_MS > self._chosen_at_ms:
@@ -449,17 +456,17 @@ class Replication:
                     raise Bug(f"invalid backup {life} of {log.id}: acked={follower.receipt} last_index={log.last}")
 
 
-def _is_full(row: Row) -> bool:
+def _is_full(row: Member) -> bool:
     """Return whether a member has almost reached its limit of stored jobs."""
-    return row.full > FULL_PERCENT
+    return row.full_percent > FULL_PERCENT
 
 
-def _leaves(row: Row) -> bool:
-    return row.leaves
+def _leaves(row: Member) -> bool:
+    return row.is_leaving
 
 
-def _host(row: Row) -> str:
-    return row.member.endpoint.rpartition(":")[0]
+def _host(row: Member) -> str:
+    return row.info.endpoint.rpartition(":")[0]
 
 
 def _about_bytes(entry: Entry) -> int:

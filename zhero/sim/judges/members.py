@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from ...core.limits import PROFILES
-from ...core.membership.roster import beat_times
+from ...core.membership.roster import heartbeat_scale
 from ...core.schema.effects import Connect, Disconnect, Emit, Send, SendToEndpoint
 from ...core.schema.facts import (
     DeathCause,
@@ -247,7 +247,7 @@ class Members:
 
     def _doubt_span_ms(self) -> int:
         """Return how long after its end a fault can still cause a suspicion."""
-        silence_ms = self._profile.silence_ms * beat_times(len(self.processes))
+        silence_ms = self._profile.silence_ms * heartbeat_scale(len(self.processes))
         return _HEALTH_MAX * (silence_ms + 2 * self._profile.ping_ms)
 
     def _death_span_ms(self, nodes_count: int) -> int:

@@ -107,7 +107,7 @@ def test_rolling_deploy_that_changes_the_tasks_loses_no_job() -> None:
 
 def test_task_table_hash_matches_the_first_release() -> None:
     table = (TaskSpec("tick", frequency_ms=1_000, sensitive=("token",)), TaskSpec("h\xe9\ud800", backups=2))
-    assert roster.hash_of({spec.name: spec for spec in table}) == 6905661383838786143
+    assert roster.hash_task_table({spec.name: spec for spec in table}) == 6905661383838786143
 
 
 def test_task_table_of_a_newer_version_is_requested_only_once(monkeypatch: pytest.MonkeyPatch) -> None:

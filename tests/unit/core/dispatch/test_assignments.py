@@ -261,7 +261,7 @@ def test_unsent_assignment_is_not_checked_as_lost(monkeypatch: pytest.MonkeyPatc
     assert unwritten
     with monkeypatch.context() as view:
         if doubts:
-            view.setattr(Membership, "is_doubtful", property(lambda it: it is home.engine._membership))
+            view.setattr(Membership, "is_unconfirmed", property(lambda it: it is home.engine._membership))
             home.engine._pending_work.cluster = True  # as a real process pause would do
             home.do(home.engine.tick)
         for persist in unwritten:

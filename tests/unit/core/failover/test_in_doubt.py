@@ -131,9 +131,9 @@ def test_rejoin_does_not_count_as_confirmed_crash() -> None:
     cluster.run(2_000)
     assert a.life != before
     roster = b.engine._member_list  # pyright: ignore[reportPrivateUsage]
-    assert before in roster.gone
-    assert not roster.ended_in_sight(before)
+    assert before in roster.departed
+    assert not roster.has_stopped_for_certain(before)
     last = a.life
     cluster.kill("a")
     cluster.run(2_000)
-    assert roster.ended_in_sight(last)
+    assert roster.has_stopped_for_certain(last)

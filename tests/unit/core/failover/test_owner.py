@@ -11,7 +11,7 @@ from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import Majority
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.facts import OwnerChanged
@@ -194,14 +194,14 @@ def test_all_members_report_the_same_owner() -> None:
         assert [it.member.name for it in status.members if it.owner] == ["a"]
 
 
-def hearer(*others: MemberInfo) -> tuple[Roster, dict[ShardId, ShardId], Ownership]:
+def hearer(*others: MemberInfo) -> tuple[MemberList, dict[ShardId, ShardId], Ownership]:
     """Return the ownership state of a member that knows the given members and is not the owner."""
-    roster = Roster(member(1))
+    roster = MemberList(member(1))
     for it in others:
         roster.add(MemberUpdate(it, MemberState.ALIVE, 1, 1), 0)
     moved: dict[ShardId, ShardId] = {}
-    shards = Shards(ShardLog(Shard("own", roster.mine.life, 1, Limits())))
-    roster.mine.joined = 9
+    shards = Shards(ShardLog(Shard("own", roster.local.incarnation, 1, Limits())))
+    roster.local.join_number = 9
     majority = Majority(roster, PROFILES["lan"], Limits(), Outbox())
     return roster, moved, Ownership(roster, shards, majority, Limits(), Outbox(), moved, lambda now_ms: None)
 

@@ -14,7 +14,7 @@ from zhero.core.failover.returns import ReturnedShards
 from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
 from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.schema.facts import TakeoverCompleted
 from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted
@@ -163,7 +163,7 @@ def test_overlapping_damaged_journals_give_each_job_one_primary() -> None:
 
 def returned(pieces: list[HandoffChunk]) -> ReturnedShards:
     """Return the state of a node that has received these chunks."""
-    returns = ReturnedShards(Roster(MemberInfo(replace_boot(A), "a", "", 1, "0")), Limits())
+    returns = ReturnedShards(MemberList(MemberInfo(replace_boot(A), "a", "", 1, "0")), Limits())
     for piece in pieces:
         returns.handle_chunk(B, piece)
     return returns

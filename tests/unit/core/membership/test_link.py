@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from tests.unit.cluster import Cluster
 from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
-from zhero.core.membership.link import ACK_MS, RESEND_MAX_TIMES, STALE_SHARE, Link
+from zhero.core.membership.link import ACK_DELAY_MS, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
 from zhero.core.schema.effects import Outbox, Send
 from zhero.core.schema.gossip import Ping, Pong
 from zhero.core.schema.messages import Frame, Message, ReportsAcked
@@ -14,7 +14,7 @@ from zhero.core.schema.requests import CountJobs, JobCounts
 from zhero.core.schema.values import Incarnation, JobId, NodeId, ShardId
 
 LAN = PROFILES["lan"]
-STALE_MS = LAN.resend_ms // STALE_SHARE
+STALE_MS = LAN.resend_ms // FAST_RESEND_DIVISOR
 HERE, THERE = Incarnation(NodeId(b"h" * 16), 1, 0), Incarnation(NodeId(b"t" * 16), 2, 0)
 
 
@@ -33,7 +33,7 @@ class End:
         return self.pack(now_ms)
 
     def pack(self, now_ms: int) -> list[Frame]:
-        self.link.pack(now_ms)
+        self.link.flush(now_ms)
         self.link.check()
         return [effect.frame for effect in self.outbox.drain() if isinstance(effect, Send)]
 
@@ -72,7 +72,7 @@ def test_new_message_after_outage_triggers_immediate_resend() -> None:
     for _ in range(6):  # lose every resend, so that the backoff grows
         now_ms = here.link.deadline_ms() or 0
         here.pack(now_ms)
-    now_ms += LAN.resend_ms * RESEND_MAX_TIMES // 2
+    now_ms += LAN.resend_ms * RESEND_MAX_FACTOR // 2
     gap = there.hear(here.post(2, now_ms), now_ms)
     assert there.heard == []
     assert [(frame.reliable, frame.ack) for frame in gap] == [([], 0)]
@@ -188,8 +188,8 @@ def test_report_ack_is_sent_alone_after_ack_delay() -> None:
     for now_ms in (0, 10):
         here.outbox.send_reliable(THERE, SETTLED)
         assert here.pack(now_ms) == []
-    assert here.link.deadline_ms() == ACK_MS
-    assert [frame.reliable for frame in here.pack(ACK_MS)] == [[SETTLED, SETTLED]]
+    assert here.link.deadline_ms() == ACK_DELAY_MS
+    assert [frame.reliable for frame in here.pack(ACK_DELAY_MS)] == [[SETTLED, SETTLED]]
 
 
 def test_report_ack_is_piggybacked_on_unreliable_message() -> None:

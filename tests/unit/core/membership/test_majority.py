@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.cluster import TICK, Cluster, Peer, formed
 from zhero.core.limits import PROFILES, Limits
-from zhero.core.membership.majority import FORGET_MS, Majority
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.majority import DEAD_VOTER_RETENTION_MS, Majority
+from zhero.core.membership.roster import MemberList
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.facts import MajorityLost, MajorityRegained
 from zhero.core.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused
@@ -119,7 +119,7 @@ def test_slowly_shrinking_cluster_keeps_its_majority() -> None:
     cluster = formed(*NAMES, limits=MAJORITY)
     for name in "abc":
         cluster.kill(name)
-        cluster.run(FORGET_MS + 15_000)
+        cluster.run(DEAD_VOTER_RETENTION_MS + 15_000)
     cluster.peers["e"].put("t")
     cluster.run(1_000)
     assert isinstance(cluster.peers["e"].answer, Accepted)
@@ -249,22 +249,22 @@ def member(number: int, boot: int = 1) -> MemberInfo:
     return MemberInfo(life, f"n{number}", f"tcp://n{number}:{boot}", number, "0", "")
 
 
-def licence_of(count: int, quorum: int = 0) -> tuple[Majority, Roster]:
+def licence_of(count: int, quorum: int = 0) -> tuple[Majority, MemberList]:
     """Return the lease state and the member list of node 1 in a cluster of `count` members."""
-    roster = Roster(member(1))
-    roster.number(roster.mine, 1, 1)
+    roster = MemberList(member(1))
+    roster.set_counters(roster.local, 1, 1)
     for number in range(2, count + 1):
         roster.add(MemberUpdate(member(number), MemberState.ALIVE, 0, number), 0)
     majority = Majority(roster, LAN, Limits(majority=True, quorum=quorum), Outbox())
-    majority.notice(1)
+    majority.update_lease(1)
     return majority, roster
 
 
 def vouch(majority: Majority, *numbers: int, at_ms: int) -> bool:
     for number in numbers:
-        majority.on_vouched(member(number).incarnation, at_ms, at_ms)
-    majority.notice(at_ms)
-    return majority.holds
+        majority.record_grant(member(number).incarnation, at_ms, at_ms)
+    majority.update_lease(at_ms)
+    return majority.has_lease
 
 
 @pytest.mark.parametrize(("members", "vouching", "holds"), [(3, 1, True), (3, 0, False), (4, 1, True), (5, 1, False)])
@@ -276,25 +276,25 @@ def test_majority_is_more_than_half_or_half_with_oldest(members: int, vouching: 
 def test_lease_expires_without_new_grants() -> None:
     majority, _ = licence_of(3)
     assert vouch(majority, 2, at_ms=1_000)
-    majority.notice(1_000 + FENCE_MS - 1)
-    assert majority.holds
-    majority.notice(1_000 + FENCE_MS)
-    assert not majority.holds
+    majority.update_lease(1_000 + FENCE_MS - 1)
+    assert majority.has_lease
+    majority.update_lease(1_000 + FENCE_MS)
+    assert not majority.has_lease
 
 
 def test_grant_with_future_timestamp_is_ignored() -> None:
     majority, _ = licence_of(3)
-    majority.on_vouched(member(2).incarnation, 999_999, 1_000)
-    majority.notice(1_000)
-    assert not majority.holds
+    majority.record_grant(member(2).incarnation, 999_999, 1_000)
+    majority.update_lease(1_000)
+    assert not majority.has_lease
 
 
 def test_rejoining_discards_all_grants() -> None:
     majority, _ = licence_of(3)
     assert vouch(majority, 2, 3, at_ms=1_000)
-    majority.be_reborn()
-    majority.notice(1_001)
-    assert not majority.holds
+    majority.reset_after_rejoin()
+    majority.update_lease(1_001)
+    assert not majority.has_lease
 
 
 def test_dead_voters_expire_only_while_node_has_lease() -> None:
@@ -304,11 +304,11 @@ def test_dead_voters_expire_only_while_node_has_lease() -> None:
         row = roster.get(member(number).incarnation)
         assert row is not None
         roster.remove(row, MemberState.DEAD, 1_000)
-    majority.notice(1_100)
+    majority.update_lease(1_100)
     assert not vouch(majority, 2, at_ms=1_000 + FENCE_MS + 500)  # two of five
-    majority.notice(1_000 + 3 * FORGET_MS)
-    assert not vouch(majority, 2, at_ms=1_000 + 3 * FORGET_MS)
+    majority.update_lease(1_000 + 3 * DEAD_VOTER_RETENTION_MS)
+    assert not vouch(majority, 2, at_ms=1_000 + 3 * DEAD_VOTER_RETENTION_MS)
     assert vouch(majority, 2, 3, at_ms=40_000)
-    for at_ms in range(41_000, 40_000 + FORGET_MS + 1_000, 1_000):
+    for at_ms in range(41_000, 40_000 + DEAD_VOTER_RETENTION_MS + 1_000, 1_000):
         assert vouch(majority, 2, 3, at_ms=at_ms)
     assert vouch(majority, 2, at_ms=60_000)  # two of three

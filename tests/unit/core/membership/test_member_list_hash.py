@@ -1,6 +1,6 @@
 """The task table hash, which members of different releases compare."""
 
-from zhero.core.membership.roster import hash_of
+from zhero.core.membership.roster import hash_task_table
 from zhero.core.schema.values import LimitSpec, Pause, TaskSpec, UniqueRule
 
 
@@ -8,4 +8,4 @@ def test_hash_of_nested_options_matches_release_0_2_0() -> None:
     """The hashed text contains field and class names, so a rename would change the hash."""
     limit, unique = LimitSpec("db", running=2, by="user"), UniqueRule(("user",), "replace")
     spec = TaskSpec("t", cron="0 9 * * * UTC", limits=(limit,), unique=unique)
-    assert hash_of({"t": spec}, [Pause("t", at_ms=5)]) == 4155855854121071045
+    assert hash_task_table({"t": spec}, [Pause("t", at_ms=5)]) == 4155855854121071045

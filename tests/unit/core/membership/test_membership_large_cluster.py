@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.cluster import Cluster, Peer, formed
 from zhero.core.limits import PROFILES, SOLO_AFTER_MS
-from zhero.core.membership.joining import FOUND_AFTER_MS
-from zhero.core.membership.roster import CROWD_COUNT, HEARD_COUNT, beat_times
+from zhero.core.membership.joining import BOOTSTRAP_DELAY_MS
+from zhero.core.membership.roster import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale
 from zhero.core.schema.facts import Joined, PeerDied
 from zhero.core.schema.gossip import GetTaskTable, SyncMembers, TaskTable
 from zhero.core.schema.values import TaskSpec
@@ -31,8 +31,8 @@ def crowd(count: int, *specs: TaskSpec) -> tuple[Cluster, list[Peer]]:
 
 @pytest.mark.parametrize(("members", "times"), [(1, 1), (25, 1), (26, 2), (50, 2), (51, 3), (1_000, 40)])
 def test_heartbeats_received_per_interval_are_bounded(members: int, times: int) -> None:
-    assert beat_times(members) == times
-    assert (members - 1) / times <= HEARD_COUNT
+    assert heartbeat_scale(members) == times
+    assert (members - 1) / times <= HEARTBEATS_PER_INTERVAL_COUNT
 
 
 def test_large_cluster_slows_heartbeats_but_detects_kills_quickly() -> None:
@@ -54,7 +54,7 @@ def test_large_cluster_identifies_equal_task_tables_by_hash() -> None:
     for peer in peers:
         assert {tuple(it.tasks) for it in peer.engine.members(peer.clock_ms)} == {("hello",)}
     assert len(cluster.said(GetTaskTable)) < 5 * len(peers)
-    assert len(cluster.said(TaskTable)) < 2 * CROWD_COUNT * len(peers)  # far fewer than one per pair of members
+    assert len(cluster.said(TaskTable)) < 2 * LARGE_CLUSTER_COUNT * len(peers)  # far fewer than one per pair of members
 
 
 def test_large_cluster_requests_unique_task_table_of_new_member() -> None:
@@ -85,7 +85,7 @@ def test_node_with_older_local_node_delays_bootstrapping() -> None:
     busy = cluster.start("busy", "eldest", has_elder=True)
     cluster.cut("eldest", "busy")
     younger = cluster.start("younger", "busy", has_elder=True)
-    cluster.run(3 * FOUND_AFTER_MS)
+    cluster.run(3 * BOOTSTRAP_DELAY_MS)
     assert not busy.engine.has_joined
     assert not younger.engine.has_joined
     cluster.heal()

@@ -158,7 +158,7 @@ def test_newer_pause_update_wins_in_any_arrival_order() -> None:
     for words in ([on, off], [off, on]):
         pauses = Pauses()
         for word in words:
-            pauses.learn([word], START_MS)
+            pauses.merge([word], START_MS)
         assert pauses.active == []
         assert pauses.known == [off]
 

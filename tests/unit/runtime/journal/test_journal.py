@@ -32,7 +32,7 @@ from zhero.core.journal import compaction
 from zhero.core.journal import writer as journal
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
-from zhero.core.membership.roster import Roster
+from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import ShardLog, Shards
 from zhero.core.schema.effects import Outbox, Persist
@@ -134,7 +134,7 @@ class Home:
 
     def __init__(self, slice_: Shard | None = None, found: StoredSegment | None = None) -> None:
         self.outbox = Outbox()
-        roster = Roster(MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:1", 1, "0"))
+        roster = MemberList(MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:1", 1, "0"))
         self.log = ShardLog(slice_ or Shard("own", LIFE, 1, Limits()))
         shards = Shards(self.log)
         replicas = Replicas(shards, Limits(), self.outbox)
