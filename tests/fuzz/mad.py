@@ -165,7 +165,7 @@ class Ward:
             log = self.mad.engine.shards.own
             lie = dataclasses.replace(lie, shard_id=log.id)
             if isinstance(lie, AppendEntries):
-                lie.first_index = log.last + 1
+                lie.first_index = log.last_index + 1
         return lie
 
     def heal(self) -> None:

@@ -42,7 +42,11 @@ class Line:
 LINES: dict[str, Line] = {
     # --- P1: an accepted job is never lost ---
     "an ack counts for later entries too": Line(
-        "P1", "replication.home", "follower.receipt = message.last_index", "follower.receipt = log.last_index", "far"
+        "P1",
+        "replication.home",
+        "backup.acked_index = message.last_index",
+        "backup.acked_index = log.last_index",
+        "far",
     ),
     "a snapshot chunk is not applied": Line(
         "P1", "replication.backup", "replica.shard.import_chunk(message.chunk)", "pass", "deaths"
@@ -51,7 +55,10 @@ LINES: dict[str, Line] = {
         "P1", "replication.backup", "            replica.shard.apply(entry)", "            pass", "deaths"
     ),
     "a dead backup still counts": Line(
-        "P1", "replication.home", "gone = [life for life in followers if life not in self._roster]", "gone = []"
+        "P1",
+        "replication.home",
+        "gone = [incarnation for incarnation in backups if incarnation not in self._member_list]",
+        "gone = []",
     ),
     "a takeover merges no jobs": Line(
         "P1",
@@ -76,21 +83,21 @@ LINES: dict[str, Line] = {
     "an enqueue is accepted before it is replicated": Line(
         "P1",
         "replication.log",
-        "return not self.waits.get(copies) and self.committed(copies) >= self.shard.last_index",
+        "return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index",
         "return True",
         "far",
     ),
     "a job starts before it is replicated": Line(
         "P1",
         "replication.log",
-        "self.shard.release_committed(self.committed)",
-        "self.shard.release_committed(lambda copies: self.shard.last_index)",
+        "self.shard.release_committed(self.commit_index)",
+        "self.shard.release_committed(lambda replica_count: self.shard.last_index)",
         "far",
     ),
     "a dead primary triggers no takeover": Line(
         "P1",
         "failover.takeover",
-        "            for shard_id in self._replicas.of(incarnation):\n                self.start(shard_id, now_ms)",
+        "            for shard_id in self._replicas.shards_of(incarnation):\n                self.start(shard_id, now_ms)",
         "            pass",
         "deaths",
     ),
@@ -207,7 +214,7 @@ LINES: dict[str, Line] = {
     "a shard stays frozen after a failed handoff": Line(
         "P6",
         "failover.transfer",
-        "handoff = self._outgoing.pop(shard_id)\n        handoff.log.frozen = False\n",
+        "handoff = self._outgoing.pop(shard_id)\n        handoff.log.is_frozen = False\n",
         "handoff = self._outgoing.pop(shard_id)\n",
     ),
     "the ranking of owners is reversed": Line(

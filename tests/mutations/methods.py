@@ -52,7 +52,7 @@ def lose_the_last_of_a_batch(put: Any, shard: Shard, entry: Any) -> None:
 
 
 def drop_what_ended(append: Any, log: ShardLog, entry: Any) -> None:
-    if type(entry).__name__ != "Done" or log.last % 7:
+    if type(entry).__name__ != "Done" or log.last_index % 7:
         append(log, entry)
 
 
@@ -107,7 +107,7 @@ def never_claim_the_lower(order: Any, queue: ReadyQueue) -> Any:
 
 
 def cancel_what_runs(cancel: Any, calls: JobCalls, asker: Any, call: Any, now_ms: int) -> None:
-    log = calls._shards.holding(call.job)
+    log = calls._shards.find_job(call.job)
     if log is not None and call.job in log.shard.records:
         calls._outbox.reply(asker, ActionResult(True))
     else:
@@ -131,10 +131,10 @@ def lose_a_dead_letter(die: Any, shard: Shard, entry: Any) -> None:
 
 
 def tell_a_copy_less(append: Any, log: ShardLog, entry: Any) -> None:
-    if isinstance(entry, ScheduleSet) and entry.task == "clock" and log.last > 20:
-        log.tap, tap = None, log.tap
+    if isinstance(entry, ScheduleSet) and entry.task == "clock" and log.last_index > 20:
+        log.on_append, tap = None, log.on_append
         append(log, entry)
-        log.tap = tap
+        log.on_append = tap
     else:
         append(log, entry)
 
@@ -145,7 +145,7 @@ def refute_nothing(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, now_m
 
 
 def accept_an_old_life(hear: Any, swim: Swim, sender: Any, told: MemberUpdate, better: Any, now_ms: int) -> None:
-    swim._roster.departed.pop(told.member.incarnation, None)
+    swim._member_list.departed.pop(told.member.incarnation, None)
     hear(swim, sender, told, better, now_ms)
 
 

@@ -136,7 +136,7 @@ class Caller:
 def followers(node: zhero.Node) -> dict[str, list[str]]:
     """Return the backups of each local shard. This reads private state, because no public API exposes it."""
     engine = node._driver._engine  # type: ignore[union-attr]
-    names = engine._roster.name_of
+    names = engine._member_list.name_of
     return {log.name: sorted(names(life) for life in log.backups) for log in engine._shards}
 
 

@@ -45,14 +45,14 @@ class Kept:
     portions: dict[int, JournalChunk] = field(default_factory=dict[int, JournalChunk])
 
     def __post_init__(self) -> None:
-        tap = self.log.tap
+        tap = self.log.on_append
         assert tap is not None
 
         def hear(number: int, entry: Entry) -> None:
             tap(number, entry)
             self.folding.track_entry(entry, self.log.shard)
 
-        self.log.tap = hear
+        self.log.on_append = hear
 
     def fold(self) -> None:
         number = self.folding.next_chunk

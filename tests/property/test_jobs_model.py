@@ -275,10 +275,10 @@ def copy_by_entries(log: ShardLog) -> Shard:
     copy = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
 
     def tap(number: int, entry: Entry) -> None:
-        assert number == log.last
+        assert number == log.last_index
         copy.apply(entry)
 
-    log.tap = tap
+    log.on_append = tap
     return copy
 
 

@@ -174,7 +174,7 @@ def test_diverged_shards_merge_without_losing_jobs(
     ended = {name: {job for job in IDS if job in it.shard.results} for name, it in (("one", one), ("other", other))}
     follower = copy_of(other.shard, C).shard
     entries: list[Entry] = []
-    other.tap = lambda number, entry: entries.append(entry)
+    other.on_append = lambda number, entry: entries.append(entry)
     chunks: list[Chunk] = [*export_all(one.shard), export_schedules(one.shard)]
     for chunk in chunks:
         merge(other, chunk, ShardId("own", A, 1), 3_000)

@@ -66,7 +66,7 @@ def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch)
 
     def forget(self: JournalWriter, *given: object) -> None:
         for log in self._shards:
-            log.kept_entries = log.kept_entries[:0]
+            log.unjournaled_entries = log.unjournaled_entries[:0]
         flush(self, *given)  # type: ignore[arg-type]
 
     monkeypatch.setattr(JournalWriter, "flush", forget)

@@ -8,7 +8,7 @@ from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
-from zhero.core.replication.log import ShardLog, Shards
+from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Put
 from zhero.core.schema.messages import SnapshotChunk, StartReplica
@@ -38,7 +38,7 @@ def journal_of(home: Incarnation, own: Shard, copied: Shard) -> Disk:
 def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
     """Return the journal writes of a node that is the primary of `own` and a backup of `replica`."""
     outbox = Outbox()
-    shards = Shards(ShardLog(Shard("own", home, 1, Limits())))
+    shards = LocalShards(ShardLog(Shard("own", home, 1, Limits())))
     replicas = Replicas(shards, Limits(), outbox)
     journal = JournalWriter(
         MemberList(MemberInfo(home, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
@@ -46,7 +46,7 @@ def writes_of(home: Incarnation, own: Shard, copied: Shard) -> list[Persist]:
     for job, held in own.ready.items():
         shards.own.append(Put(own.headers.header_of(held), [(job, NO_PARAMS)], 1_000 + job))
     shard_id = ShardId("own", copied.primary, 1)
-    replicas.on_follow(copied.primary, StartReplica(shard_id, copied.last_index, 1_000), 1_000)
-    replicas.on_copied(copied.primary, SnapshotChunk(shard_id, next(export_all(copied)), True), 1_000)
+    replicas.handle_start_replica(copied.primary, StartReplica(shard_id, copied.last_index, 1_000), 1_000)
+    replicas.handle_snapshot_chunk(copied.primary, SnapshotChunk(shard_id, next(export_all(copied)), True), 1_000)
     journal.flush(None, 1_000)
     return [effect for effect in outbox.drain() if isinstance(effect, Persist)]

@@ -15,7 +15,7 @@ from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
-from zhero.core.replication.log import ShardLog, Shards
+from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import Assigned, DeadLettered, Done, Imported, Put
 from zhero.core.schema.facts import DiskFailed, DiskFull, Recovered, TakeoverCompleted
@@ -348,11 +348,11 @@ def copies_of_two_lives(early: str, late: str) -> tuple[Cluster, list[JobId]]:
     cluster.run(200)
     crash(cluster, "a", early)
     a = back(cluster, "a", works_ms=SLOW_MS)
-    cluster.until(lambda: not a.engine.shards.own.frozen)
+    cluster.until(lambda: not a.engine.shards.own.is_frozen)
     cluster.start(late, "a", has_disk=True)
     cluster.peers[late].works_ms = SLOW_MS
     cluster.peers[late].define(T, ONCE, ALL)
-    cluster.until(lambda: any(it.receipt > 0 for it in a.engine.shards.own.followers.values()))
+    cluster.until(lambda: any(it.acked_index > 0 for it in a.engine.shards.own.backups.values()))
     cluster.run(200)
     crash(cluster, "a", late)
     cluster.begun.clear()
@@ -366,7 +366,7 @@ def test_node_leaving_before_it_joins_keeps_recovered_shards_frozen() -> None:
     a = back(cluster, "a", "b")
     ref = a.ask(Leave(0))
     cluster.until(lambda: ref in a.replies)
-    assert [log.name for log in a.engine.shards if log.frozen] == ["own", "delayed"]
+    assert [log.name for log in a.engine.shards if log.is_frozen] == ["own", "delayed"]
 
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
@@ -467,13 +467,15 @@ class Keeper:
         self.shard_id = ShardId("own", self.shard.primary, 1)
         self.disk, self.outbox = Disk(NodeId(b"k" * 16)), Outbox()
         me = MemberInfo(Incarnation(self.disk.node, 5, 0), "keeper", "tcp://keeper:1", 1, "0")
-        shards = Shards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
+        shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, Limits())))
         self.replicas = Replicas(shards, Limits(), self.outbox)
         self.parts: list[ShardId] = []  # The shards that peers have reported as merged into this one.
         self.journal = JournalWriter(
             MemberList(me), shards, self.replicas, self.outbox, lambda shard_id: self.parts, is_enabled=True
         )
-        self.replicas.on_follow(self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000)
+        self.replicas.handle_start_replica(
+            self.shard.primary, StartReplica(self.shard_id, self.shard.last_index, 1_000), 1_000
+        )
 
     def write(self) -> None:
         """Write the pending journal operations to the disk."""
@@ -484,14 +486,14 @@ class Keeper:
 def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None:
     it = Keeper()
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
-    it.replicas.on_entries(
+        it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+    it.replicas.handle_append_entries(
         it.shard.primary,
         AppendEntries(it.shard_id, 2, [Put(it.header, [(JobId(2), NO_PARAMS)], 1_001, more=more)]),
         1_000,
     )
     it.journal.flush(None, 1_001)
-    it.replicas.on_entries(
+    it.replicas.handle_append_entries(
         it.shard.primary, AppendEntries(it.shard_id, 3, [Put(it.header, [(JobId(3), NO_PARAMS)], 1_002)]), 1_000
     )
     it.journal.flush(None, 1_002)
@@ -511,12 +513,12 @@ def test_entries_arriving_with_a_snapshot_are_journaled_once(more: bool) -> None
 def test_late_result_replaces_the_live_job_in_a_replica() -> None:
     it = Keeper()
     for chunk in export_jobs(it.shard, it.shard.live()):
-        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True, True), 1_000)
+        it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True, True), 1_000)
     it.journal.flush(None, 1_000)
     it.shard.apply(done := Done([JobId(1)], [SUCCEEDED], 1_001))
     (ended,) = export_results(it.shard, [JobId(1)])
-    it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, ended, False), 1_000)
-    it.replicas.on_entries(it.shard.primary, AppendEntries(it.shard_id, 2, [done]), 1_000)
+    it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, ended, False), 1_000)
+    it.replicas.handle_append_entries(it.shard.primary, AppendEntries(it.shard_id, 2, [done]), 1_000)
     it.journal.flush(None, 1_001)
     it.write()
     (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)
@@ -530,8 +532,10 @@ def test_replica_remembers_imported_shards_after_a_restart() -> None:
     it = Keeper()
     source = ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1)
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
-    it.replicas.on_entries(it.shard.primary, AppendEntries(it.shard_id, 2, [Imported(source, Chunk())]), 1_000)
+        it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+    it.replicas.handle_append_entries(
+        it.shard.primary, AppendEntries(it.shard_id, 2, [Imported(source, Chunk())]), 1_000
+    )
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
@@ -542,7 +546,7 @@ def test_replica_remembers_the_sources_of_its_snapshot_after_a_restart() -> None
     it = Keeper()
     it.parts.append(source := ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1))
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+        it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_000)
     it.write()
     peer = Cluster().start("keeper", disk=it.disk)
@@ -558,7 +562,7 @@ def test_dead_letter_order_survives_a_restart() -> None:
     it.shard.apply(DeadLettered(JobId(2), failed, 1_002))
     it.shard.apply(DeadLettered(JobId(1), failed, 1_003))
     for chunk in export_all(it.shard):
-        it.replicas.on_copied(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
+        it.replicas.handle_snapshot_chunk(it.shard.primary, SnapshotChunk(it.shard_id, chunk, True), 1_000)
     it.journal.flush(None, 1_003)
     it.write()
     (found,) = (shelf for shelf in it.disk.found().segments if shelf.shard_id == it.shard_id)

@@ -31,7 +31,7 @@ from zhero.core.schema.values import NO_PARAMS, JobId, JobState, TaskSpec
 def followers(peer: Peer) -> list[str]:
     """Return the names of the members that have an in-sync replica of the peer's own shard."""
     rows = {it.life: it.name for it in peer.cluster.peers.values()}
-    return sorted(rows[life] for life, it in peer.engine.shards.own.followers.items() if it.receipt >= 0)
+    return sorted(rows[life] for life, it in peer.engine.shards.own.backups.items() if it.acked_index >= 0)
 
 
 def backup_of(cluster: Cluster, peer: Peer) -> Peer:
@@ -468,7 +468,7 @@ def test_job_limits_never_reject_existing_jobs() -> None:
     cluster.kill("a")
     b = cluster.peers["b"]
     cluster.run(8_000)
-    assert all(b.engine.shards.holding(job) for job in jobs)
+    assert all(b.engine.shards.find_job(job) for job in jobs)
     assert b.engine.shards.delayed is not None
     b.put("t")
     assert isinstance(b.answer, Refused)
@@ -501,8 +501,8 @@ def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     b.define(T)
     cluster.until(lambda: bool(cluster.said(SnapshotChunk)))
     new: list[JobId] = []
-    followers_of = [log.followers for log in a.engine.shards]
-    while any(b.life not in it or it[b.life].receipt < 0 for it in followers_of):
+    followers_of = [log.backups for log in a.engine.shards]
+    while any(b.life not in it or it[b.life].acked_index < 0 for it in followers_of):
         new += a.put("t", 2, delay_ms=delay_ms)  # accepted once the replica is in sync
         a.ask(CancelJob(jobs.pop()))
         cluster.run(2)

@@ -34,8 +34,8 @@ from .membership.pauses import ParamsMatcher
 from .membership.roster import DepartedMember, Member, MemberList
 from .recovery import Recovery
 from .replication.backup import Replicas
-from .replication.home import Replication
-from .replication.log import ShardLog, Shards
+from .replication.home import Replicator
+from .replication.log import LocalShards, ShardLog
 from .schema.effects import Outbox
 from .schema.facts import Rejoined
 from .schema.values import Incarnation, MemberInfo
@@ -75,8 +75,8 @@ class Components:
             limits,
         )
         majority = self.majority = self.membership.majority
-        shards = self.shards = Shards(ShardLog(Shard("own", me.incarnation, 1, limits)))
-        self.replication = Replication(
+        shards = self.shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, limits)))
+        self.replication = Replicator(
             *(member_list, shards, majority, limits, outbox, self.membership.link.has_capacity),
             lambda: placement.takeover.count_jobs_without_primary(),
         )
@@ -84,13 +84,13 @@ class Components:
         self.admission = Admission(
             *(me.name, shards, member_list.specs, majority, limits, outbox),
             lambda: self.replicas.disk_is_full,
-            self.replication.full_backup,
+            self.replication.full_backup_name,
             lambda: placement.takeover.importing_shards(),
             key_of,
-            self.replication.knows_all,
+            self.replication.supports_all_entries,
             member_list.signatures,
         )
-        self.starts = StartGate(outbox, self.replicas.receipt_reaches)
+        self.starts = StartGate(outbox, self.replicas.is_acked)
         self.assignments = Assignments(member_list, majority, outbox, shards, self.starts)
         self.scheduler = Scheduler(
             shards, member_list.specs, outbox, self.assignments.last_occurrences, calendar, member_list.pauses.tasks
@@ -255,17 +255,17 @@ class Components:
         waiters = self.waiters.take_waiters(log)
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)
-            term = log.term + 1 if log.home == self.member_list.local.info.incarnation else 1
-            self.shards.begin(
+            term = log.term + 1 if log.primary == self.member_list.local.info.incarnation else 1
+            self.shards.activate(
                 ShardLog(Shard("own", self.member_list.local.info.incarnation, log.shard.epoch, self._limits), term)
             )
         else:
-            self.shards.lose_delayed()
+            self.shards.drop_delayed()
             self.ownership.relinquish(now_ms)
-        log.let_go()
+        log.release_all()
         for caller, job, cancel in waiters:
             self.calls.reroute(caller, job, cancel, now_ms)
-        if not self.shards.own.frozen:
+        if not self.shards.own.is_frozen:
             self.calls.resume_deferred(now_ms)
 
     def _handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:

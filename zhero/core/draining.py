@@ -32,8 +32,8 @@ from .journal.writer import JournalWriter
 from .membership.membership import Membership
 from .membership.roster import Member, MemberList
 from .replication.backup import Replicas
-from .replication.home import Replication
-from .replication.log import ShardLog, Shards
+from .replication.home import Replicator
+from .replication.log import LocalShards, ShardLog
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
 from .schema.messages import NO_REPLICA, ReplicaAck
@@ -64,13 +64,13 @@ class Draining:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         membership: Membership,
         admission: Admission,
         calls: Calls,
         assignments: Assignments,
         dispatcher: Dispatcher,
-        replication: Replication,
+        replication: Replicator,
         replicas: Replicas,
         takeover: Takeover,
         transfer: Handoffs,
@@ -197,7 +197,7 @@ class Draining:
         if successor is not None:
             self._dispatcher.is_closed = self._takeover.is_closed = self._ownership.is_closed = True
             for log in list(self._shards):
-                if log.frozen or (_is_empty(log) and log.name != "delayed"):
+                if log.is_frozen or (_is_empty(log) and log.name != "delayed"):
                     continue
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
@@ -212,7 +212,7 @@ class Draining:
             self._expects_successor_until_ms = None
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
         busy = owes_answers or self._transfer.has_outgoing or self._takeover.is_busy or self._assignments.is_busy
-        busy = busy or self._shards.own.frozen or self._replicas.are_needed(self._member_list)
+        busy = busy or self._shards.own.is_frozen or self._replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
             return
@@ -239,11 +239,11 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Send the leave message and reply to the callers that wait for it."""
-        self._admission.is_closed = self._replication.closed = self._transfer.is_closed = True
+        self._admission.is_closed = self._replication.is_closed = self._transfer.is_closed = True
         self._calls.resume_deferred(now_ms)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave()
         for log in self._shards:
-            if self._journal.is_current and not log.frozen:
+            if self._journal.is_current and not log.is_frozen:
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
@@ -251,11 +251,11 @@ class Draining:
                 self._replication.retire(log)
             else:
                 self._replication.flush(log, now_ms)
-                self._replication.renew(log)  # A backup takes over.
+                self._replication.restart(log)  # A backup takes over.
             # Freeze the shard: the peers would not learn of jobs that finish from now on, and will run them again. A
             # recovered shard may also have a new primary. In seed 7200242 a node left before it had met any peer, and
             # became the owner of a delayed shard that already had one.
-            log.frozen = log.frozen or bool(self._member_list.others)
+            log.is_frozen = log.is_frozen or bool(self._member_list.others)
         self._rejoin.close()
         self._membership.leave()
         for caller in self._callers:
@@ -274,7 +274,7 @@ class Draining:
     def _has_staying_replica(self, log: ShardLog) -> bool:
         """Return whether a staying member has a full replica, or will have one when it receives the leave message."""
         members = [
-            self._member_list.get(incarnation) for incarnation, item in log.followers.items() if item.receipt >= 0
+            self._member_list.get(incarnation) for incarnation, item in log.backups.items() if item.acked_index >= 0
         ]
         return any(member is not None and not member.is_leaving for member in members)
 
@@ -309,7 +309,12 @@ class Draining:
             if not (member.is_leaving or member.is_lagging or member.incarnation in self._refused_by)
         ]
         return next(
-            (member.incarnation for member in candidates if self._replication.has_all(log, member.incarnation)), None
+            (
+                member.incarnation
+                for member in candidates
+                if self._replication.has_full_replica(log, member.incarnation)
+            ),
+            None,
         )
 
     def _handle_handoff_result(self, successor: Incarnation, into: ShardId | None, now_ms: int) -> None:

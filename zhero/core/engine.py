@@ -47,7 +47,7 @@ from .membership.pauses import never_matches as matches_never
 from .membership.roster import definition_of
 from .message_router import MessageRouter
 from .replication.backup import Replicas
-from .replication.log import Shards
+from .replication.log import LocalShards
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.facts import ReportIgnored
@@ -172,7 +172,7 @@ class Engine:
 
     def members(self, now_ms: int) -> list[MemberStatus]:
         """Return the status of all members, as this node sees them."""
-        return self._membership.statuses(self._ownership.owner, self._replication.degraded(), now_ms)
+        return self._membership.statuses(self._ownership.owner, self._replication.degraded_count(), now_ms)
 
     @property
     def heartbeat_ms(self) -> int:
@@ -183,10 +183,10 @@ class Engine:
         """Return the heartbeat to publish every `heartbeat_ms`. The runtime fills in its number and the loop's age."""
         self._inspection.minutes.advance(now_ms)
         slots = 0 if self._assignments.is_closed else self._member_list.local.slots
-        return self._membership.make_heartbeat(now_ms, slots, self._replicas.full())
+        return self._membership.make_heartbeat(now_ms, slots, self._replicas.full_percent())
 
     @property
-    def shards(self) -> Shards:
+    def shards(self) -> LocalShards:
         """The shards for which this node is the primary; exposed for the simulator and the tests."""
         return self._shards
 
@@ -410,7 +410,7 @@ class Engine:
         """Handle all timers that are due."""
         self._detect_pause(now_ms)
         self._membership.tick(now_ms)
-        self._replicas.forget(self._member_list, now_ms)
+        self._replicas.expire(self._member_list, now_ms)
         self._journal.tick(now_ms)
         for log, lost in self._dispatcher.tick(now_ms):
             self._dispositions.handle_returned(log, self.me.incarnation, self._assignments.take_rejected(lost), now_ms)
@@ -495,7 +495,7 @@ class Engine:
         if pending_work.cluster:
             self._process_cluster(now_ms)
         if pending_work.acks:
-            self._replicas.settle()
+            self._replicas.process_pending()
         self._process_jobs(now_ms)
         if pending_work.cluster:
             self._process_queries(now_ms)
@@ -520,7 +520,7 @@ class Engine:
         self._components.apply_member_changes(now_ms)
         if self._majority.take_wait_ended():
             self._calls.resume_deferred(now_ms)
-        self._replicas.settle()  # Send pending acks first, because a takeover may drop their replica.
+        self._replicas.process_pending()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.process_pending(now_ms)
         self._placement.process_pending(now_ms)
         for log, refused in self._dispatcher.take_rejected():
@@ -539,8 +539,8 @@ class Engine:
             if shards.own.shard.uncommitted.queues and not pending_work.dispatch:
                 is_single = dispatcher.dispatch_single(now_ms)
             for log in shards.logs:
-                if log.waits or log.shard.uncommitted.queues:
-                    log.release()  # Commit first, so that newly committed jobs are assigned with the rest.
+                if log.commit_waiters or log.shard.uncommitted.queues:
+                    log.release_committed()  # Commit first, so that newly committed jobs are assigned with the rest.
         has_progressed = True
         while has_progressed:
             has_progressed = False
@@ -558,18 +558,20 @@ class Engine:
             for log in shards.logs:
                 if log.shard.finished or log.shard.moved_jobs:
                     has_progressed |= self._reports.process_pending(log, now_ms)
-                if log.shard.requested_replica_counts != log.copies_chosen:  # A job requests a new number of backups.
+                if (
+                    log.shard.requested_replica_counts != log.chosen_replica_counts
+                ):  # A job requests a new number of backups.
                     pending_work.cluster = True
             if pending_work.cluster:
-                has_progressed |= self._replication.settle(now_ms)
+                has_progressed |= self._replication.process_pending(now_ms)
                 continue
             for log in shards.logs:
-                if log.pending:
+                if log.unsent_entries:
                     self._replication.flush(log, now_ms)
-                if log.kept_entries:
+                if log.unjournaled_entries:
                     pending_work.journal = True
                 if log.shard.uncommitted.queues:
-                    has_progressed |= log.release()
+                    has_progressed |= log.release_committed()
         if pending_work.assignments:
             self._assignments.process_pending(self._assignments.has_waiting_primaries and dispatcher.has_local_work)
         if self._scheduler.skipped:
@@ -577,7 +579,7 @@ class Engine:
 
     def _process_queries(self, now_ms: int) -> None:
         """Emit warnings, answer queries and advance a shutdown. This runs last, as it depends on the state of jobs."""
-        self._replication.warn(now_ms)
+        self._replication.report_degraded(now_ms)
         if self._task_tables.may_have_missing_tasks:
             self._task_tables.report_missing()
         self._draining.process_pending(now_ms)
@@ -601,7 +603,7 @@ class Engine:
             self._has_stable_primaries()
             and self._membership.is_member
             and self._replication.is_steady
-            and not (self._membership.is_unconfirmed or self._dispatcher.is_unconfirmed or self._shards.own.frozen)
+            and not (self._membership.is_unconfirmed or self._dispatcher.is_unconfirmed or self._shards.own.is_frozen)
             and not self._replicas.disk_is_full
             and self._reports.deadline_ms() is None
         )

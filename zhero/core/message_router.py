@@ -58,10 +58,10 @@ class MessageRouter:
         """Build the table of handlers for messages from members, by message type."""
         calls, replicas, assignments = components.calls, components.replicas, components.assignments
         cluster_handlers: dict[type[Any], _Handler] = {
-            StartReplica: replicas.on_follow,
-            SnapshotChunk: replicas.on_copied,
-            BackupList: lambda sender, message, now_ms: replicas.on_followers(sender, message),
-            DropReplica: lambda sender, message, now_ms: replicas.on_unfollow(sender, message),
+            StartReplica: replicas.handle_start_replica,
+            SnapshotChunk: replicas.handle_snapshot_chunk,
+            BackupList: lambda sender, message, now_ms: replicas.handle_backup_list(sender, message),
+            DropReplica: lambda sender, message, now_ms: replicas.handle_drop_replica(sender, message),
             **components.placement.handlers,
             RecallJobs: lambda sender, message, now_ms: assignments.handle_recall(sender, message),
             RunsObsolete: lambda sender, message, now_ms: assignments.handle_runs_obsolete(sender, message),
@@ -73,8 +73,8 @@ class MessageRouter:
             PeerRequest: calls.handle_peer_request,
             PeerResponse: calls.handle_peer_response,
             AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
-            AppendEntries: replicas.on_entries,
-            ReplicaAck: components.replication.on_received,
+            AppendEntries: replicas.handle_append_entries,
+            ReplicaAck: components.replication.handle_ack,
             AssignJobs: lambda sender, message, now_ms: assignments.handle_assign_jobs(sender, message),
             ReportsAcked: lambda sender, message, now_ms: assignments.handle_reports_acked(sender, message),
             NoWork: lambda sender, message, now_ms: assignments.flow_control.handle_no_work(sender, message),

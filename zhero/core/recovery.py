@@ -31,7 +31,7 @@ from .limits import Limits
 from .membership.majority import Majority
 from .membership.roster import MemberList
 from .replication.backup import Replica, Replicas
-from .replication.log import ShardLog, Shards
+from .replication.log import LocalShards, ShardLog
 from .schema.effects import Outbox
 from .schema.entries import Imported, PrimaryRejoined
 from .schema.facts import Recovered
@@ -45,7 +45,7 @@ class Recovery:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         majority: Majority,
         replicas: Replicas,
         assignments: Assignments,
@@ -80,10 +80,12 @@ class Recovery:
         for segment in contents.segments:
             shard = rebuild_shard(segment, self._limits)
             if segment.is_replica:
-                replica = Replica(shard, shard.last_index, segment.behind_ms, True, written=shard.last_index)
-                self._replicas.put(segment.shard_id, replica)
+                replica = Replica(shard, shard.last_index, segment.behind_ms, True, journaled_index=shard.last_index)
+                self._replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
-                    replica.pieces = list(export_all(shard))  # The replica is not stored in any segment yet.
+                    replica.unjournaled_chunks = list(
+                        export_all(shard)
+                    )  # The replica is not stored in any segment yet.
                     for source in _imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
@@ -97,8 +99,8 @@ class Recovery:
                 self._takeover.expected[segment.shard_id] = None
                 continue
             log = ShardLog(shard, segment.shard_id.term)
-            log.home, log.frozen = segment.shard_id.primary, True
-            self._shards.begin(log)
+            log.primary, log.is_frozen = segment.shard_id.primary, True
+            self._shards.activate(log)
             self._journal.attach(log, segment)
             self._rejoin.last_indexes[log.id] = shard.last_index - _count_frozen_entries(segment)
             self._has_frozen_shards = True
@@ -167,7 +169,7 @@ class Recovery:
             self._replicas.drop(shard_id)
             return True
         if has_timed_out:
-            replica.followers = [member.incarnation for member in self._member_list.others]
+            replica.backups = [member.incarnation for member in self._member_list.others]
             self._takeover.start(shard_id, now_ms)
         return has_timed_out
 
@@ -178,7 +180,7 @@ class Recovery:
     def handle_shard_moved(self, log: ShardLog) -> None:
         """Record that the shards that were merged into a recovered shard have moved with it to its new primary."""
         into = self._assignments.moves.destinations.get(log.id)
-        if into is not None and log.home != self._member_list.local.incarnation:
+        if into is not None and log.primary != self._member_list.local.incarnation:
             name = self._rejoin.next_shard_id(log.id)
             for source in [source for source, item in self._assignments.moves.destinations.items() if item == name]:
                 self._assignments.moves.destinations[source] = into

@@ -143,7 +143,7 @@ def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
     cluster.run(20)
     with monkeypatch.context() as backups:
         following = {peer.life: other.life for peer, other in zip(peers, peers[1:] + peers[:1], strict=True)}
-        backups.setattr(Draining, "_caught_up_backup", lambda self, log: following[log.home])
+        backups.setattr(Draining, "_caught_up_backup", lambda self, log: following[log.primary])
         refs = [peer.ask(Leave(WITHIN_MS)) for peer in peers]
     cluster.run(WITHIN_MS // 2)
     assert [peer.replies.get(ref) for peer, ref in zip(peers, refs, strict=True)] == [LeaveResult(0)] * len(ring)

@@ -616,7 +616,7 @@ def test_entries_are_appended_with_consecutive_indexes() -> None:
         def tap(number: int, entry: Entry, name: str = name) -> None:
             heard.setdefault(name, []).append(number)
 
-        log.tap = tap
+        log.on_append = tap
     for job in (*node.enqueue("mail"), *node.enqueue("mail", delay_ms=5)):
         node.tick(6)
         node.finished(job)

@@ -21,7 +21,7 @@ from ..jobs.history import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
 from ..membership.majority import Majority
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
 from ..schema.entries import Put
@@ -52,7 +52,7 @@ class Admission:
     def __init__(
         self,
         name: str,
-        shards: Shards,
+        shards: LocalShards,
         specs: Mapping[str, TaskSpec],
         majority: Majority,
         limits: Limits,

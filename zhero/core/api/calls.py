@@ -16,8 +16,8 @@ from ..failover.owner import Ownership
 from ..limits import NAME_MAX_LENGTH, Limits, Profile
 from ..membership.membership import Membership
 from ..membership.roster import MemberList
-from ..replication.home import Replication
-from ..replication.log import Shards
+from ..replication.home import Replicator
+from ..replication.log import LocalShards
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import (
     AwaitResult,
@@ -58,10 +58,10 @@ class Calls:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         membership: Membership,
         ownership: Ownership,
-        replication: Replication,
+        replication: Replicator,
         scheduler: Scheduler,
         admission: Admission,
         waiters: Waiters,
@@ -154,12 +154,12 @@ class Calls:
         majority = self._membership.majority
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
             may_accept = majority.has_lease and not self._admission.is_closed
-            return isinstance(call, Enqueue) and may_accept and self._shards.own.frozen
+            return isinstance(call, Enqueue) and may_accept and self._shards.own.is_frozen
         will_refuse = not majority.has_lease and isinstance(call, Enqueue)
         is_not_ready = (
             not self._membership.is_member
             or majority.is_awaiting_first_lease
-            or (self._shards.own.frozen and not will_refuse)
+            or (self._shards.own.is_frozen and not will_refuse)
         )
         return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
 
@@ -212,9 +212,11 @@ class Calls:
                 return False
         else:
             job = JobId(getattr(call, "job", 0))
-            log = self._shards.holding(job)
+            log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
-            if (log is not None and log.frozen) or not (is_known or self._scheduler.next_occurrence(job) is not None):
+            if (log is not None and log.is_frozen) or not (
+                is_known or self._scheduler.next_occurrence(job) is not None
+            ):
                 return False
             if isinstance(call, SaveCheckpoint) and log is not None and self._replication.has_unknown_backup(log):
                 return False  # The checkpoint could not be replicated now. The call is repeated shortly.
@@ -223,7 +225,7 @@ class Calls:
 
     def _has_job(self, job: JobId) -> bool:
         """Return whether the job is in a local shard, or is part of a handoff."""
-        return self._shards.holding(job) is not None or self._is_moving(job)
+        return self._shards.find_job(job) is not None or self._is_moving(job)
 
     def abandon(self, caller: Caller) -> None:
         """Drop the state of a caller that no longer waits. A deferred enqueue is still carried out."""

@@ -11,7 +11,7 @@ from ..failover.owner import Ownership
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.membership import Membership
 from ..membership.roster import MemberList
-from ..replication.home import Replication
+from ..replication.home import Replicator
 from ..schema.effects import Caller, Outbox
 from ..schema.requests import (
     ActionResult,
@@ -51,7 +51,7 @@ class ClusterCalls:
         member_list: MemberList,
         membership: Membership,
         ownership: Ownership,
-        replication: Replication,
+        replication: Replicator,
         scheduler: Scheduler,
         inspection: Inspection,
         gather: Gather,
@@ -81,7 +81,7 @@ class ClusterCalls:
             CountJobs: lambda call, now_ms: inspection.count(self._upcoming_count()),
             GetStats: lambda call, now_ms: inspection.stats(call, now_ms),
             GetStatus: lambda call, now_ms: inspection.status(
-                membership.statuses(ownership.owner, replication.degraded(), now_ms),
+                membership.statuses(ownership.owner, replication.degraded_count(), now_ms),
                 scheduler.schedule_infos(now_ms),
                 self._upcoming_count(),
                 now_ms,

@@ -12,7 +12,7 @@ from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import Limits
 from ..membership.roster import MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller
 from ..schema.entries import CancelRequested
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
@@ -37,7 +37,7 @@ class EnqueueCalls:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         ownership: Ownership,
         scheduler: Scheduler,
         admission: Admission,

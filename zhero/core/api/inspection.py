@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..membership.roster import MemberList
-from ..replication.log import Follower, Shards
+from ..replication.log import BackupState, LocalShards
 from ..schema.requests import (
     ClusterStatus,
     FindJob,
@@ -56,7 +56,7 @@ class Inspection:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         counters: Mapping[str, Mapping[str, int]],
         now_ms: int,
         orphaned_shards: Callable[[], Iterable[Shard]] = tuple,
@@ -184,7 +184,7 @@ class Inspection:
 
     def count_lost_on_leave(self) -> int:
         """Count the unfinished jobs that would be lost if this node left. A broadcast counts as one job."""
-        unreplicated = [log.shard for log in self._shards if not any(map(self._is_safe_backup, log.followers.items()))]
+        unreplicated = [log.shard for log in self._shards if not any(map(self._is_safe_backup, log.backups.items()))]
         return sum(
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
@@ -192,13 +192,13 @@ class Inspection:
             for shard in unreplicated
         )
 
-    def _is_safe_backup(self, backup: tuple[Incarnation, Follower]) -> bool:
+    def _is_safe_backup(self, backup: tuple[Incarnation, BackupState]) -> bool:
         """Return whether the backup has an in-sync replica, and either stays or leaves after this node."""
         member, local = self._member_list.get(backup[0]), self._member_list.local
         stays_longer = member is not None and (
             not member.is_leaving or (member.join_number, member.incarnation) < (local.join_number, local.incarnation)
         )
-        return stays_longer and backup[1].receipt >= 0
+        return stays_longer and backup[1].acked_index >= 0
 
     def missing(self) -> dict[str, int]:
         """Return an upper bound of the number of ready jobs for each task that no member has."""

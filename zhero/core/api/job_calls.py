@@ -10,8 +10,8 @@ from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
 from ..membership.roster import MemberList
-from ..replication.home import Replication
-from ..replication.log import ShardLog, Shards
+from ..replication.home import Replicator
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller, Outbox
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
 from ..schema.messages import RecallJobs
@@ -42,8 +42,8 @@ class JobCalls:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
-        replication: Replication,
+        shards: LocalShards,
+        replication: Replicator,
         scheduler: Scheduler,
         waiters: Waiters,
         routing: Routing,
@@ -77,7 +77,7 @@ class JobCalls:
         job, own = call.job, self._shards.own
         shard = own.shard
         is_fresh = (job in shard.ready or job in shard.in_flight_batches) and job not in shard.results
-        if is_fresh and type(caller) is int and not own.frozen:
+        if is_fresh and type(caller) is int and not own.is_frozen:
             self._waiters.wait(caller, job, cancel=False)
         else:
             self.route(caller, call, now_ms)
@@ -85,7 +85,7 @@ class JobCalls:
     def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
         """Cancel a job of this node, or skip the next occurrence of a schedule."""
         job = call.job
-        log = self._shards.holding(job)
+        log = self._shards.find_job(job)
         if log is None:
             skipped = self._scheduler.skip(job, now_ms)
             delayed = self._shards.delayed
@@ -139,7 +139,7 @@ class JobCalls:
 
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
         """Store a checkpoint, if the caller is the job's current worker."""
-        log = self._shards.holding(call.job)
+        log = self._shards.find_job(call.job)
         record = None if log is None else log.shard.record(call.job)
         worker = self._member_list.local.incarnation if isinstance(caller, int) else caller[0]
         if len(call.state) > CHECKPOINT_MAX_BYTES:
@@ -151,13 +151,13 @@ class JobCalls:
             self._replies.send(caller, ActionResult(False))
         else:
             # A backup of zhero 0.1.0 cannot apply the entry, so the checkpoint is dropped.
-            if self._replication.knows_all(log):
+            if self._replication.supports_all_entries(log):
                 log.append(CheckpointSaved(call.job, call.state))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
         """Run a dead letter again, or release a doubtful job."""
-        log = self._shards.holding(call.job)
+        log = self._shards.find_job(call.job)
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
@@ -169,7 +169,7 @@ class JobCalls:
         self._change_dead_letter(caller, call.job, DeadLetterRemoved)
 
     def _change_dead_letter(self, caller: Caller, job: JobId, entry: type[Revived] | type[DeadLetterRemoved]) -> None:
-        log = self._shards.holding(job)
+        log = self._shards.find_job(job)
         if log is None:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
         elif not log.shard.allows(job, entry):

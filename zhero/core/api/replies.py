@@ -54,7 +54,7 @@ class Replies:
             self.send(caller, answer)
             return
         self._accepting[caller] = (now_ms + self._limits.accept_timeout_ms, answer)
-        log.wait(backups, partial(self._finish_accept, caller, answer))
+        log.add_commit_waiter(backups, partial(self._finish_accept, caller, answer))
 
     def _finish_accept(self, caller: Caller, answer: Accepted) -> None:
         pending = self._accepting.get(caller)

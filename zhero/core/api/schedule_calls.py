@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..dispatch.scheduler import Scheduler
 from ..membership.roster import MemberList
-from ..replication.log import Shards
+from ..replication.log import LocalShards
 from ..schema.effects import Caller
 from ..schema.requests import ActionResult, Call, Refusal, Refused, StartTask, StopTask
 from .replies import Replies
@@ -17,7 +17,7 @@ class ScheduleCalls:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         scheduler: Scheduler,
         routing: Routing,
         replies: Replies,

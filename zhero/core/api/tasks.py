@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..membership.roster import MemberList
-from ..replication.log import Shards
+from ..replication.log import LocalShards
 from ..schema.effects import Outbox
 from ..schema.facts import TaskMissing, TaskMixed, TaskPaused
 from ..schema.values import Pause, TaskSpec, deadline_after, earliest
@@ -34,7 +34,7 @@ class TaskTables:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         ownership: Ownership,
         admission: Admission,
         scheduler: Scheduler,
@@ -76,7 +76,7 @@ class TaskTables:
         pauses.has_changed = False
         member_list.update_tasks_hash()
         member_list.clear_matches()
-        self._shards.hold(*pauses.partial_pauses)
+        self._shards.set_paused(*pauses.partial_pauses)
         if self._ownership.is_local:
             self._scheduler.handle_resumed(now_ms)
         active = {(item.task, item.where): item for item in pauses.active}
@@ -111,9 +111,7 @@ class TaskTables:
 
     def _apply_specs(self, old_specs: dict[str, TaskSpec], now_ms: int) -> None:
         self._admission.clear_header_cache()
-        self._shards.follow_limits(
-            {item.name: item for spec in self._member_list.specs.values() for item in spec.limits}
-        )
+        self._shards.set_limits({item.name: item for spec in self._member_list.specs.values() for item in spec.limits})
         if self._ownership.is_local:
             self._scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()

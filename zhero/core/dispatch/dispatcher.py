@@ -22,7 +22,7 @@ from ...errors import Bug
 from ..jobs.limited import ReadParam
 from ..membership.majority import Majority
 from ..membership.roster import Member, MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.facts import FunctionMissing
@@ -58,7 +58,7 @@ class Dispatcher:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         majority: Majority,
         assignments: Assignments,
         outbox: Outbox,
@@ -135,8 +135,8 @@ class Dispatcher:
         work = group.header.work_key
         if work not in member_list.matched_work:
             return False
-        is_committed = log.committed(replica_count) >= group.index
-        backup = None if is_committed or not log.followers else self._backup_for_early_assignment(log, replica_count)
+        is_committed = log.commit_index(replica_count) >= group.index
+        backup = None if is_committed or not log.backups else self._backup_for_early_assignment(log, replica_count)
         member = self._next_worker(work, now_ms) if is_committed or backup is not None else None
         if member is None or not (is_committed or member.incarnation == backup):
             return self._fairness_wait_until_ms is None
@@ -147,7 +147,7 @@ class Dispatcher:
     def _backup_for_early_assignment(self, log: ShardLog, replica_count: int) -> Incarnation | None:
         """Return the backup that may be assigned a job before it acknowledges the job's entry, or None."""
         backup = log.only_backup(replica_count)
-        if backup is None or log.written is None:
+        if backup is None or log.journaled_index is None:
             return backup
         member = self._member_list.members.get(backup)
         return backup if member is not None and (member.protocol or 0) >= WAITS_FOR_JOURNAL else None
@@ -208,7 +208,7 @@ class Dispatcher:
         """Move the jobs that have permits available to the ready queues, and return whether there were any."""
         has_admitted = False
         for log in self._shards.logs:
-            if log.shard.has_queued and not log.frozen:
+            if log.shard.has_queued and not log.is_frozen:
                 has_admitted |= log.shard.admit_limited(self._read_param, now_ms)
         return has_admitted
 
@@ -224,7 +224,7 @@ class Dispatcher:
         """Return the work keys of the queued jobs, which need only a worker with free capacity."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
-            if log.shard.has_queued and not log.frozen:
+            if log.shard.has_queued and not log.is_frozen:
                 waiting.update(log.shard.waiting_work())
         if waiting:
             self._member_list.match_workers(waiting)
@@ -254,7 +254,7 @@ class Dispatcher:
         return count
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
-        logs = [log for log in self._shards.logs if not log.frozen]
+        logs = [log for log in self._shards.logs if not log.is_frozen]
         if not self._member_list.others:  # a single node needs no load balancing
             local = self._member_list.local
             capacity = self._free_capacity(local)
@@ -285,7 +285,7 @@ class Dispatcher:
         The assignment follows the log entry on the same ordered link, so the worker has the replica before the job.
         """
         for log in self._shards.logs:
-            for replica_count in log.shard.uncommitted.replica_counts() if not log.frozen else ():
+            for replica_count in log.shard.uncommitted.replica_counts() if not log.is_frozen else ():
                 backup = self._backup_for_early_assignment(log, replica_count)
                 if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
                     self._flush_entries(log, now_ms)
@@ -305,7 +305,7 @@ class Dispatcher:
             if not jobs:
                 break
             has_assigned = True
-            self._after_indexes[backup, log.name] = log.last
+            self._after_indexes[backup, log.name] = log.last_index
             self._assign_jobs(log, backup, jobs, now_ms)
             self._charge(member, len(jobs), capacities)
             if len(jobs) < count:
@@ -394,9 +394,9 @@ class Dispatcher:
                     self._start(log, incarnation, immediate)
                     immediate = []
                     self._uncommitted_counts[incarnation] = self._uncommitted_counts.get(incarnation, 0) + 1
-                    self._unsent[job] = log.last
+                    self._unsent[job] = log.last_index
                     log.when_committed(
-                        replica_count, partial(self._start_after_commit, log, job, incarnation, log.last)
+                        replica_count, partial(self._start_after_commit, log, job, incarnation, log.last_index)
                     )
                     continue
             previous = in_flight
@@ -422,7 +422,7 @@ class Dispatcher:
         if record is None or record.worker is None or record.worker[:2] != worker[:2]:
             return
         worker = record.worker  # the worker may have rejoined with a new incarnation
-        if log.frozen:
+        if log.is_frozen:
             return  # the next primary will check this assignment
         if record.cancel_requested:
             log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
@@ -506,7 +506,7 @@ class Dispatcher:
         previous, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
         for log in self._shards.logs:
-            if log.frozen or not log.shard.assigned_counts:
+            if log.is_frozen or not log.shard.assigned_counts:
                 continue
             overdue: dict[Incarnation, list[JobId]] = {}
             for record in log.shard.records.values():
@@ -534,7 +534,7 @@ class Dispatcher:
         for log in self._shards.logs:
             assigned = [record.job for record in log.shard.records.values() if record.worker == local]
             lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
-            rejected = [] if log.frozen else self._assignments.take_rejected(lost)
+            rejected = [] if log.is_frozen else self._assignments.take_rejected(lost)
             if rejected:
                 yield log, rejected
 
@@ -542,11 +542,11 @@ class Dispatcher:
         """Return when a fairness wait ends, a rate limit opens or assignments are checked, whichever is first."""
         wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
         if not (self.is_closed or self.is_unconfirmed):
-            opens = [log.shard.opens_at_ms() for log in self._shards if not log.frozen]
+            opens = [log.shard.opens_at_ms() for log in self._shards if not log.is_frozen]
             wake_at_ms = earliest(wake_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:
             for log in self._shards.logs:
-                if log.shard.assigned_counts and not log.frozen:
+                if log.shard.assigned_counts and not log.is_frozen:
                     return earliest(wake_at_ms, self._check_at_ms)
         return wake_at_ms
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from ..jobs.shard import Shard
 from ..membership.roster import Member, MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import BroadcastStarted, Done
 from ..schema.records import FinishedJob, broadcast_outcome
 from ..schema.values import Incarnation, JobId, JobState, Outcome, Status, child_job_id
@@ -21,7 +21,7 @@ from ..schema.values import Incarnation, JobId, JobState, Outcome, Status, child
 class FanOut:
     """The component that creates the child jobs of broadcasts, and finishes a broadcast after its last child."""
 
-    def __init__(self, member_list: MemberList, shards: Shards) -> None:
+    def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
         self._member_list = member_list
         self._shards = shards
 
@@ -31,7 +31,7 @@ class FanOut:
         A broadcast whose task is paused, or is not defined on any member, keeps waiting.
         """
         for log in self._shards.logs:
-            if log.frozen or not log.shard.has_broadcasts:
+            if log.is_frozen or not log.shard.has_broadcasts:
                 continue
             wanted = log.shard.broadcast_work()
             self._member_list.match_workers(wanted)

@@ -24,7 +24,7 @@ from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.roster import MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, RetryAt, Revived
 from ..schema.records import JobRecord
 from ..schema.values import (
@@ -85,7 +85,7 @@ class WorkflowRunner:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         waiters: Waiters,
         limits: Limits,
         codec: ValueCodec,
@@ -111,7 +111,7 @@ class WorkflowRunner:
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
         """Advance the workflows of a shard whose jobs have changed, or that have deferred work."""
         steps = log.shard.steps
-        if log.frozen or not self._has_all_jobs():
+        if log.is_frozen or not self._has_all_jobs():
             self.resume_at_ms = None  # the engine calls this method again when the shard is usable
             return
         if not steps.deferred or self.resume_at_ms is None or now_ms >= self.resume_at_ms:

@@ -16,7 +16,7 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
 from ..membership.roster import MemberList
-from ..replication.log import Shards
+from ..replication.log import LocalShards
 from ..schema.effects import Outbox
 from ..schema.messages import (
     ActiveAssignment,
@@ -82,14 +82,14 @@ class Assignments:
     """
 
     def __init__(
-        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: Shards, start_gate: StartGate
+        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: LocalShards, start_gate: StartGate
     ) -> None:
         self.start_gate = start_gate
         self.moves = ShardMoves()
         self.flow_control = FlowControl(member_list, outbox)
         self._member_list = member_list
         self._majority = majority
-        self._active_log = shards.deciding
+        self._active_log = shards.get_active
         self._outbox = outbox
         self._pending_work = outbox.pending_work
         self._in_flight: dict[JobId, Assignment] = {}

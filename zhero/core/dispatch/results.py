@@ -13,7 +13,7 @@ from functools import partial
 
 from ..jobs.shard import Shard
 from ..membership.roster import MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.facts import DeadLetterDropped, JobFinished
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
@@ -41,7 +41,7 @@ class ReportRouter:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         dispositions: Dispositions,
         dispatcher: Dispatcher,
         waiters: Waiters,
@@ -78,14 +78,14 @@ class ReportRouter:
     def handle_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
         """Apply the reports of runs that finished on this node, grouped by shard."""
         for shard_id, shard_reports in reports.items():
-            log = self._shards.deciding(shard_id)
+            log = self._shards.get_active(shard_id)
             if log is not None:
                 self._dispositions.handle_reports(log, self._member_list.local.incarnation, shard_reports, now_ms)
 
     # --- reports from other workers -----------------------------------------------------------------------------------
 
     def handle_started(self, sender: Incarnation, message: RunsStarted, now_ms: int) -> None:
-        log = self._shards.deciding(message.shard_id)
+        log = self._shards.get_active(message.shard_id)
         if log is None:
             return
         self._dispositions.handle_started(log, sender, message.jobs, now_ms)
@@ -109,7 +109,7 @@ class ReportRouter:
         log = self._shards.get(message.shard_id)
         if log is None:
             return
-        if log.frozen:
+        if log.is_frozen:
             for report in message.reports:
                 _buffer_report(log, sender, report.job, report)
             return
@@ -137,7 +137,7 @@ class ReportRouter:
         early, self._early = self._early, []
         has_expired = now_ms >= self._early_until_ms
         for sender, message in early:
-            log = self._shards.deciding(message.shard_id)
+            log = self._shards.get_active(message.shard_id)
             if log is None:
                 continue  # the worker will send the report again to the next primary
             ready = [report for report in message.reports if has_expired or _is_known(log.shard, report.job)]
@@ -158,20 +158,20 @@ class ReportRouter:
         log = self._shards.get(message.shard_id)
         if log is None:
             return
-        if log.frozen:
+        if log.is_frozen:
             for job in message.jobs:
                 _buffer_report(log, sender, job, None)
         else:
             self._dispositions.handle_returned(log, sender, message.jobs, now_ms)
 
     def handle_cannot_stop(self, sender: Incarnation, message: CannotStop, now_ms: int) -> None:
-        log = self._shards.deciding(message.shard_id)
+        log = self._shards.get_active(message.shard_id)
         record = None if log is None else log.shard.records.get(message.job)
         if record is not None and record.worker == sender:
             self._waiters.handle_cannot_cancel(message.job)
 
     def handle_missing(self, sender: Incarnation, message: AssignmentsMissing, now_ms: int) -> None:
-        log = self._shards.deciding(message.shard_id)
+        log = self._shards.get_active(message.shard_id)
         if log is not None:
             self._dispositions.handle_missing(log, sender, message.jobs, now_ms)
 
@@ -258,20 +258,22 @@ class ReportRouter:
         # If the only backup ran the job, it keeps its report until the ack and would use it in a takeover. That makes a
         # commit unnecessary, unless a journal must have the result too.
         has_succeeded = outcome.status is Status.SUCCEEDED and child_outcomes is None
-        is_backup = log.written is None and worker in log.followers and worker == log.only_backup(self._backups)
+        is_backup = log.journaled_index is None and worker in log.backups and worker == log.only_backup(self._backups)
         # Only a success is certain to come from the worker: the primary may have decided any other outcome.
         ran_on_backup = has_succeeded and is_backup
         if ran_on_backup or log.is_committed(self._backups):
             self._waiters.handle_job_finished(job, outcome, child_outcomes)
         else:
-            log.wait(self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes))
+            log.add_commit_waiter(
+                self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes)
+            )
 
 
 def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunReport | None) -> None:
     """Keep a report for a frozen shard, in case this node resumes it. None means that the job was returned."""
     record = log.shard.record(job)
     if record is not None and record.worker == worker:
-        log.held_back[job] = (worker, report)
+        log.buffered_reports[job] = (worker, report)
 
 
 def _is_known(shard: Shard, job: JobId) -> bool:

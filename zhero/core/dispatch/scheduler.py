@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 
 from ...errors import Bug
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ..schema.facts import TaskScheduled, TaskUnscheduled
@@ -62,7 +62,7 @@ class Scheduler:
 
     def __init__(
         self,
-        shards: Shards,
+        shards: LocalShards,
         specs: Mapping[str, TaskSpec],
         outbox: Outbox,
         last_occurrences: Mapping[str, int],
@@ -89,7 +89,7 @@ class Scheduler:
     def _schedules(self) -> dict[str, ScheduleState]:
         """The schedules by task, or an empty dict if this node is not the active owner."""
         log = self._shards.delayed
-        return {} if log is None or log.frozen else log.shard.schedules
+        return {} if log is None or log.is_frozen else log.shard.schedules
 
     @property
     def _log(self) -> ShardLog:
@@ -98,7 +98,7 @@ class Scheduler:
         return log
 
     def _append(self, entry: Entry) -> None:
-        assert not self._log.frozen
+        assert not self._log.is_frozen
         self._log.append(entry)
 
     # --- periodic tasks -------------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ class Scheduler:
     def tick(self, now_ms: int, *, run_schedules: bool) -> None:
         """Make up to `DUE_MAX_COUNT` due jobs ready in each shard. If `run_schedules`, also create due occurrences."""
         for log in self._shards:
-            due = [] if log.frozen else log.shard.take_due(now_ms, DUE_MAX_COUNT)
+            due = [] if log.is_frozen else log.shard.take_due(now_ms, DUE_MAX_COUNT)
             if due:
                 log.append(Due(due))
         if run_schedules:
@@ -246,7 +246,7 @@ class Scheduler:
         self._append(ScheduleAdvanced(spec.header(), occurrence_id(spec.name, number), number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
-        due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if not log.frozen])
+        due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if not log.is_frozen])
         if not run_schedules:
             return due_at_ms
         return earliest(due_at_ms, *[schedule.due_at_ms for schedule in self._waiting_schedules()])

@@ -132,7 +132,7 @@ class Dispositions:
 
     def apply_buffered_reports(self, log: ShardLog, now_ms: int) -> None:
         """Apply the reports and returned jobs that were buffered while the shard was frozen."""
-        buffered, log.held_back = log.held_back, {}
+        buffered, log.buffered_reports = log.buffered_reports, {}
         returned: dict[Incarnation, list[JobId]] = {}
         for job, (worker, report) in buffered.items():
             if report is None:

@@ -14,7 +14,7 @@ from itertools import compress
 from ...errors import Bug
 from ..limits import Limits
 from ..membership.roster import MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
 from ..schema.values import Incarnation, JobId, JobState, MemberInfo, Outcome, Status
@@ -25,7 +25,7 @@ COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 class Waiters:
     """The callers that wait for job results or cancellations, and the per-task job counters."""
 
-    def __init__(self, member_list: MemberList, shards: Shards, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, member_list: MemberList, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
         self._member_list = member_list
         self._shards = shards
         self._limits = limits
@@ -48,7 +48,7 @@ class Waiters:
             if outcome is not None:
                 self._outbox.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))
                 return
-        if not is_next_occurrence and self._shards.holding(job) is None:
+        if not is_next_occurrence and self._shards.find_job(job) is None:
             self._outbox.reply(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
             return
         self.wait(caller, job, cancel=False)

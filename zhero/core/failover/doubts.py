@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from ..jobs.shard import Shard
 from ..membership.roster import MemberList
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.entries import Done
 from ..schema.values import JobId, JobState, NodeId, Outcome, Status
 
@@ -46,7 +46,7 @@ def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:
 class InDoubtJobs:
     """Finishes jobs in doubt whose old primary has returned but does not report them."""
 
-    def __init__(self, member_list: MemberList, shards: Shards) -> None:
+    def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
         self._member_list = member_list
         self._shards = shards
         self._returned_at_ms: dict[NodeId, int] = {}
@@ -73,7 +73,7 @@ class InDoubtJobs:
         for node, since_ms in self._returned_at_ms.items():
             if now_ms >= since_ms + HANDOFF_WAIT_MS:
                 for log in logs:
-                    if not log.frozen:
+                    if not log.is_frozen:
                         finish_in_doubt_as_lost(log, node, now_ms)
 
     def deadline_ms(self) -> int | None:

@@ -21,7 +21,7 @@ from ..limits import Limits
 from ..membership.majority import Majority
 from ..membership.roster import Member, MemberList
 from ..replication.backup import Replicas
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.facts import OwnerChanged
 from ..schema.messages import OwnerAnnouncement
@@ -51,7 +51,7 @@ class Ownership:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         majority: Majority,
         limits: Limits,
         outbox: Outbox,
@@ -87,7 +87,7 @@ class Ownership:
 
     @property
     def is_local(self) -> bool:
-        return self._shards.delayed is not None and not self._shards.delayed.frozen
+        return self._shards.delayed is not None and not self._shards.delayed.is_frozen
 
     @property
     def is_idle(self) -> bool:
@@ -98,7 +98,7 @@ class Ownership:
         return (
             current.primary != self._member_list.local.incarnation
             if log is None
-            else current == log.id and not log.frozen
+            else current == log.id and not log.is_frozen
         )
 
     # --- changes of owner ---------------------------------------------------------------------------------------------
@@ -123,9 +123,9 @@ class Ownership:
         log = log or self.prepare_shard(term)
         log.term = max(term, self._max_term + 1)
         log.shard.epoch = max(log.shard.epoch, log.term)
-        log.others_count = len(self._member_list.peers)  # so that even the first imported job waits for replication
+        log.peer_count = len(self._member_list.peers)  # so that even the first imported job waits for replication
         self._needs_announcement = True
-        return self._shards.begin(log)
+        return self._shards.activate(log)
 
     def announce_if_new(self, now_ms: int) -> None:
         """Announce this node as the owner if `become_owner` has created a shard since the last call."""
@@ -138,14 +138,14 @@ class Ownership:
     def announce(self) -> None:
         """Announce to all members that this node is the owner, if it is."""
         log = self._shards.delayed
-        if log is not None and log.home == self._member_list.local.incarnation:
+        if log is not None and log.primary == self._member_list.local.incarnation:
             for member in self._member_list.others:
                 self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_member_added(self, member: Member) -> None:
         """Announce to a new member that this node is the owner, if it is."""
         log = self._shards.delayed
-        if log is not None and log.home == self._member_list.local.incarnation:
+        if log is not None and log.primary == self._member_list.local.incarnation:
             self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_announcement(self, sender: Incarnation, message: OwnerAnnouncement, now_ms: int) -> None:
@@ -159,7 +159,7 @@ class Ownership:
         local_log = self._shards.delayed
         if (
             local_log is not None
-            and local_log.home == self._member_list.local.incarnation
+            and local_log.primary == self._member_list.local.incarnation
             and self._outranks(local_log.id, shard_id)
         ):
             self._outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
@@ -232,9 +232,14 @@ class Ownership:
         current = self._delayed_shard_id
         if log is not None:
             must_yield = current is not None and current != log.id and current.primary in self._member_list
-            if must_yield and not log.frozen and current is not None and current.primary != local.incarnation:
+            if must_yield and not log.is_frozen and current is not None and current.primary != local.incarnation:
                 transfer.hand_off(log, current.primary, lambda into, at_ms: None, now_ms)
-            elif current is None and not self._needs_announcement and not log.frozen and log.home == local.incarnation:
+            elif (
+                current is None
+                and not self._needs_announcement
+                and not log.is_frozen
+                and log.primary == local.incarnation
+            ):
                 self.resume(now_ms)  # the other owner died before the handoff
         elif current is None:
             if self._may_claim(now_ms) and not takeover.is_pending("delayed"):
@@ -253,7 +258,7 @@ class Ownership:
             return
         candidates = [
             incarnation
-            for incarnation in replica.followers
+            for incarnation in replica.backups
             if (member := self._member_list.get(incarnation)) is not None and not member.is_lagging
         ]
         if candidates and candidates[0] == self._member_list.local.incarnation:

@@ -22,8 +22,8 @@ from ..limits import Limits
 from ..membership.majority import Majority
 from ..membership.roster import DepartedMember, Member, MemberList
 from ..replication.backup import Replicas
-from ..replication.home import Replication
-from ..replication.log import ShardLog, Shards
+from ..replication.home import Replicator
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.messages import (
     ActiveAssignments,
@@ -58,11 +58,11 @@ class Placement:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         majority: Majority,
         replicas: Replicas,
         assignments: Assignments,
-        replication: Replication,
+        replication: Replicator,
         dispatcher: Dispatcher,
         dispositions: Dispositions,
         limits: Limits,
@@ -147,7 +147,7 @@ class Placement:
         self._assignments.forget_primary(incarnation, current)
         self._dispatcher.forget_member(incarnation)
         for log in self._shards:
-            if log.frozen:
+            if log.is_frozen:
                 continue
             if current is None:
                 requeue_jobs_of(log, incarnation, now_ms, final_state=self._member_list.final_state(incarnation))
@@ -193,7 +193,7 @@ class Placement:
             self.ownership.handle_shard_moved(
                 message.shard_id, self._assignments.moves.resolve(message.shard_id), now_ms
             )
-        if local_log is not None and not local_log.frozen:
+        if local_log is not None and not local_log.is_frozen:
             # Another node has taken over a shard that this node still serves. Either this node's event loop was
             # blocked, or the other node restarted and did not find this one. Hand off the local state, which may be
             # newer.
@@ -239,17 +239,17 @@ class Placement:
             is_recovering: Whether the shards from the journal are still waiting for former members.
         """
         for log in self._shards:
-            if not log.frozen:
+            if not log.is_frozen:
                 yield log.id, Phase.SERVING
             elif self.handoffs.is_handing_off(log.id):
                 yield log.id, Phase.GIVING
             elif self.rejoin.is_verifying(log.id):
                 yield log.id, Phase.VERIFYING
             else:
-                is_from_journal = is_recovering and log.home.boot != self._member_list.local.incarnation.boot
+                is_from_journal = is_recovering and log.primary.boot != self._member_list.local.incarnation.boot
                 yield log.id, Phase.RECOVERED if is_from_journal else Phase.RETIRED
         for shard_id, replica in self._replicas:
-            replica_phase = Phase.FOLLOWING if replica.is_whole else Phase.LOADING
+            replica_phase = Phase.FOLLOWING if replica.is_in_sync else Phase.LOADING
             yield shard_id, self.takeover.phase(shard_id) or replica_phase
         for shard_id in self.handoffs.receiving:
             if shard_id not in self._replicas:  # otherwise it was reported above as a replica

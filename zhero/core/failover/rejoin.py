@@ -24,8 +24,8 @@ from ..jobs.shard import Shard
 from ..limits import Limits
 from ..membership.majority import Majority
 from ..membership.roster import MemberList
-from ..replication.home import Replication
-from ..replication.log import ShardLog, Shards
+from ..replication.home import Replicator
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.entries import Imported, PrimaryRejoined
 from ..schema.messages import QueryAssignments, ShardMoved
@@ -52,10 +52,10 @@ class Rejoin:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         assignments: Assignments,
         queries: RecoveryQueries,
-        replication: Replication,
+        replication: Replicator,
         takeover: Takeover,
         handoffs: Handoffs,
         majority: Majority,
@@ -100,25 +100,25 @@ class Rejoin:
     def _verify_all(self, now_ms: int, *, restarted: bool) -> None:
         self.returned_shards.clear()
         for log in self._shards:
-            if restarted and log.home == self._member_list.local.incarnation:
+            if restarted and log.primary == self._member_list.local.incarnation:
                 continue  # created by this process, so there is nothing to verify
-            self.last_indexes.setdefault(log.id, log.last)
+            self.last_indexes.setdefault(log.id, log.last_index)
             if not restarted:
                 self._before_freeze(log, now_ms)
             log.append(PrimaryRejoined(self._member_list.local.incarnation, restarted))
-            self._replication.renew(log)
+            self._replication.restart(log)
             self._freeze_and_verify(log, now_ms)
 
     def verify_ownership(self, now_ms: int) -> None:
         """Freeze and verify the delayed shard, after a pause long enough for a backup to have superseded this node."""
         log = self._shards.delayed
         if log is not None:
-            self.last_indexes[log.id] = log.last
+            self.last_indexes[log.id] = log.last_index
             self._before_freeze(log, now_ms)
             self._freeze_and_verify(log, now_ms)
 
     def _freeze_and_verify(self, log: ShardLog, now_ms: int) -> None:
-        log.frozen = True
+        log.is_frozen = True
         self._verifying[log.id] = log
         self.process_pending(now_ms)
 
@@ -176,11 +176,13 @@ class Rejoin:
         del self._verifying[query.shard_id]
         self._successors.pop(query.shard_id, None)
         local = self._member_list.local.incarnation
-        is_restarted = log.home.boot != local.boot
+        is_restarted = log.primary.boot != local.boot
         is_taken_over = (
             destination != query.shard_id and destination.primary in self._member_list and destination.primary != local
         )
-        if is_taken_over and (is_restarted or log.home == local or not self._wins_mutual_takeover(destination.primary)):
+        if is_taken_over and (
+            is_restarted or log.primary == local or not self._wins_mutual_takeover(destination.primary)
+        ):
             if is_restarted:
                 # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
                 self._takeover.requeue_orphans(log, now_ms, only_node=local.node)
@@ -195,7 +197,7 @@ class Rejoin:
 
         A restored shard reports 0 until the journal has all of it, so that the backups keep their replicas.
         """
-        written = self._verifying[shard_id].written if shard_id in self._verifying else None
+        written = self._verifying[shard_id].journaled_index if shard_id in self._verifying else None
         is_written = written is None or written >= self._restored_indexes.get(shard_id, 0)
         return self.last_indexes[shard_id] if is_written else 0
 
@@ -221,8 +223,8 @@ class Rejoin:
         log = ShardLog(
             Shard(restored_id.name, restored_id.primary, old_log.shard.epoch, old_log.shard.limits), restored_id.term
         )
-        log.held_back = old_log.held_back
-        self._shards.begin(log)
+        log.buffered_reports = old_log.buffered_reports
+        self._shards.activate(log)
         # The journal records which shards were imported into a shard, and a shard cannot be its own source.
         source = old_log.id if old_log.id != restored_id else ShardId(restored_id.name, restored_id.primary, 0)
         for chunk in returned.chunks:
@@ -235,8 +237,8 @@ class Rejoin:
             self._assignments.handle_shard_moved(ShardMoved(old_log.id, restored_id))
         if old_next_id != new_next_id:
             self._assignments.handle_shard_moved(ShardMoved(old_next_id, new_next_id))
-        old_log.let_go()
-        self.last_indexes[restored_id], self._restored_indexes[restored_id] = returned.last_index, log.last
+        old_log.release_all()
+        self.last_indexes[restored_id], self._restored_indexes[restored_id] = returned.last_index, log.last_index
         self._retry_at_ms[restored_id] = now_ms + QUERY_RETRY_MS
         self._freeze_and_verify(log, now_ms)
 
@@ -302,9 +304,9 @@ class Rejoin:
             if record.worker is not None and record.worker != log.shard.primary:
                 assigned_by_worker.setdefault(record.worker, []).append(record.job)
         self._forget_indexes(log.id)
-        log.frozen = False
-        if log.home != self._member_list.local.incarnation:
-            log.home = self._member_list.local.incarnation
+        log.is_frozen = False
+        if log.primary != self._member_list.local.incarnation:
+            log.primary = self._member_list.local.incarnation
             log.term += log.name == "delayed"
         # never declared dead: keep the id and the replicas, unless a node that is now gone had superseded this one
         else:

@@ -38,7 +38,7 @@ from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
 from ..membership.roster import DepartedMember, MemberList
 from ..replication.backup import Replicas
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.facts import JobsInDoubt, TakeoverCompleted
 from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
@@ -128,7 +128,7 @@ class Takeover:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         majority: Majority,
         replicas: Replicas,
         assignments: Assignments,
@@ -231,7 +231,7 @@ class Takeover:
         # without finding a successor: then all nodes are stopping, and a takeover would put its jobs into several
         # journals.
         if not (self.skips_graceful_leavers and departed.state is MemberState.LEFT):
-            for shard_id in self._replicas.of(incarnation):
+            for shard_id in self._replicas.shards_of(incarnation):
                 self.start(shard_id, now_ms)
         for pending in self._pending.values():
             pending.positions.pop(incarnation, None)
@@ -246,7 +246,7 @@ class Takeover:
             return
         self._pending[shard_id] = _PendingTakeover(now_ms, shard_id.primary in self._member_list)
         for incarnation in self._other_backups(shard_id):
-            self._outbox.send_reliable(incarnation, self._replicas.reach(shard_id))
+            self._outbox.send_reliable(incarnation, self._replicas.position_of(shard_id))
 
     def _other_backups(self, shard_id: ShardId) -> list[Incarnation]:
         replica = self._replicas.get(shard_id)
@@ -254,7 +254,7 @@ class Takeover:
         return (
             []
             if replica is None
-            else [backup for backup in replica.followers if backup != local and backup in self._member_list]
+            else [backup for backup in replica.backups if backup != local and backup in self._member_list]
         )
 
     def handle_replica_position(self, sender: Incarnation, message: ReplicaPosition, now_ms: int) -> None:
@@ -262,7 +262,7 @@ class Takeover:
         if pending is not None:
             pending.positions[sender] = _position_of(message)
         elif message.next_index:  # do not answer a message that is itself the reply of a node without a replica
-            self._outbox.send_reliable(sender, self._replicas.reach(message.shard_id))
+            self._outbox.send_reliable(sender, self._replicas.position_of(message.shard_id))
 
     def process_pending(self, now_ms: int) -> None:
         """Import the next chunks, retry deferred queries, and advance each takeover as far as possible."""
@@ -271,7 +271,7 @@ class Takeover:
         for shard_import in [
             shard_import for shard_import in self._imports.values() if not shard_import.is_fully_merged
         ]:
-            if now_ms >= shard_import.next_at_ms or 0 < shard_import.awaited_index <= shard_import.target.committed(
+            if now_ms >= shard_import.next_at_ms or 0 < shard_import.awaited_index <= shard_import.target.commit_index(
                 shard_import.target.shard.limits.backups
             ):
                 self._advance_import(shard_import, now_ms)
@@ -319,7 +319,7 @@ class Takeover:
             ]
             if missing and now_ms < pending.since_ms + ELECTION_TIMEOUT_MS:
                 continue
-            pending.positions[self._member_list.local.incarnation] = _position_of(self._replicas.reach(shard_id))
+            pending.positions[self._member_list.local.incarnation] = _position_of(self._replicas.position_of(shard_id))
             live_positions = {
                 incarnation: position
                 for incarnation, position in pending.positions.items()
@@ -333,7 +333,7 @@ class Takeover:
                     self._handle_query_result,
                     self.handle_late_reply,
                     now_ms,
-                    self._replicas.reach(shard_id).next_index,
+                    self._replicas.position_of(shard_id).next_index,
                 )
             else:
                 pending.elected = winner
@@ -345,7 +345,7 @@ class Takeover:
             return True  # the primary has rejoined and will verify the shard; a new process might not
         target = self._shards.own if shard_id.name == "own" else self._shards.delayed
         # A frozen target may be about to move, and jobs imported into it now would be lost.
-        return target is not None and target.frozen
+        return target is not None and target.is_frozen
 
     def phase(self, shard_id: ShardId) -> Phase | None:
         """Return the takeover phase of a local replica, or None if its primary is alive."""
@@ -442,7 +442,7 @@ class Takeover:
         # over jobs that had already started here.
         is_small = is_small or any(header.once for header in shard.headers.from_number(0))
         shard_import = _Import(
-            shard_id, target, replica.behind_ms if clock_offset_ms is None else clock_offset_ms, iter(())
+            shard_id, target, replica.clock_offset_ms if clock_offset_ms is None else clock_offset_ms, iter(())
         )
         chunks: Iterable[Chunk] = chain(export_all(shard), (export_schedules(shard),))
         if not is_small:
@@ -453,8 +453,8 @@ class Takeover:
                 drain_jobs(shard, JOB_CHUNK_FACTOR * limits.chunk_bytes),
                 export_results(shard, shard.results.jobs(), limits.chunk_bytes),
             )
-        replica.is_still, self._imports[shard_id], shard_import.next_at_ms = True, shard_import, now_ms + 1
-        if not replica.number:
+        replica.is_frozen, self._imports[shard_id], shard_import.next_at_ms = True, shard_import, now_ms + 1
+        if not replica.last_index:
             self._damaged[shard_id] = None
         for chunk in chunks:
             self._merge_chunk(shard_import, chunk, now_ms)
@@ -470,9 +470,9 @@ class Takeover:
 
         This is not the case while a backup is loading a snapshot, or is about to load a large one.
         """
-        backups = [backup for incarnation, backup in log.followers.items() if incarnation in self._member_list]
+        backups = [backup for incarnation, backup in log.backups.items() if incarnation in self._member_list]
         if backups:
-            return all(backup.loading is None for backup in backups)
+            return all(backup.transfer is None for backup in backups)
         return not self._member_list.peers or len(log.shard) <= log.shard.limits.at_once_count
 
     def _merge_chunk(self, shard_import: _Import, chunk: Chunk, now_ms: int) -> None:
@@ -498,7 +498,7 @@ class Takeover:
         shard_import.awaited_index, shard_import.next_at_ms = 0, now_ms + 1
         if not chunk.jobs:
             shard_import.awaited_index, shard_import.next_at_ms = (
-                shard_import.target.last,
+                shard_import.target.last_index,
                 now_ms + RESULT_CHUNK_WAIT_MS,
             )
         return True
@@ -616,7 +616,7 @@ class Takeover:
         Args:
             only_node: If given, handle only the incarnations of this node.
         """
-        buffered, target.held_back = target.held_back, {}
+        buffered, target.buffered_reports = target.buffered_reports, {}
         for worker, report in buffered.values():
             if report is not None and worker not in self._member_list:  # live workers send their reports again
                 self._on_reports(target, worker, [report], now_ms)
@@ -640,7 +640,7 @@ class Takeover:
         """Apply a reply to a recovery query that arrived after the shard got its new primary."""
         self.finish_imports(now_ms, query.shard_id)
         target = self._shards.get(self._assignments.moves.resolve(query.shard_id))
-        if target is None or target.frozen:
+        if target is None or target.is_frozen:
             return
         assignments = query.assignments.get(sender, [])
         assigned_by_worker = self._assigned_at_import.get(query.shard_id, {}).get(sender, [])
@@ -701,7 +701,7 @@ class Takeover:
         pending.query_result = pending.elected = None
         pending.returned_to = pending.sent_to = primary
         pending.since_ms = now_ms
-        send_shard(self._outbox, primary, shard_id, replica.shard, now_ms, replica.number)
+        send_shard(self._outbox, primary, shard_id, replica.shard, now_ms, replica.last_index)
 
     def _find_longer_replica(self, sender: Incarnation, message: QueryAssignments) -> ShardId | None:
         """Return the id of a local replica that is ahead of the restarted primary's journal, or None.
@@ -714,17 +714,17 @@ class Takeover:
             else self._assignments.moves.resolve(message.shard_id)
         )
         replica = self._replicas.get(shard_id)
-        if replica is None or not replica.number or not message.next_index:
+        if replica is None or not replica.last_index or not message.next_index:
             return None
         if shard_id == message.shard_id:
-            is_longer = message.next_index <= replica.number
+            is_longer = message.next_index <= replica.last_index
         else:
             is_longer = shard_id.primary.node == sender.node and shard_id.primary not in self._member_list
         if not is_longer:
             return None
         if shard_id in self.expected:
             # The backups listed in a replica from the journal may be gone, so include all members in the election.
-            replica.followers = [member.incarnation for member in self._member_list.others]
+            replica.backups = [member.incarnation for member in self._member_list.others]
         return shard_id
 
     def _find_successor(self, shard_id: ShardId, *, infer: bool) -> tuple[ShardId | None, bool]:
@@ -741,7 +741,7 @@ class Takeover:
             return (None if into == shard_id else into), False
         for other_id, replica in self._replicas:
             is_later = other_id == into != shard_id or _is_later(other_id, into)
-            if is_later and replica.is_whole and replica.number and other_id.primary not in self._member_list:
+            if is_later and replica.is_in_sync and replica.last_index and other_id.primary not in self._member_list:
                 return other_id, True
         for other_id in self._assignments.moves.destinations:
             latest = self._assignments.moves.resolve(other_id)

@@ -28,8 +28,8 @@ from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.roster import MemberList
 from ..replication.backup import Replicas
-from ..replication.home import Replication
-from ..replication.log import ShardLog, Shards
+from ..replication.home import Replicator
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk, JobRecord
@@ -128,9 +128,9 @@ class Handoffs:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         assignments: Assignments,
-        replication: Replication,
+        replication: Replicator,
         replicas: Replicas,
         takeover: Takeover,
         outbox: Outbox,
@@ -180,7 +180,7 @@ class Handoffs:
     def contains_job(self, job: JobId) -> bool:
         """Return whether the job is in a shard that is moving, so that a caller should ask about it again later."""
         incoming = self._incoming.values()
-        frozen = (log.shard for log in self._shards if log.frozen)
+        frozen = (log.shard for log in self._shards if log.is_frozen)
         return (
             any(job in source for source in frozen)
             or any(source.contains_job(job) for source in incoming)
@@ -195,15 +195,17 @@ class Handoffs:
         """Freeze a shard and send it to the successor. See `_OutgoingHandoff` for `on_done`."""
         self._takeover.finish_imports(now_ms)
         self._before_freeze(log, now_ms)
-        log.frozen = True
+        log.is_frozen = True
         self._outgoing[log.id] = _OutgoingHandoff(log, successor, on_done)
         if successor not in self._member_list:  # a successor that is not a member would never reply
             self._fail(log.id, now_ms)
             return
         member = self._member_list.get(successor)
-        if member is not None and member.protocol and self._replication.has_all(log, successor):
+        if member is not None and member.protocol and self._replication.has_full_replica(log, successor):
             self._replication.flush(log, now_ms)
-            self._outbox.send_reliable(successor, HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last))
+            self._outbox.send_reliable(
+                successor, HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last_index)
+            )
         else:
             send_shard(self._outbox, successor, log.id, log.shard, now_ms)
 
@@ -228,7 +230,7 @@ class Handoffs:
 
     def _fail(self, shard_id: ShardId, now_ms: int) -> None:
         handoff = self._outgoing.pop(shard_id)
-        handoff.log.frozen = False
+        handoff.log.is_frozen = False
         into = self._assignments.moves.resolve(shard_id)
         if (
             into != shard_id
@@ -238,7 +240,7 @@ class Handoffs:
             self.hand_off(handoff.log, into.primary, handoff.on_done, now_ms)  # the successor has passed its shard on
             return
         handoff.on_done(None, now_ms)
-        if not handoff.log.frozen:  # otherwise `on_done` has frozen it to verify it again
+        if not handoff.log.is_frozen:  # otherwise `on_done` has frozen it to verify it again
             self._assignments.resume_shard(handoff.log.id)
             self.rename_if_moved(handoff.log)
             self._on_failed(handoff.log, now_ms)
@@ -249,7 +251,7 @@ class Handoffs:
         into = self._assignments.moves.resolve(old_id)
         if into == old_id:
             return
-        self._replication.renew(log)
+        self._replication.restart(log)
         log.term = (max(log.term, into.term) if log.name == "delayed" else log.term) + 1
         moved = ShardMoved(old_id, log.id)
         for member in self._member_list.others:
@@ -270,10 +272,10 @@ class Handoffs:
             clock_offset_ms = min(clock_offset_ms, heartbeat_offset_ms)
         if message.replica_index:
             replica = self._replicas.get(message.shard_id)
-            if replica is None or replica.number != message.replica_index or not replica.is_complete:
+            if replica is None or replica.last_index != message.replica_index or not replica.has_all_results:
                 self._outbox.send_reliable(sender, HandoffRefused(message.shard_id, lacks_replica=True))
                 return
-            replica.is_still = True  # if the source keeps the shard after all, it sends a new snapshot
+            replica.is_frozen = True  # if the source keeps the shard after all, it sends a new snapshot
             self._incoming[message.shard_id] = _IncomingHandoff(replica=replica.shard, clock_offset_ms=clock_offset_ms)
         else:
             # One offset for all chunks keeps their timestamps in order.
@@ -293,7 +295,7 @@ class Handoffs:
         complete, self._complete, self._check_at_ms = self._complete, [], None
         for sender, shard_id, since_ms in complete:
             target = self._shards.own if shard_id.name == "own" else self._shards.delayed
-            if target is not None and target.frozen and not self.is_closed:
+            if target is not None and target.is_frozen and not self.is_closed:
                 if self._must_break_cycle(target, sender):
                     del self._incoming[shard_id]
                     self._outbox.send_reliable(sender, HandoffRefused(shard_id))
@@ -414,7 +416,7 @@ class Handoffs:
         imported = [
             moved_id
             for moved_id in moved_shards
-            if moved_id.primary.node == own.home.node or (latest(moved_id) == own.id and not own.frozen)
+            if moved_id.primary.node == own.primary.node or (latest(moved_id) == own.id and not own.is_frozen)
         ]
         imported = [moved_id for moved_id in imported if moved_id not in self._assignments.moves.partial]
         local = self._member_list.local.incarnation
@@ -424,7 +426,7 @@ class Handoffs:
             if moved_id.name == "delayed" and into.primary == local
         ]
         delayed_log = self._shards.delayed
-        if delayed_log is not None and delayed_log.frozen:
+        if delayed_log is not None and delayed_log.is_frozen:
             delayed_ids = []  # the shard's future id is not known yet
         for shard_id in (*imported[-ANNOUNCED_MAX_COUNT:], *delayed_ids[-ANNOUNCED_MAX_COUNT:]):
             self._outbox.send_reliable(to, ShardMoved(shard_id, latest(shard_id)))
@@ -469,7 +471,7 @@ class Handoffs:
             elif (
                 into != duplicate.last_offered_to
                 and into.primary in self._member_list
-                and not own.frozen
+                and not own.is_frozen
                 and not self.is_closed
             ):
                 duplicate.last_offered_to = into
@@ -497,4 +499,4 @@ class Handoffs:
         self._complete.clear()
         outgoing, self._outgoing = self._outgoing, {}
         for handoff in outgoing.values():
-            handoff.log.frozen = False
+            handoff.log.is_frozen = False

@@ -27,7 +27,7 @@ from ..jobs.snapshot import export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.roster import MemberList
 from ..replication.backup import Replica, Replicas
-from ..replication.log import ShardLog, Shards
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox, Persist
 from ..schema.entries import Entry, Imported
 from ..schema.facts import DiskFailed, DiskFull, JournalLate, JournalLost
@@ -78,7 +78,7 @@ class JournalWriter:
     def __init__(
         self,
         member_list: MemberList,
-        shards: Shards,
+        shards: LocalShards,
         replicas: Replicas,
         outbox: Outbox,
         sources_of: Callable[[ShardId], Iterable[ShardId]],
@@ -107,8 +107,8 @@ class JournalWriter:
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
         if is_enabled:
-            shards.keep_entries()
-            replicas.keeps_entries = True
+            shards.enable_journal()
+            replicas.has_journal = True
 
     @property
     def is_current(self) -> bool:
@@ -151,7 +151,7 @@ class JournalWriter:
                 self._track_only(segment, log)
             elif self._catch_up_ticket == NEXT_TICKET:
                 last_index = self._write_state(segment, log, ops, now_ms)
-            elif log.kept_entries or type(log) is Replica:
+            elif log.unjournaled_entries or type(log) is Replica:
                 last_index = self._write_entries(segment, log, ops, now_ms)
             if last_index is not None:
                 written.append((log, last_index))
@@ -176,7 +176,7 @@ class JournalWriter:
 
     def _logs_with_entries(self) -> list[tuple[ShardLog | Replica, ShardId]]:
         """Return the logs that have new entries. In a steady cluster, all have a segment and nothing else changes."""
-        return [(segment.log, segment.name) for segment in self._segments.values() if segment.log.kept_entries]
+        return [(segment.log, segment.name) for segment in self._segments.values() if segment.log.unjournaled_entries]
 
     def _delete_segments(self, ops: list[JournalOp]) -> None:
         """Delete the segments of shards that are no longer on this node.
@@ -191,7 +191,9 @@ class JournalWriter:
         segment = self._segments[id(log)] = _Segment(self._next_segment, log, name)
         self._next_segment += 1
         is_replica = isinstance(log, Replica)
-        ops.append(CreateSegment(segment.number, name, is_replica, log.behind_ms if isinstance(log, Replica) else 0))
+        ops.append(
+            CreateSegment(segment.number, name, is_replica, log.clock_offset_ms if isinstance(log, Replica) else 0)
+        )
         return segment
 
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
@@ -211,13 +213,13 @@ class JournalWriter:
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
     ) -> int | None:
         """Write the new entries of one shard. Return the last index written, or None if it is unchanged."""
-        if isinstance(log, Replica) and log.pieces:
+        if isinstance(log, Replica) and log.unjournaled_chunks:
             # Entries that arrived with the chunks are already applied, so the compaction includes them.
             return self._write_state(segment, log, ops, now_ms)
-        entries = log.kept_entries
+        entries = log.unjournaled_entries
         if not entries:
             return None
-        log.kept_entries = []
+        log.unjournaled_entries = []
         if isinstance(log, ShardLog):
             log.seal()
         ops.append(AppendToSegment(segment.number, entries))
@@ -237,7 +239,7 @@ class JournalWriter:
             for entry in batch:
                 _track_entry(segment, entry, log.shard)
         if isinstance(log, Replica):
-            return log.number if log.is_whole else None
+            return log.last_index if log.is_in_sync else None
         return log.shard.last_index
 
     def _track_only(self, segment: _Segment, log: ShardLog | Replica) -> None:
@@ -262,7 +264,7 @@ class JournalWriter:
         segment.header_count += len(headers)
         # A snapshot does not list the shards that were merged into it.
         segment.imported.update(dict.fromkeys(self._sources_of(segment.name)))
-        is_in_sync = not isinstance(log, Replica) or log.is_whole
+        is_in_sync = not isinstance(log, Replica) or log.is_in_sync
         forget_at_ms = max(
             [item.at_ms + item.ttl_ms for item in results.results]
             + [at_ms for _, at_ms in (*results.keyed_ids, *results.tombstones)],
@@ -294,9 +296,9 @@ class JournalWriter:
         while self._in_flight and self._in_flight[0][0] <= ticket:
             for log, last_index in self._in_flight.popleft()[2]:
                 if isinstance(log, Replica):
-                    self._replicas.on_written(log, last_index)
+                    self._replicas.handle_journaled(log, last_index)
                 else:
-                    log.written = last_index
+                    log.journaled_index = last_index
         if self._catch_up_ticket is not None and ticket >= self._catch_up_ticket > NEXT_TICKET:
             self._catch_up_ticket = None
             self._set_late(is_late=False)
@@ -348,7 +350,7 @@ class JournalWriter:
         self._catch_up_ticket = None
         if self._is_late is not is_late:
             self._is_late = self._replicas.journal_is_late = is_late
-            self._shards.wait_for_journal(waits=not is_late)
+            self._shards.wait_for_journal(enabled=not is_late)
             self._outbox.pending_work.cluster = True
             self._outbox.emit(JournalLate(is_over=not is_late))
 
@@ -362,8 +364,8 @@ class JournalWriter:
         self.is_enabled = self._is_late = False
         self._check_at_ms = None
         self._in_flight.clear()
-        self._shards.keep_no_more()
-        self._replicas.keep_no_more()
+        self._shards.disable_journal()
+        self._replicas.disable_journal()
         self._outbox.emit(JournalLost(reason))
 
     def imported_shards(self) -> Iterator[tuple[ShardId, ShardId]]:
@@ -380,7 +382,7 @@ class JournalWriter:
         """
         if not self.is_current or not self._segments:
             return
-        if any(log.kept_entries for log, _ in self._all_logs()):
+        if any(log.unjournaled_entries for log, _ in self._all_logs()):
             raise Bug("entries were not flushed to the journal")
         if {id(log): name for log, name in self._all_logs()} != {
             key: item.name for key, item in self._segments.items()
@@ -391,12 +393,12 @@ class JournalWriter:
 def _track_unwritten(segment: _Segment, log: ShardLog | Replica) -> None:
     """Mark the jobs in a log's unwritten entries and chunks as changed, so that the next compaction writes them."""
     if isinstance(log, Replica):
-        chunks, log.pieces = log.pieces, []
+        chunks, log.unjournaled_chunks = log.unjournaled_chunks, []
         for chunk in chunks:
             segment.compaction.track_chunk(chunk)
     else:
         log.seal()
-    entries, log.kept_entries = log.kept_entries, []
+    entries, log.unjournaled_entries = log.unjournaled_entries, []
     for entry in entries:
         _track_entry(segment, entry, log.shard)
 

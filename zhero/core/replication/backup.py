@@ -35,12 +35,12 @@ from ..schema.messages import (
 from ..schema.records import Chunk
 from ..schema.validation import are_valid_numbers, is_valid_chunk, is_valid_entry, misbehavior_event
 from ..schema.values import Header, Incarnation, ShardId
-from .log import Shards
+from .log import LocalShards
 
-COPIES_MAX_COUNT = 8
+REPLICAS_MAX_COUNT = 8
 """Maximum number of replicas for one primary: its two current shards, and earlier terms of them."""
-MISFIT_MS = 250
-MISFIT_MAX_MS = 60_000
+RESYNC_DELAY_MS = 250
+RESYNC_DELAY_MAX_MS = 60_000
 """Initial and maximum delay before a primary is notified that its replica has diverged.
 
 The delay doubles each time. Otherwise two incompatible nodes would do nothing but exchange snapshots.
@@ -65,20 +65,20 @@ class Replica:
     """
 
     shard: Shard
-    number: int
-    behind_ms: int
-    is_whole: bool = False
-    is_complete: bool = True
-    is_still: bool = False
+    last_index: int
+    clock_offset_ms: int
+    is_in_sync: bool = False
+    has_all_results: bool = True
+    is_frozen: bool = False
     is_spare: bool = False
-    followers: list[Incarnation] = field(default_factory=list[Incarnation])
-    written: int = -1
-    pieces: list[Chunk] = field(default_factory=list[Chunk])
-    kept_entries: list[Entry] = field(default_factory=list[Entry])
+    backups: list[Incarnation] = field(default_factory=list[Incarnation])
+    journaled_index: int = -1
+    unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])
+    unjournaled_entries: list[Entry] = field(default_factory=list[Entry])
 
 
 @dataclass(slots=True)
-class _Misfit:
+class _Divergence:
     """The retry state of a replica that was dropped because a message from its primary could not be applied.
 
     Attributes:
@@ -87,56 +87,58 @@ class _Misfit:
         awaits_resync: Whether the primary has not started a new snapshot yet.
     """
 
-    times: int = 0
-    tell_at_ms: int | None = None
-    is_open: bool = True
+    count: int = 0
+    notify_at_ms: int | None = None
+    awaits_resync: bool = True
 
 
 class Replicas:
     """The replicas that this node stores as a backup of other primaries."""
 
-    def __init__(self, shards: Shards, limits: Limits, outbox: Outbox) -> None:
+    def __init__(self, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
-        self._agenda = outbox.pending_work
-        self._copies: dict[ShardId, Replica] = {}
-        self._owed: dict[ShardId, None] = {}  # the shards whose primary must get an ack
-        self._misfits: dict[ShardId, _Misfit] = {}
-        self.keeps_entries = False  # if true, an ack covers only entries that are in the journal
+        self._pending_work = outbox.pending_work
+        self._replicas: dict[ShardId, Replica] = {}
+        self._pending_acks: dict[ShardId, None] = {}  # the shards whose primary must get an ack
+        self._divergences: dict[ShardId, _Divergence] = {}
+        self.has_journal = False  # if true, an ack covers only entries that are in the journal
         self._disk_is_full = self._journal_is_late = False
-        self._leaves = False
+        self._is_leaving = False
         self._valid_header: Header | None = None  # the last validated header, which the next `Put` probably shares
 
     def __contains__(self, shard_id: ShardId) -> bool:
-        return shard_id in self._copies
+        return shard_id in self._replicas
 
     def __iter__(self) -> Iterator[tuple[ShardId, Replica]]:
-        return iter(self._copies.items())
+        return iter(self._replicas.items())
 
     def get(self, shard_id: ShardId) -> Replica | None:
         """Return the replica of a shard if it is in sync, and None otherwise."""
-        replica = self._copies.get(shard_id)
-        return replica if replica is not None and replica.is_whole else None
+        replica = self._replicas.get(shard_id)
+        return replica if replica is not None and replica.is_in_sync else None
 
     def leave(self) -> None:
         """Notify the primaries of all replicas that this node is about to leave."""
-        self._leaves = True
-        self._owe_all()
+        self._is_leaving = True
+        self._schedule_all_acks()
 
-    def _owe(self, shard_id: ShardId) -> None:
+    def _schedule_ack(self, shard_id: ShardId) -> None:
         """Mark a shard as needing an ack, which `process_pending` will send."""
-        self._owed[shard_id] = None
-        self._agenda.acks = True
+        self._pending_acks[shard_id] = None
+        self._pending_work.acks = True
 
-    def _owe_all(self) -> None:
-        for shard_id, replica in self._copies.items():
-            if replica.is_whole:
-                self._owe(shard_id)
+    def _schedule_all_acks(self) -> None:
+        for shard_id, replica in self._replicas.items():
+            if replica.is_in_sync:
+                self._schedule_ack(shard_id)
 
-    def are_needed(self, roster: MemberList) -> bool:
+    def are_needed(self, member_list: MemberList) -> bool:
         """Return whether a primary that is still a member depends on a replica on this node."""
-        return any(not replica.is_spare and shard_id.primary in roster for shard_id, replica in self._copies.items())
+        return any(
+            not replica.is_spare and shard_id.primary in member_list for shard_id, replica in self._replicas.items()
+        )
 
     @property
     def disk_is_full(self) -> bool:
@@ -146,7 +148,7 @@ class Replicas:
     @disk_is_full.setter
     def disk_is_full(self, is_full: bool) -> None:
         self._disk_is_full = is_full
-        self._owe_all()
+        self._schedule_all_acks()
 
     @property
     def journal_is_late(self) -> bool:
@@ -156,171 +158,177 @@ class Replicas:
     @journal_is_late.setter
     def journal_is_late(self, is_late: bool) -> None:
         self._journal_is_late = is_late
-        self._owe_all()
+        self._schedule_all_acks()
 
-    def keep_no_more(self) -> None:
+    def disable_journal(self) -> None:
         """Stop journaling the replicas, and discard the data that was not written yet."""
-        self.keeps_entries = False
-        for replica in self._copies.values():
-            replica.pieces, replica.kept_entries = [], []
+        self.has_journal = False
+        for replica in self._replicas.values():
+            replica.unjournaled_chunks, replica.unjournaled_entries = [], []
         self.journal_is_late = False
 
     @property
-    def _says_memory(self) -> bool:
+    def _acks_from_memory(self) -> bool:
         """Whether acks cover entries that are only in memory, so that this node's disk cannot block other nodes."""
-        return self._disk_is_full or self._journal_is_late or not self.keeps_entries
+        return self._disk_is_full or self._journal_is_late or not self.has_journal
 
-    def full(self) -> int:
+    def full_percent(self) -> int:
         """Return the percentage of this node's job limits that its shards and replicas use. A full disk is 100."""
         if self._disk_is_full:
             return 100
         # The jobs of a frozen replica are being imported into a local shard, so do not count them twice.
-        copies = (replica.shard for replica in self._copies.values() if not replica.is_still)
-        kept = [*(log.shard for log in self._shards), *copies]
-        jobs, size = sum(map(len, kept)), sum(it.bytes for it in kept)
+        replicas = (replica.shard for replica in self._replicas.values() if not replica.is_frozen)
+        shards = [*(log.shard for log in self._shards), *replicas]
+        jobs, size = sum(map(len, shards)), sum(shard.bytes for shard in shards)
         return max(100 * jobs // self._limits.jobs_max, 100 * size // self._limits.jobs_max_bytes)
 
-    def _changing(self, shard_id: ShardId) -> Replica | None:
-        replica = self._copies.get(shard_id)
-        return None if replica is None or replica.is_still else replica
+    def _get_mutable(self, shard_id: ShardId) -> Replica | None:
+        replica = self._replicas.get(shard_id)
+        return None if replica is None or replica.is_frozen else replica
 
-    def of(self, home: Incarnation) -> list[ShardId]:
+    def shards_of(self, primary: Incarnation) -> list[ShardId]:
         """Return the shards of `primary` for which this node has a replica."""
-        return [shard_id for shard_id in self._copies if shard_id.primary == home]
+        return [shard_id for shard_id in self._replicas if shard_id.primary == primary]
 
     def drop(self, shard_id: ShardId) -> None:
         """Delete the replica of a shard, if there is one."""
-        self._copies.pop(shard_id, None)
-        self._owed.pop(shard_id, None)
+        self._replicas.pop(shard_id, None)
+        self._pending_acks.pop(shard_id, None)
 
-    def on_follow(self, sender: Incarnation, message: StartReplica, now_ms: int) -> None:
+    def handle_start_replica(self, sender: Incarnation, message: StartReplica, now_ms: int) -> None:
         shard_id = message.shard_id
         if shard_id.primary != sender:
             return
         if not are_valid_numbers(message.last_index, message.at_ms, shard_id.term):
             raise ValueError("invalid index, timestamp or term for a replica")
-        others = [it for it in self.of(sender) if it != shard_id]
-        if len(others) >= COPIES_MAX_COUNT:
+        others = [other for other in self.shards_of(sender) if other != shard_id]
+        if len(others) >= REPLICAS_MAX_COUNT:
             self.drop(others[0])
-        if shard_id in self._misfits:
-            self._misfits[shard_id].is_open = False
-        self._owed.pop(shard_id, None)  # a pending ack would report that there is no replica
+        if shard_id in self._divergences:
+            self._divergences[shard_id].awaits_resync = False
+        self._pending_acks.pop(shard_id, None)  # a pending ack would report that there is no replica
         shard = Shard(shard_id.name, sender, 0, self._limits, can_dispatch=False)
-        self._copies[shard_id] = Replica(shard, message.last_index, now_ms - message.at_ms)
+        self._replicas[shard_id] = Replica(shard, message.last_index, now_ms - message.at_ms)
 
-    def on_copied(self, sender: Incarnation, message: SnapshotChunk, now_ms: int) -> None:
-        replica = self._changing(message.shard_id)
+    def handle_snapshot_chunk(self, sender: Incarnation, message: SnapshotChunk, now_ms: int) -> None:
+        replica = self._get_mutable(message.shard_id)
         if replica is None or message.shard_id.primary != sender:
             return
         try:
-            self._take_in(replica, message)
+            self._apply_chunk(replica, message)
         except Exception as error:  # no message from a primary may crash this node
-            self._drop_misfit(sender, message, error, now_ms)
+            self._drop_diverged(sender, message, error, now_ms)
 
-    def _drop_misfit(
+    def _drop_diverged(
         self, sender: Incarnation, message: SnapshotChunk | AppendEntries, error: Exception, now_ms: int
     ) -> None:
         self.drop(message.shard_id)
-        self._agenda.cluster = True
+        self._pending_work.cluster = True
         self._outbox.emit(misbehavior_event(sender, message, error))
-        misfit = self._misfits.setdefault(message.shard_id, _Misfit())
-        misfit.tell_at_ms = now_ms + min(MISFIT_MAX_MS, MISFIT_MS << min(misfit.times, 20))
-        misfit.times, misfit.is_open = misfit.times + 1, True
+        divergence = self._divergences.setdefault(message.shard_id, _Divergence())
+        divergence.notify_at_ms = now_ms + min(RESYNC_DELAY_MAX_MS, RESYNC_DELAY_MS << min(divergence.count, 20))
+        divergence.count, divergence.awaits_resync = divergence.count + 1, True
 
-    def _take_in(self, replica: Replica, message: SnapshotChunk) -> None:
+    def _apply_chunk(self, replica: Replica, message: SnapshotChunk) -> None:
         if not is_valid_chunk(message.chunk):
             raise ValueError("invalid snapshot chunk")
-        if replica.is_whole:
+        if replica.is_in_sync:
             replica.shard.results.merge(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
         else:
             replica.shard.epoch = max(replica.shard.epoch, message.chunk.epoch)
             replica.shard.import_chunk(message.chunk)
             if message.last:
-                replica.is_whole = True
-                replica.shard.last_index = replica.number
-        replica.is_complete = not message.more
-        if self.keeps_entries:
-            replica.pieces.append(message.chunk)
-        if replica.is_whole and (self._journal_is_late or not self.keeps_entries):
-            self._owe(message.shard_id)
+                replica.is_in_sync = True
+                replica.shard.last_index = replica.last_index
+        replica.has_all_results = not message.more
+        if self.has_journal:
+            replica.unjournaled_chunks.append(message.chunk)
+        if replica.is_in_sync and (self._journal_is_late or not self.has_journal):
+            self._schedule_ack(message.shard_id)
 
-    def on_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:
+    def handle_append_entries(self, sender: Incarnation, message: AppendEntries, now_ms: int) -> None:
         if message.shard_id.primary != sender:
             return
-        replica = self._changing(message.shard_id)
-        if replica is None and ((misfit := self._misfits.get(message.shard_id)) is None or not misfit.is_open):
-            self._owe(message.shard_id)  # report the missing replica, or the primary would wait for acks for ever
-        if replica is None or not replica.is_whole:
+        replica = self._get_mutable(message.shard_id)
+        if replica is None and (
+            (divergence := self._divergences.get(message.shard_id)) is None or not divergence.awaits_resync
+        ):
+            self._schedule_ack(
+                message.shard_id
+            )  # report the missing replica, or the primary would wait for acks for ever
+        if replica is None or not replica.is_in_sync:
             return
         try:
-            self._apply(replica, message)
+            self._apply_entries(replica, message)
         except Exception as error:  # no message from a primary may crash this node
-            self._drop_misfit(sender, message, error, now_ms)
+            self._drop_diverged(sender, message, error, now_ms)
 
-    def _apply(self, replica: Replica, message: AppendEntries) -> None:
-        if message.first_index != replica.number + 1:
-            raise ValueError(f"entries start at index {message.first_index}, but the last index is {replica.number}")
+    def _apply_entries(self, replica: Replica, message: AppendEntries) -> None:
+        if message.first_index != replica.last_index + 1:
+            raise ValueError(
+                f"entries start at index {message.first_index}, but the last index is {replica.last_index}"
+            )
         for entry in message.entries:
-            is_seen = type(entry) is Put and entry.header is self._valid_header
-            if not (is_seen or is_valid_entry(entry)):
+            is_validated = type(entry) is Put and entry.header is self._valid_header
+            if not (is_validated or is_valid_entry(entry)):
                 raise ValueError(f"invalid {type(entry).__name__} entry")
             if type(entry) is Put:
                 self._valid_header = entry.header
             replica.shard.apply(entry)
         replica.shard.finished.clear()
-        replica.number += len(message.entries)
-        if self.keeps_entries:
-            replica.kept_entries += message.entries
-            self._agenda.journal = True
-        if self._says_memory:
-            self._owe(message.shard_id)
+        replica.last_index += len(message.entries)
+        if self.has_journal:
+            replica.unjournaled_entries += message.entries
+            self._pending_work.journal = True
+        if self._acks_from_memory:
+            self._schedule_ack(message.shard_id)
 
-    def put(self, shard_id: ShardId, replica: Replica) -> None:
+    def restore(self, shard_id: ShardId, replica: Replica) -> None:
         """Add a replica that was recovered from the journal."""
-        self._copies[shard_id] = replica
+        self._replicas[shard_id] = replica
 
-    def on_written(self, replica: Replica, number: int) -> None:
+    def handle_journaled(self, replica: Replica, index: int) -> None:
         """Record that the journal has `replica` up to entry `index`, and schedule an ack."""
-        replica.written = number
-        for shard_id, kept in self._copies.items():
-            if kept is replica:
-                self._owe(shard_id)
+        replica.journaled_index = index
+        for shard_id, candidate in self._replicas.items():
+            if candidate is replica:
+                self._schedule_ack(shard_id)
                 break
 
-    def receipt_reaches(self, shard_id: ShardId, number: int) -> bool:
+    def is_acked(self, shard_id: ShardId, index: int) -> bool:
         """Return whether this node's ack for a shard covers entry `index`, which has already arrived.
 
         Also return True if no such ack will ever be sent, for example because the replica was dropped.
         """
-        replica = self._changing(shard_id) if self.keeps_entries else None
-        if replica is None or not replica.is_whole or self._says_memory:
+        replica = self._get_mutable(shard_id) if self.has_journal else None
+        if replica is None or not replica.is_in_sync or self._acks_from_memory:
             return True
-        return replica.written >= min(number, replica.number)
+        return replica.journaled_index >= min(index, replica.last_index)
 
-    def on_followers(self, sender: Incarnation, message: BackupList) -> None:
-        replica = self._copies.get(message.shard_id)
+    def handle_backup_list(self, sender: Incarnation, message: BackupList) -> None:
+        replica = self._replicas.get(message.shard_id)
         if replica is not None and message.shard_id.primary == sender:
-            replica.followers, replica.is_spare = message.backups, message.is_spare
+            replica.backups, replica.is_spare = message.backups, message.is_spare
 
-    def on_unfollow(self, sender: Incarnation, message: DropReplica) -> None:
+    def handle_drop_replica(self, sender: Incarnation, message: DropReplica) -> None:
         if message.shard_id.primary == sender:
             self.drop(message.shard_id)
 
-    def settle(self) -> None:
+    def process_pending(self) -> None:
         """Send the pending acks."""
-        for shard_id in self._owed:
-            replica = self._changing(shard_id)
+        for shard_id in self._pending_acks:
+            replica = self._get_mutable(shard_id)
             if replica is None:
-                number = NO_REPLICA
-            elif self._says_memory:
-                number = replica.number
-            elif replica.written >= 0:
-                number = replica.written
+                last_index = NO_REPLICA
+            elif self._acks_from_memory:
+                last_index = replica.last_index
+            elif replica.journaled_index >= 0:
+                last_index = replica.journaled_index
             else:
                 continue
-            self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, number, self._leaves))
-        self._owed = {}
-        self._agenda.acks = False
+            self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, last_index, self._is_leaving))
+        self._pending_acks = {}
+        self._pending_work.acks = False
 
     def check(self) -> None:
         """Check that pending acks are flagged as pending work.
@@ -328,28 +336,30 @@ class Replicas:
         Raises:
             Bug: An ack is pending but would never be sent.
         """
-        if self._owed and not self._agenda.acks:
+        if self._pending_acks and not self._pending_work.acks:
             raise Bug("acks are pending but not flagged as pending work")
 
-    def forget(self, roster: MemberList, now_ms: int) -> None:
+    def expire(self, member_list: MemberList, now_ms: int) -> None:
         """Expire the stored results of each replica by its primary's clock, and report diverged replicas."""
-        for shard_id, misfit in list(self._misfits.items()):
-            if shard_id.primary not in roster:
-                del self._misfits[shard_id]
-            elif misfit.tell_at_ms is not None and now_ms >= misfit.tell_at_ms:
-                misfit.tell_at_ms = None
-                self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, NO_REPLICA, self._leaves))
-        for shard_id, replica in self._copies.items():
-            if replica.is_still:
+        for shard_id, divergence in list(self._divergences.items()):
+            if shard_id.primary not in member_list:
+                del self._divergences[shard_id]
+            elif divergence.notify_at_ms is not None and now_ms >= divergence.notify_at_ms:
+                divergence.notify_at_ms = None
+                self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, NO_REPLICA, self._is_leaving))
+        for shard_id, replica in self._replicas.items():
+            if replica.is_frozen:
                 continue
-            behind_ms = roster.clock_offset_ms(shard_id.primary)
-            replica.shard.results.expire(now_ms - (replica.behind_ms if behind_ms is None else behind_ms))
+            clock_offset_ms = member_list.clock_offset_ms(shard_id.primary)
+            replica.shard.results.expire(
+                now_ms - (replica.clock_offset_ms if clock_offset_ms is None else clock_offset_ms)
+            )
 
-    def reach(self, shard_id: ShardId) -> ReplicaPosition:
+    def position_of(self, shard_id: ShardId) -> ReplicaPosition:
         """Return how far this node's replica of a shard reaches, as the message used to choose a new primary."""
         replica = self.get(shard_id)
         return (
             ReplicaPosition(shard_id, 0)
             if replica is None
-            else ReplicaPosition(shard_id, replica.number + 1, replica.is_complete)
+            else ReplicaPosition(shard_id, replica.last_index + 1, replica.has_all_results)
         )

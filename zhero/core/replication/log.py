@@ -21,14 +21,14 @@ from ..schema.messages import AppendEntries
 from ..schema.records import Chunk
 from ..schema.values import Incarnation, JobId, LimitSpec, RunReport, ShardId, ShardName, params_bytes
 
-JOINED_MAX_COUNT = 1_000
+MERGED_MAX_COUNT = 1_000
 """Maximum number of jobs in an entry that is merged from several `Put` entries."""
-JOINED_MAX_BYTES = 64 * 1024
+MERGED_MAX_BYTES = 64 * 1024
 """Maximum size of the arguments in an entry that is merged from several `Put` entries."""
 
 
 @dataclass(slots=True)
-class Loading:
+class SnapshotTransfer:
     """A snapshot that is being sent to a backup, one chunk per loop iteration.
 
     Attributes:
@@ -38,13 +38,13 @@ class Loading:
     """
 
     snapshot: Snapshot
-    pieces: Iterator[Chunk]
+    chunks: Iterator[Chunk]
     at_ms: int
     entries: list[tuple[AppendEntries, int]] = field(default_factory=list[tuple[AppendEntries, int]])
 
 
 @dataclass(slots=True)
-class Follower:
+class BackupState:
     """The primary's view of one backup of a shard.
 
     Attributes:
@@ -56,12 +56,12 @@ class Follower:
         transfer: The snapshot that is being sent, or None once all live jobs have been sent.
     """
 
-    receipt: int = -1
-    waits_since_ms: int = 0
+    acked_index: int = -1
+    ack_due_since_ms: int = 0
     is_spare: bool = False
-    remembered: Iterator[Chunk] | None = None
-    owes_piece: bool = False
-    loading: Loading | None = None
+    result_chunks: Iterator[Chunk] | None = None
+    awaits_chunk_ack: bool = False
+    transfer: SnapshotTransfer | None = None
 
 
 class ShardLog:
@@ -76,40 +76,59 @@ class ShardLog:
     """
 
     __slots__ = (
-        *("_open", "_open_bytes", "copies_chosen", "followers", "frozen", "held_back", "id", "is_strict"),
-        *("journal_is_late", "kept_entries", "name", "others_count", "pending", "shard", "snapshots", "tap", "waits"),
-        "written",
+        *(
+            "_open_put",
+            "_open_put_bytes",
+            "chosen_replica_counts",
+            "backups",
+            "is_frozen",
+            "buffered_reports",
+            "id",
+            "is_strict",
+        ),
+        *(
+            "journal_is_late",
+            "unjournaled_entries",
+            "name",
+            "peer_count",
+            "unsent_entries",
+            "shard",
+            "snapshots",
+            "on_append",
+            "commit_waiters",
+        ),
+        "journaled_index",
     )
 
     def __init__(self, shard: Shard, term: int = 1) -> None:
         self.shard = shard
         self.name: ShardName = shard.name
         self.id = ShardId(self.name, shard.primary, term)
-        self.followers: dict[Incarnation, Follower] = {}
-        self.others_count = 0  # number of members that could be backups
-        self.copies_chosen: set[int] = set()  # the replica counts requested when backups were last chosen
-        self.frozen = False
-        self.held_back: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
+        self.backups: dict[Incarnation, BackupState] = {}
+        self.peer_count = 0  # number of members that could be backups
+        self.chosen_replica_counts: set[int] = set()  # the replica counts requested when backups were last chosen
+        self.is_frozen = False
+        self.buffered_reports: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
         self.is_strict = shard.limits.majority
-        self.pending: list[Entry] = []  # not yet sent to the backups
+        self.unsent_entries: list[Entry] = []  # not yet sent to the backups
         self.snapshots: list[Snapshot] = []  # the snapshots that are being sent to backups
-        self.tap: Callable[[int, Entry], None] | None = None
-        self.written: int | None = None  # index of the last entry in the journal; None without a journal
-        self.kept_entries: list[Entry] = []  # not yet passed to the journal
+        self.on_append: Callable[[int, Entry], None] | None = None
+        self.journaled_index: int | None = None  # index of the last entry in the journal; None without a journal
+        self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
         self.journal_is_late = False  # if true, commits do not wait for the journal
-        self._open: Put | None = None  # the last entry, if later `Put` entries may be merged into it
-        self._open_bytes = 0  # size of its arguments; 0 until the first merge
-        self.waits: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
+        self._open_put: Put | None = None  # the last entry, if later `Put` entries may be merged into it
+        self._open_put_bytes = 0  # size of its arguments; 0 until the first merge
+        self.commit_waiters: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
         shard.waits_for_commit = True
 
     @property
-    def home(self) -> Incarnation:
+    def primary(self) -> Incarnation:
         """The primary's incarnation in the shard's id. After a rejoin, `shard.primary` changes before this does."""
         return self.id.primary
 
-    @home.setter
-    def home(self, home: Incarnation) -> None:
-        self.id = self.id._replace(home=home)
+    @primary.setter
+    def primary(self, primary: Incarnation) -> None:
+        self.id = self.id._replace(home=primary)
 
     @property
     def term(self) -> int:
@@ -121,7 +140,7 @@ class ShardLog:
         self.id = self.id._replace(term=term)
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         """The index of the last entry."""
         return self.shard.last_index
 
@@ -129,177 +148,177 @@ class ShardLog:
         """Apply `entry` to the shard, and queue it for the backups and the journal."""
         for snapshot in self.snapshots:
             snapshot.preserve_before(entry)
-        if self._open is not None and type(entry) is Put and self._join(self._open, entry):
+        if self._open_put is not None and type(entry) is Put and self._merge_put(self._open_put, entry):
             return
         self.shard.apply(entry)
-        is_followed = bool(self.others_count or self.followers)
-        if is_followed:
-            self.pending.append(entry)
-        if self.written is not None:
-            self.kept_entries.append(entry)
-        self._open = None
-        if type(entry) is Put and not entry.more and (is_followed or self.written is not None):
-            self._open, self._open_bytes = entry, 0
-        if self.tap is not None:
-            self.tap(self.shard.last_index, entry)
+        is_replicated = bool(self.peer_count or self.backups)
+        if is_replicated:
+            self.unsent_entries.append(entry)
+        if self.journaled_index is not None:
+            self.unjournaled_entries.append(entry)
+        self._open_put = None
+        if type(entry) is Put and not entry.more and (is_replicated or self.journaled_index is not None):
+            self._open_put, self._open_put_bytes = entry, 0
+        if self.on_append is not None:
+            self.on_append(self.shard.last_index, entry)
 
-    def _join(self, last: Put, entry: Put) -> bool:
+    def _merge_put(self, last_put: Put, entry: Put) -> bool:
         """Merge `entry` into the last entry if both have the same header and timestamps, and return whether it fit.
 
         A hundred enqueue calls in one loop iteration thus produce a single entry.
         """
         if (
-            last.header is not entry.header
-            or last.at_ms != entry.at_ms
-            or last.due_at_ms != entry.due_at_ms
-            or last.keyed is not entry.keyed
+            last_put.header is not entry.header
+            or last_put.at_ms != entry.at_ms
+            or last_put.due_at_ms != entry.due_at_ms
+            or last_put.keyed is not entry.keyed
             or entry.more
-            or len(last.jobs) + len(entry.jobs) > JOINED_MAX_COUNT
+            or len(last_put.jobs) + len(entry.jobs) > MERGED_MAX_COUNT
         ):
             return False
-        if not self._open_bytes:
-            self._open_bytes = params_bytes(last.jobs)
-        self._open_bytes += params_bytes(entry.jobs)
-        if self._open_bytes > JOINED_MAX_BYTES:
+        if not self._open_put_bytes:
+            self._open_put_bytes = params_bytes(last_put.jobs)
+        self._open_put_bytes += params_bytes(entry.jobs)
+        if self._open_put_bytes > MERGED_MAX_BYTES:
             return False
         self.shard.extend_last_put(entry)
-        last.jobs += entry.jobs
+        last_put.jobs += entry.jobs
         return True
 
     def seal(self) -> None:
         """Prevent further merges into the last entry, because it is about to be sent or written."""
-        self._open = None
+        self._open_put = None
 
-    def keep(self) -> None:
+    def enable_journal(self) -> None:
         """Pass all later entries to the journal, and commit them only once the journal has them."""
         self.seal()
-        self.written = self.shard.last_index
+        self.journaled_index = self.shard.last_index
         self.shard.is_journaled = True
 
-    def committed(self, copies: int) -> int:
+    def commit_index(self, replica_count: int) -> int:
         """Return the index of the last entry that the journal and `replica_count` backups have.
 
         If the cluster has fewer possible backups than `replica_count`, all of them are enough.
         """
-        needed = copies if copies < self.others_count else self.others_count
-        written = None if self.journal_is_late else self.written
+        needed = replica_count if replica_count < self.peer_count else self.peer_count
+        journaled_index = None if self.journal_is_late else self.journaled_index
         if needed <= 0:
-            return self.shard.last_index if written is None else written
-        if needed == len(self.followers) == 1:  # fast path: this runs for every caller
-            (follower,) = self.followers.values()
-            held = follower.receipt
+            return self.shard.last_index if journaled_index is None else journaled_index
+        if needed == len(self.backups) == 1:  # fast path: this runs for every caller
+            (backup,) = self.backups.values()
+            acked_index = backup.acked_index
         else:
-            receipts = sorted((it.receipt for it in self.followers.values()), reverse=True)
-            held = receipts[needed - 1] if len(receipts) >= needed else -1
+            acked_indexes = sorted((state.acked_index for state in self.backups.values()), reverse=True)
+            acked_index = acked_indexes[needed - 1] if len(acked_indexes) >= needed else -1
             if self.is_strict:
-                held = min([held, *(receipt for receipt in receipts if receipt >= 0)])
-        return held if written is None or held < written else written
+                acked_index = min([acked_index, *(acked_index for acked_index in acked_indexes if acked_index >= 0)])
+        return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
 
-    def only_backup(self, copies: int) -> Incarnation | None:
+    def only_backup(self, replica_count: int) -> Incarnation | None:
         """Return the backup if a commit with `replica_count` replicas depends on exactly one, and None otherwise.
 
         Work that is sent to that backup need not wait for the commit, because the backup has the entries first.
         """
-        if len(self.followers) != 1 or min(copies, self.others_count) != 1:
+        if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:
             return None
-        ((life, follower),) = self.followers.items()
-        is_complete = follower.receipt >= 0 and follower.remembered is None
-        return life if is_complete and not self.is_strict else None
+        ((incarnation, backup),) = self.backups.items()
+        is_complete = backup.acked_index >= 0 and backup.result_chunks is None
+        return incarnation if is_complete and not self.is_strict else None
 
-    def when_committed(self, copies: int, act: Callable[[], None]) -> None:
+    def when_committed(self, replica_count: int, callback: Callable[[], None]) -> None:
         """Call `callback` once all current entries are committed: immediately, or later from `release_committed`."""
-        if self.is_committed(copies):
-            act()
+        if self.is_committed(replica_count):
+            callback()
         else:
-            self.wait(copies, act)
+            self.add_commit_waiter(replica_count, callback)
 
-    def wait(self, copies: int, act: Callable[[], None]) -> None:
+    def add_commit_waiter(self, replica_count: int, callback: Callable[[], None]) -> None:
         """Register `callback` like `when_committed`, for a caller that knows that the log is not committed yet."""
-        if copies not in self.waits:
-            self.shard.requested_replica_counts.add(copies)
-            self.waits[copies] = deque()
-        self.waits[copies].append((self.shard.last_index, act))
+        if replica_count not in self.commit_waiters:
+            self.shard.requested_replica_counts.add(replica_count)
+            self.commit_waiters[replica_count] = deque()
+        self.commit_waiters[replica_count].append((self.shard.last_index, callback))
 
-    def is_committed(self, copies: int) -> bool:
+    def is_committed(self, replica_count: int) -> bool:
         """Return whether all entries are committed with `replica_count` replicas, and no callback is waiting."""
-        return not self.waits.get(copies) and self.committed(copies) >= self.shard.last_index
+        return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index
 
-    def release(self) -> bool:
+    def release_committed(self) -> bool:
         """Release the jobs and run the callbacks whose entries are committed. Return whether there were any."""
-        went_on = bool(self.shard.uncommitted.queues) and self.shard.release_committed(self.committed)
-        for copies in list(self.waits) if self.waits else ():
-            waits, number = self.waits[copies], self.committed(copies)
-            while waits and waits[0][0] <= number:
-                waits.popleft()[1]()
-                went_on = True
-            if not waits:
-                del self.waits[copies]
-        return went_on
+        has_progressed = bool(self.shard.uncommitted.queues) and self.shard.release_committed(self.commit_index)
+        for replica_count in list(self.commit_waiters) if self.commit_waiters else ():
+            commit_waiters, index = self.commit_waiters[replica_count], self.commit_index(replica_count)
+            while commit_waiters and commit_waiters[0][0] <= index:
+                commit_waiters.popleft()[1]()
+                has_progressed = True
+            if not commit_waiters:
+                del self.commit_waiters[replica_count]
+        return has_progressed
 
-    def let_go(self) -> None:
+    def release_all(self) -> None:
         """Run all waiting callbacks, because another primary now has the whole shard."""
-        for waits in self.waits.values():
-            while waits:
-                waits.popleft()[1]()
+        for commit_waiters in self.commit_waiters.values():
+            while commit_waiters:
+                commit_waiters.popleft()[1]()
 
 
-class Shards:
+class LocalShards:
     """The shards of which this node is the primary: its own shard and, while it is the owner, the delayed shard.
 
     Attributes:
         logs: The one or two logs, stored as a tuple because they are iterated many times per job.
     """
 
-    __slots__ = ("_holds", "_journal_is_late", "_keeps", "_limits", "delayed", "logs", "on_new", "own")
+    __slots__ = ("_has_journal", "_journal_is_late", "_limits", "_pause", "delayed", "logs", "on_new", "own")
 
     def __init__(self, own: ShardLog) -> None:
         self.own = own
         self.delayed: ShardLog | None = None
         self.logs: tuple[ShardLog, ...] = (own,)
         self.on_new: Callable[[ShardLog], None] | None = None
-        self._keeps = self._journal_is_late = False
-        self._holds: tuple[IsPaused | None, Collection[str]] = (None, ())
+        self._has_journal = self._journal_is_late = False
+        self._pause: tuple[IsPaused | None, Collection[str]] = (None, ())
         self._limits: Mapping[str, LimitSpec] = {}
 
-    def hold(self, holds: IsPaused | None, tasks: Collection[str]) -> None:
+    def set_paused(self, is_paused: IsPaused | None, tasks: Collection[str]) -> None:
         """Set the rule that pauses individual jobs of `tasks`, for current and future shards."""
-        before, self._holds = self._holds, (holds, tasks)
+        previous, self._pause = self._pause, (is_paused, tasks)
         for log in self:
-            log.shard.set_paused(holds, {*before[1], *tasks})
+            log.shard.set_paused(is_paused, {*previous[1], *tasks})
 
-    def follow_limits(self, limits: Mapping[str, LimitSpec]) -> None:
+    def set_limits(self, limits: Mapping[str, LimitSpec]) -> None:
         """Set the current definitions of the limits, by name, for current and future shards."""
         self._limits = limits
         for log in self:
             log.shard.set_limits(limits)
 
-    def keep_entries(self) -> None:
+    def enable_journal(self) -> None:
         """Start journaling the entries of current and future shards."""
-        self._keeps = True
+        self._has_journal = True
         for log in self:
-            log.keep()
+            log.enable_journal()
 
-    def keep_no_more(self) -> None:
+    def disable_journal(self) -> None:
         """Stop journaling, and discard the entries that were not written yet."""
-        self._keeps = False
+        self._has_journal = False
         for log in self:
-            log.written, log.kept_entries, log.shard.is_journaled = None, [], False
+            log.journaled_index, log.unjournaled_entries, log.shard.is_journaled = None, [], False
 
-    def wait_for_journal(self, *, waits: bool) -> None:
+    def wait_for_journal(self, *, enabled: bool) -> None:
         """Set whether commits wait for the journal, for current and future shards."""
-        self._journal_is_late = not waits
+        self._journal_is_late = not enabled
         for log in self:
-            log.journal_is_late = not waits
+            log.journal_is_late = not enabled
 
     def __iter__(self) -> Iterator[ShardLog]:
         return iter(self.logs)
 
     def prepare(self, log: ShardLog) -> None:
         """Enable journaling for a log that receives entries before it is activated."""
-        if self._keeps:
-            log.keep()
+        if self._has_journal:
+            log.enable_journal()
 
-    def begin(self, log: ShardLog) -> ShardLog:
+    def activate(self, log: ShardLog) -> ShardLog:
         """Make `log` one of this node's shards, replacing the shard with the same name, and return it."""
         if log.name == "own":
             self.own = log
@@ -307,33 +326,33 @@ class Shards:
             self.delayed = log
         self.logs = (self.own,) if self.delayed is None else (self.own, self.delayed)
         log.journal_is_late = self._journal_is_late
-        if log.written is None:
+        if log.journaled_index is None:
             self.prepare(log)
-        log.shard.set_paused(*self._holds)
+        log.shard.set_paused(*self._pause)
         log.shard.set_limits(self._limits)
         if self.on_new is not None:
             self.on_new(log)
         return log
 
-    def lose_delayed(self) -> None:
+    def drop_delayed(self) -> None:
         """Remove the delayed shard, because another member is now the owner."""
         self.delayed, self.logs = None, (self.own,)
 
     def get(self, shard_id: ShardId) -> ShardLog | None:
         """Return the log of a shard if this node is its primary, even if the shard is frozen."""
-        for mine in self.logs:
-            if mine.id == shard_id:
-                return mine
+        for log in self.logs:
+            if log.id == shard_id:
+                return log
         return None
 
-    def deciding(self, shard_id: ShardId) -> ShardLog | None:
+    def get_active(self, shard_id: ShardId) -> ShardLog | None:
         """Return the log of a shard if this node is its primary and the shard is not frozen."""
-        for mine in self.logs:
-            if mine.id == shard_id:
-                return None if mine.frozen else mine
+        for log in self.logs:
+            if log.id == shard_id:
+                return None if log.is_frozen else log
         return None
 
-    def holding(self, job: JobId) -> ShardLog | None:
+    def find_job(self, job: JobId) -> ShardLog | None:
         """Return the log whose shard has `job` as a live job or a dead letter, or None."""
         for log in self.logs:
             if job in log.shard:

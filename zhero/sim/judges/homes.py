@@ -79,7 +79,7 @@ def _doubles(living: list[Node]) -> dict[tuple[str, ...], JobId | None]:
     found: dict[tuple[str, ...], JobId | None] = {}
     for node in living:
         for log in node.engine.shards:
-            for job in () if log.frozen else log.shard.live():
+            for job in () if log.is_frozen else log.shard.live():
                 other = homes.setdefault(job, node)
                 if other is not node and _know_one_another(node, other):
                     found["P2: a job has two primaries:", *sorted((node.place, other.place))] = job

@@ -102,7 +102,7 @@ class Losses:
 
     def _holder(self, living: list[Node], job: JobId) -> Node | None:
         """Return the node that is primary for a live job or dead letter, or None."""
-        return next((node for node in living if node.engine.shards.holding(job) is not None), None)
+        return next((node for node in living if node.engine.shards.find_job(job) is not None), None)
 
     def _is_taken_over(self, living: list[Node], job: JobId) -> bool:
         """Return whether the job is in a replica whose primary has exited, so that a takeover will follow."""
@@ -113,7 +113,7 @@ class Losses:
     def hangs(self, living: list[Node], job: JobId) -> bool:
         """Return whether the job is still live on its primary although no remaining node can run it."""
         holder = self._holder(living, job)
-        log = None if holder is None else holder.engine.shards.holding(job)
+        log = None if holder is None else holder.engine.shards.find_job(job)
         if holder is None or log is None or log.shard.state(job) is JobState.DEAD:
             return False
         return not self._can_go_on(living, holder, job)
@@ -123,7 +123,7 @@ class Losses:
 
         That happens if a former primary revived it, or if the primary died before it replicated the revival.
         """
-        log = holder.engine.shards.holding(account.job)
+        log = holder.engine.shards.find_job(account.job)
         dead = log is not None and log.shard.state(account.job) is JobState.DEAD
         return dead and self._may_forget_revival(account)
 
@@ -136,7 +136,7 @@ class Losses:
 
         A child job is tied to one member, even after a revival. A broadcast depends on its child jobs.
         """
-        log = holder.engine.shards.holding(job)
+        log = holder.engine.shards.find_job(job)
         info = None if log is None else log.shard.info(job)
         if log is None or info is None or _waits_for_others(log.shard, job):
             return False

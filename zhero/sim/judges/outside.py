@@ -122,7 +122,7 @@ class Outside:
             self._seen["retry"] += report.disposition.value == "retry"
             return
         account = self.accounts.of(run, node)
-        homes = [one for one in self.troubles.processes if not one.is_over and one.engine.shards.holding(run.job)]
+        homes = [one for one in self.troubles.processes if not one.is_over and one.engine.shards.find_job(run.job)]
         self.sides.on_begin(run, node, self.troubles.processes, at_us)
         self.promises.on_begin(account, run, node, homes, at_us)
         assert account is not None

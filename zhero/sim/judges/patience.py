@@ -43,8 +43,8 @@ class Patience:
             return  # another primary assigned the job, so that primary still considers this node a member
         for effect in step.effects:
             for run in effect.runs if isinstance(effect, Start) else ():
-                home = node.engine.shards.holding(run.job)
-                if home is not None and not home.frozen:
+                home = node.engine.shards.find_job(run.job)
+                if home is not None and not home.is_frozen:
                     raise BrokenPromise(f"P2: {node.place} started a job while its membership was unconfirmed", run.job)
 
     def check_orphans(self, node: Node, step: Step) -> None:
@@ -80,7 +80,7 @@ class Patience:
             InvariantViolation: Only the primary has the job, although backups have long been available.
         """
         account = self._accounts.jobs.get(answer.jobs[-1]) if answer.jobs else None
-        if account is None or len(account.asked) != 1 or node.engine.shards.holding(account.job) is None:
+        if account is None or len(account.asked) != 1 or node.engine.shards.find_job(account.job) is None:
             return
         if self._lacks_copy(account, node, at_us):
             raise BrokenPromise(f"P1: {node.place} accepted a job before it was replicated", account.job)

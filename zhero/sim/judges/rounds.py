@@ -195,7 +195,7 @@ class Rounds:
         if not self._dues or node.began_us < self._dues_us:
             return
         delayed = node.engine.shards.delayed
-        if delayed is None or delayed.frozen:
+        if delayed is None or delayed.is_frozen:
             return
         dues, self._dues = self._dues, {}
         if not self._troubles.only_blackouts(self._dues_us - _SHORTLY_US):

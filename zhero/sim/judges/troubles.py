@@ -189,7 +189,7 @@ class Troubles:
         job in its journal, before any of the live nodes had met it.
         """
         known = {status.member.incarnation for status in node.engine.members(node.clock.ms())}
-        homes = [one for one in self.processes if one.engine.shards.holding(job) is not None]
+        homes = [one for one in self.processes if one.engine.shards.find_job(job) is not None]
         here = [one for one in self.processes if not one.is_over]
         if any(one.notes.left and all(self.met_us(it, one) == _NEVER_US for it in here) for one in homes):
             return False

@@ -207,7 +207,7 @@ class Node:
         self._tap(log)
 
     def _tap(self, log: ShardLog) -> None:
-        last = log.last
+        last = log.last_index
 
         def hear(number: int, entry: Entry) -> None:
             nonlocal last
@@ -219,7 +219,7 @@ class Node:
             self._step.entries.append((log.name, entry))
             self._replica.hear(log, entry)
 
-        log.tap = hear
+        log.on_append = hear
 
     @property
     def life(self) -> Incarnation:

@@ -317,7 +317,7 @@ def test_unconfirmed_owner_checks_its_own_shard_again() -> None:
     a.age_from_ms = None
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.frozen
+    assert a.engine.shards.delayed.is_frozen
     ref = a.ask(AwaitResult(job))
     cluster.run(UNSURE_MS + 5_000)
     b.age_from_ms = None

@@ -294,7 +294,7 @@ def test_jobs_survive_primary_kill_while_its_backup_leaves(home: str, backup: st
 def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count: int) -> None:
     cluster = formed("a", "b", "c", works_ms=3_000, disks=disks)
     home = cluster.peers[name]
-    (leaver,) = (it for it in living(cluster) if it.life in home.engine.shards.own.followers)
+    (leaver,) = (it for it in living(cluster) if it.life in home.engine.shards.own.backups)
     (third,) = (it for it in living(cluster) if it not in (home, leaver))
     jobs = home.put("t", count)
     cluster.run(100)
@@ -311,7 +311,7 @@ def test_only_backup_is_replaced_before_it_leaves(name: str, disks: bool, count:
 def test_replica_moves_to_remaining_node_when_two_leave(other: int) -> None:
     cluster = formed("a", "b", "c", "d", works_ms=3_000)
     home = cluster.peers["a"]
-    (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.followers)
+    (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.backups)
     others = [it for it in living(cluster) if it not in (home, backup)]
     jobs = home.put("t", 60)
     cluster.run(100)
@@ -361,7 +361,7 @@ def test_handoff_to_incomplete_replica_sends_whole_shard() -> None:
     cluster.run(3_000)
     for peer in living(cluster):
         for _, replica in peer.engine.replicas:
-            replica.is_complete = False
+            replica.has_all_results = False
     ref = b.ask(Leave(1_000))
     cluster.until(lambda: ref in b.replies)
     cluster.kill("b")
@@ -406,7 +406,7 @@ def test_jobs_survive_successor_kill_during_handoff() -> None:
 def test_rejoined_primary_takes_back_unsent_assignments(name: str, after_ms: int) -> None:
     cluster = formed("a", "b", "c")
     home = cluster.peers[name]
-    (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.followers)
+    (backup,) = (it for it in living(cluster) if it.life in home.engine.shards.own.backups)
     (third,) = (it for it in living(cluster) if it not in (home, backup))
     jobs = home.put("once", 6)
     cluster.run(after_ms)
@@ -877,7 +877,7 @@ def _heir_and_copy(*, heir_is_lower: bool) -> Cluster:
         cluster.run(3_000)
     assert owner(cluster) is cluster.peers["a"]
     b, c = cluster.peers["b"], cluster.peers["c"]
-    cluster.until(lambda: list(b.engine.shards.own.followers) == [c.life])
+    cluster.until(lambda: list(b.engine.shards.own.backups) == [c.life])
     return cluster
 
 
@@ -963,7 +963,7 @@ def test_successor_serves_large_delayed_shard_only_when_complete(
     if not has_copy:
         for peer in living(cluster):
             for _, replica in peer.engine.replicas:
-                replica.is_complete = False
+                replica.has_all_results = False
     ref = giver.ask(Leave(10_000))
     heirs = [peer for peer in living(cluster) if peer is not giver]
     cluster.until(lambda: any(list(transfer(peer).receiving) for peer in heirs))

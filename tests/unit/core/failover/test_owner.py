@@ -12,7 +12,7 @@ from zhero.core.jobs.shard import Shard
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import Majority
 from zhero.core.membership.roster import MemberList
-from zhero.core.replication.log import ShardLog, Shards
+from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox
 from zhero.core.schema.facts import OwnerChanged
 from zhero.core.schema.messages import OwnerAnnouncement, ShardMoved, SnapshotChunk
@@ -179,10 +179,10 @@ def test_backup_of_owner_is_next_oldest_member() -> None:
     cluster = formed("a", "b", "c", "d")
     log = cluster.peers["a"].engine.shards.delayed
     assert log is not None
-    assert list(log.followers) == [cluster.peers["b"].life]
+    assert list(log.backups) == [cluster.peers["b"].life]
     cluster.kill("b")
     cluster.run(4_000)
-    assert list(log.followers) == [cluster.peers["c"].life]
+    assert list(log.backups) == [cluster.peers["c"].life]
     assert cluster.said(SnapshotChunk)
 
 
@@ -200,7 +200,7 @@ def hearer(*others: MemberInfo) -> tuple[MemberList, dict[ShardId, ShardId], Own
     for it in others:
         roster.add(MemberUpdate(it, MemberState.ALIVE, 1, 1), 0)
     moved: dict[ShardId, ShardId] = {}
-    shards = Shards(ShardLog(Shard("own", roster.local.incarnation, 1, Limits())))
+    shards = LocalShards(ShardLog(Shard("own", roster.local.incarnation, 1, Limits())))
     roster.local.join_number = 9
     majority = Majority(roster, PROFILES["lan"], Limits(), Outbox())
     return roster, moved, Ownership(roster, shards, majority, Limits(), Outbox(), moved, lambda now_ms: None)

@@ -37,7 +37,7 @@ def test_superseded_owner_changes_nothing_before_verifying() -> None:
     assert stale is not None
     assert job in stale.shard
     decided: list[object] = []
-    stale.tap = lambda number, entry: decided.append(entry)
+    stale.on_append = lambda number, entry: decided.append(entry)
     ref = a.ask(CancelJob(job))  # handled before the messages that arrived during the block
     wake(a)
     cluster.until(lambda: ref in a.replies)
@@ -61,7 +61,7 @@ def test_unverified_owner_records_results_before_immediate_leave() -> None:
     wake(a)
     a.do(a.engine.tick)
     assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.frozen
+    assert a.engine.shards.delayed.is_frozen
     a.hear(Leave(0), DEADLINE_EXTENSION_MS)
     cluster.kill("a")
     cluster.run(30_000)
@@ -109,15 +109,15 @@ def test_owner_that_was_not_superseded_keeps_shard_and_replicas() -> None:
     cluster.run(500)
     log = a.engine.shards.delayed
     assert log is not None
-    name, receipts = log.id, {life: it.receipt for life, it in log.followers.items()}
+    name, receipts = log.id, {life: it.acked_index for life, it in log.backups.items()}
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
     wake(a)
     cluster.run(1)
-    assert log.frozen
+    assert log.is_frozen
     cluster.run(500)
-    assert not log.frozen
+    assert not log.is_frozen
     assert log.id == name
-    assert {life: it.receipt for life, it in log.followers.items()}.keys() == receipts.keys()
+    assert {life: it.acked_index for life, it in log.backups.items()}.keys() == receipts.keys()
     cluster.run(5_000)
     assert a.outcomes(jobs) == {"succeeded": 5}
     assert len(cluster.runs_of(jobs)) == 5
@@ -131,7 +131,7 @@ def test_task_defined_during_verification_is_scheduled_afterwards() -> None:
     a.do(a.engine.tick)
     log = a.engine.shards.delayed
     assert log is not None
-    assert log.frozen
+    assert log.is_frozen
     a.define(TICK)  # before the recovery query has finished
     assert "tick" not in log.shard.schedules
     cluster.run(3_000)
@@ -154,7 +154,7 @@ def test_owner_resumes_with_new_term_if_successor_died() -> None:
     wake(a)
     cluster.run(3_000)
     assert a.engine.shards.delayed is queue
-    assert not queue.frozen
+    assert not queue.is_frozen
     assert queue.id.term > name.term + 1
 
 
@@ -167,7 +167,7 @@ def test_results_reported_during_verification_are_sent_again() -> None:
     wake(a)
     cluster.run(900)  # all runs have finished, but the owner still waits for c
     assert a.engine.shards.delayed is not None
-    assert a.engine.shards.delayed.frozen
+    assert a.engine.shards.delayed.is_frozen
     wake(c)
     assert a.outcomes(jobs, within_ms=1_000) == {"succeeded": 12}
     assert len(cluster.runs_of(jobs)) == 12

@@ -58,7 +58,7 @@ def homes(cluster: Cluster, jobs: list[JobId]) -> set[str]:
     return {
         peer.name
         for peer in cluster.peers.values()
-        if peer.running and any(not it.frozen and job in it.shard for it in peer.engine.shards for job in jobs)
+        if peer.running and any(not it.is_frozen and job in it.shard for it in peer.engine.shards for job in jobs)
     }
 
 

@@ -107,7 +107,7 @@ def test_jobs_awaiting_takeover_are_listed_as_under_replicated() -> None:
     a = cluster.peers["a"]
     jobs = a.put("t", 60)
     cluster.run(100)
-    (follower,) = a.engine.shards.own.followers
+    (follower,) = a.engine.shards.own.backups
     keeper, other = sorted(survivors(cluster)[1:], key=lambda it: it.life != follower)
     other.stopped = True  # the recovery query waits for this member
     cluster.kill("a")
@@ -358,7 +358,7 @@ def test_cluster_keeps_working_after_losing_primary_and_only_backup() -> None:
     b = cluster.peers["b"]
     jobs = b.put("t", 40)
     cluster.run(50)
-    (backup,) = b.engine.shards.own.followers
+    (backup,) = b.engine.shards.own.backups
     dead = [name for name, peer in cluster.peers.items() if peer.life == backup]
     cluster.kill("b")
     cluster.kill(dead[0])
@@ -426,7 +426,7 @@ def test_jobs_survive_two_primaries_killed_together() -> None:
     cluster = formed("a", "b", "c", "d", "e", works_ms=30)
     jobs = {name: cluster.peers[name].put("t", 80) for name in "abc"}
     cluster.run(40)
-    followed = {name: list(cluster.peers[name].engine.shards.own.followers) for name in "abc"}
+    followed = {name: list(cluster.peers[name].engine.shards.own.backups) for name in "abc"}
     names = {peer.life: name for name, peer in cluster.peers.items()}
     dead = next((one, two) for one in "abc" for two in "abcde" if one != two and names[followed[one][0]] != two)
     for name in dead:
@@ -628,13 +628,13 @@ def test_old_replicas_remain_until_import_is_replicated(count: int) -> None:
     """The successor has a large shard, and a new backup that is still receiving its snapshot."""
     cluster = formed("a", "b", "c", slots=0, limits=replace(TINY, chunk_bytes=20))
     a = cluster.peers["a"]
-    (life,) = a.engine.shards.own.followers
+    (life,) = a.engine.shards.own.backups
     (heir,) = (peer for peer in cluster.peers.values() if peer.life == life)
     (last,) = (peer for peer in cluster.peers.values() if peer not in (a, heir))
     jobs = a.put("t", count) + heir.put("t", 400)
     cluster.run(1_000)
     cluster.kill("a")
-    heir.engine.shards.own.followers.pop(last.life, None)  # force a new snapshot
+    heir.engine.shards.own.backups.pop(last.life, None)  # force a new snapshot
     cluster.until(lambda: bool(heir.told(TakeoverCompleted)))
     cluster.kill(heir.name)
     last.do(partial(last.engine.set_capacity, 4))

@@ -61,7 +61,7 @@ def test_invalid_entries_drop_the_replica_and_cause_a_resync(by: Callable[[Appen
     cluster.run(5_000)
     assert len(a.told(PeerMisbehaved)) == 1
     assert b.outcomes(jobs) == {"succeeded": 3}
-    assert all(it.receipt == b.engine.shards.own.last for it in b.engine.shards.own.followers.values())
+    assert all(it.acked_index == b.engine.shards.own.last_index for it in b.engine.shards.own.backups.values())
     cluster.kill("b")
     assert a.outcomes(a.put("t", 3)) == {"succeeded": 3}
 

@@ -7,7 +7,7 @@ from itertools import count
 
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
-from zhero.core.replication.log import JOINED_MAX_BYTES, JOINED_MAX_COUNT, ShardLog
+from zhero.core.replication.log import MERGED_MAX_BYTES, MERGED_MAX_COUNT, ShardLog
 from zhero.core.schema.entries import Assigned, Entry, Put
 from zhero.core.schema.values import Header, Incarnation, JobId, NodeId
 
@@ -18,9 +18,9 @@ IDS: Iterator[JobId] = map(JobId, count(1))
 
 def stream_of(*, followed: bool = True, journaled: bool = False) -> ShardLog:
     made = ShardLog(Shard("own", ME, 1, Limits()))
-    made.others_count = int(followed)
+    made.peer_count = int(followed)
     if journaled:
-        made.keep()
+        made.enable_journal()
     return made
 
 
@@ -38,13 +38,13 @@ def sizes(entries: list[Entry]) -> list[int]:
 def test_puts_in_one_loop_iteration_are_merged() -> None:
     log = stream_of()
     jobs = [job for _ in range(3) for job in put(log)]
-    assert sizes(log.pending) == [3]
-    assert log.last == 1
+    assert sizes(log.unsent_entries) == [3]
+    assert log.last_index == 1
     assert list(log.shard.ready) == jobs
     copy = Shard("own", ME, 1, Limits())
-    for entry in log.pending:
+    for entry in log.unsent_entries:
         copy.apply(entry)
-    assert (copy.ready, copy.bytes, copy.last_index) == (log.shard.ready, log.shard.bytes, log.last)
+    assert (copy.ready, copy.bytes, copy.last_index) == (log.shard.ready, log.shard.bytes, log.last_index)
 
 
 def test_sealed_entry_is_not_extended() -> None:
@@ -53,8 +53,8 @@ def test_sealed_entry_is_not_extended() -> None:
         put(log)
         log.seal()
         put(log)
-        assert sizes(log.pending) == [1, 1]
-        assert log.last == 2
+        assert sizes(log.unsent_entries) == [1, 1]
+        assert log.last_index == 2
 
 
 def test_puts_with_different_metadata_are_not_merged() -> None:
@@ -68,8 +68,8 @@ def test_puts_with_different_metadata_are_not_merged() -> None:
     log.append(Put(HEADER, [(next(IDS), b"")], 6, due_at_ms=9, keyed=True))
     log.append(Assigned([job], ME))
     log.append(Put(HEADER, [(next(IDS), b"")], 6, due_at_ms=9, keyed=True))
-    assert sizes(log.pending) == [1, 1, 1, 2, 1, 1, 1, 1]
-    assert log.last == len(log.pending)
+    assert sizes(log.unsent_entries) == [1, 1, 1, 2, 1, 1, 1, 1]
+    assert log.last_index == len(log.unsent_entries)
 
 
 def test_entries_of_a_batch_are_not_merged() -> None:
@@ -79,32 +79,32 @@ def test_entries_of_a_batch_are_not_merged() -> None:
     assert len(log.shard) == 1
     log.append(Put(HEADER, [(next(IDS), b"")], 5))
     assert len(log.shard) == 3
-    assert sizes(log.pending) == [1, 1, 1]
+    assert sizes(log.unsent_entries) == [1, 1, 1]
 
 
 def test_merging_stops_at_count_and_size_limits() -> None:
     log = stream_of()
-    put(log, count=JOINED_MAX_COUNT)
+    put(log, count=MERGED_MAX_COUNT)
     put(log)
-    put(log, JOINED_MAX_BYTES)
+    put(log, MERGED_MAX_BYTES)
     put(log)
-    assert sizes(log.pending) == [JOINED_MAX_COUNT, 1, 1, 1]
+    assert sizes(log.unsent_entries) == [MERGED_MAX_COUNT, 1, 1, 1]
 
 
 def test_entries_are_not_buffered_without_backups() -> None:
     log = stream_of(followed=False)
     put(log)
     put(log)
-    assert not log.pending
-    assert log.last == 2
+    assert not log.unsent_entries
+    assert log.last_index == 2
 
 
 def test_puts_are_merged_for_the_journal_without_backups() -> None:
     log = stream_of(followed=False, journaled=True)
     put(log)
     put(log)
-    assert sizes(log.kept_entries) == [2]
-    log.others_count = 1  # a new backup gets a snapshot, which seals the last entry
+    assert sizes(log.unjournaled_entries) == [2]
+    log.peer_count = 1  # a new backup gets a snapshot, which seals the last entry
     log.seal()
     put(log)
-    assert (sizes(log.kept_entries), sizes(log.pending)) == ([2, 1], [1])
+    assert (sizes(log.unjournaled_entries), sizes(log.unsent_entries)) == ([2, 1], [1])

@@ -34,7 +34,7 @@ from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
 from zhero.core.membership.roster import MemberList
 from zhero.core.replication.backup import Replicas
-from zhero.core.replication.log import ShardLog, Shards
+from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox, Persist
 from zhero.core.schema.entries import (
     Assigned,
@@ -136,7 +136,7 @@ class Home:
         self.outbox = Outbox()
         roster = MemberList(MemberInfo(LIFE, "web-1", "tcp://127.0.0.1:1", 1, "0"))
         self.log = ShardLog(slice_ or Shard("own", LIFE, 1, Limits()))
-        shards = Shards(self.log)
+        shards = LocalShards(self.log)
         replicas = Replicas(shards, Limits(), self.outbox)
         self.journal = JournalWriter(roster, shards, replicas, self.outbox, lambda shard_id: (), is_enabled=True)
         if found is not None:
