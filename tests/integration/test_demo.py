@@ -21,8 +21,8 @@ import pytest
 import zhero
 from zhero.demo import __main__ as program
 from zhero.demo.analysis import analyse_all, list_sources, standard_library
-from zhero.demo.nodes import Nodes
-from zhero.demo.record import Record
+from zhero.demo.nodes import DemoNodes
+from zhero.demo.record import RunLogReader
 
 pytestmark = [
     pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only"),
@@ -284,12 +284,15 @@ def test_demo_fails_if_the_plain_loop_disagrees(
 def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
     root = standard_library()
     paths = list_sources(root, 3)
-    record = Record(tmp_path / "record")
+    record = RunLogReader(tmp_path / "record")
 
     async def scenario() -> None:
         said: list[str] = []
         cluster = f"test-demo-{os.getpid()}"
-        async with asyncio.timeout(PATIENCE_S), Nodes(tmp_path, tmp_path / "record", cluster, 2, said.append) as nodes:
+        async with (
+            asyncio.timeout(PATIENCE_S),
+            DemoNodes(tmp_path, tmp_path / "record", cluster, 2, said.append) as nodes,
+        ):
             node = await nodes.start("web-1")
             endpoint = await node.endpoint
             jobs = await node.enqueue(root, paths)
@@ -298,8 +301,8 @@ def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
                 results = {path: await client.result(job, PATIENCE_S) for job, path in jobs.items()}
             assert results == analyse_all(root, paths, lambda: None)
             kill = await nodes.kill("web-1")
-            assert (kill.node, nodes.living) == ("web-1", {})
-        assert (said, nodes.troubles) == ([], [])
+            assert (kill.node, nodes.running) == ("web-1", {})
+        assert (said, nodes.problems) == ([], [])
 
     asyncio.run(scenario())
     assert sorted((it.kind, it.node, it.detail) for it in record.read() if it.detail in paths) == sorted(
@@ -311,14 +314,17 @@ def test_unexpected_node_exit_is_reported_and_fails_pending_calls(tmp_path: Path
     async def scenario() -> None:
         said: list[str] = []
         cluster = f"test-demo-{os.getpid()}"
-        async with asyncio.timeout(PATIENCE_S), Nodes(tmp_path, tmp_path / "record", cluster, 2, said.append) as nodes:
+        async with (
+            asyncio.timeout(PATIENCE_S),
+            DemoNodes(tmp_path, tmp_path / "record", cluster, 2, said.append) as nodes,
+        ):
             node = await nodes.start("web-1")
             await node.endpoint
             os.kill(node.process.pid, signal.SIGKILL)
             with pytest.raises(ChildProcessError, match="node web-1 exited unexpectedly with exit code -9"):
                 await node.enqueue(standard_library(), ["ast.py"])
-            assert nodes.living == {}
-            assert nodes.troubles == ["node web-1 exited unexpectedly with exit code -9"]
+            assert nodes.running == {}
+            assert nodes.problems == ["node web-1 exited unexpectedly with exit code -9"]
             assert said == ["! node web-1 exited unexpectedly with exit code -9"]
 
     asyncio.run(scenario())

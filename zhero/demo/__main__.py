@@ -29,12 +29,12 @@ from pathlib import Path
 import zhero
 
 from . import report
-from .analysis import SOURCES_MAX_COUNT, Figures, analyse_all, list_sources, merge, standard_library
-from .run import WORKERS, Order, Taken, run_on_three_nodes
-from .screen import Screen, choose
-from .verdict import Verdict, judge, rang_on, rounds, shares
+from .analysis import SOURCES_MAX_COUNT, TotalCounts, analyse_all, list_sources, merge, standard_library
+from .run import WORKERS, DemoInput, DemoOutcome, run_on_three_nodes
+from .screen import DemoScreen, choose_screen
+from .verdict import DemoEvaluation, count_runs_by_node, describe_periodic_runs, evaluate, find_delayed_run
 
-FINE, FAILED, INTERRUPTED, TERMINATED = 0, 1, 130, 143
+SUCCEEDED, FAILED, INTERRUPTED, TERMINATED = 0, 1, 130, 143
 FILES_COUNT, FILES_MIN_COUNT = 1_200, 12
 """The default and the minimum number of files to analyze. The default takes half a minute on a small machine."""
 
@@ -48,14 +48,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     Returns:
         The exit code.
     """
-    options = _parsed(argv)
+    options = _parse_arguments(argv)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # do not fail if the terminal cannot show a character
-    before = signal.signal(signal.SIGTERM, _terminate)
+    previous_handler = signal.signal(signal.SIGTERM, _terminate)
     try:
         with tempfile.TemporaryDirectory(prefix="zhero-demo-") as folder:
-            verdict = _demo(options, Path(folder), choose(plain=options.plain))
+            evaluation = _run_demo(options, Path(folder), choose_screen(plain=options.plain))
     except KeyboardInterrupt:
         print("demo: interrupted", file=sys.stderr)
         return INTERRUPTED
@@ -69,15 +69,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"demo: {type(error).__name__}: {error}", file=sys.stderr)
         return FAILED
     finally:
-        signal.signal(signal.SIGTERM, before)
-    return FINE if verdict.is_good else FAILED
+        signal.signal(signal.SIGTERM, previous_handler)
+    return SUCCEEDED if evaluation.passed else FAILED
 
 
 def _terminate(number: int, frame: object) -> None:
     raise SystemExit(TERMINATED)
 
 
-def _parsed(argv: Sequence[str] | None) -> argparse.Namespace:
+def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m zhero.demo",
         description="Analyze the standard library on three nodes, kill two of them, and verify the results.",
@@ -99,64 +99,70 @@ def _parsed(argv: Sequence[str] | None) -> argparse.Namespace:
     return options
 
 
-def _demo(options: argparse.Namespace, folder: Path, screen: Screen) -> Verdict:
+def _run_demo(options: argparse.Namespace, folder: Path, screen: DemoScreen) -> DemoEvaluation:
     root = standard_library()
     paths = list_sources(root, options.limit)
     if not paths:
         raise FileNotFoundError(f"no standard library source files found in {root}")
-    screen.line(f"{len(paths)} files of Python {platform.python_version()} in {root}; 3 nodes, {WORKERS} workers each")
-    taken = asyncio.run(run_on_three_nodes(Order(root, paths, folder), screen))
+    screen.print_line(
+        f"{len(paths)} files of Python {platform.python_version()} in {root}; 3 nodes, {WORKERS} workers each"
+    )
+    outcome = asyncio.run(run_on_three_nodes(DemoInput(root, paths, folder), screen))
     # Collect the event loop's garbage now. If a collection ran during the plain loop, Python could swallow a Ctrl-C.
     gc.collect()
     # Run the plain loop afterwards and outside asyncio, so that it does not compete for the cores and Ctrl-C stops it.
     started_s = time.perf_counter()
     with screen.bar("analyzing in a plain loop", len(paths)) as advance:
-        by_loop = analyse_all(root, paths, advance)
+        reference = analyse_all(root, paths, advance)
     loop_s = time.perf_counter() - started_s
-    verdict = judge(
-        taken.accepted,
-        taken.results,
-        taken.rang,
-        taken.entries,
-        by_loop,
-        taken.kills,
-        nodes=len(taken.members),
-        troubles=taken.troubles,
+    evaluation = evaluate(
+        outcome.accepted,
+        outcome.results,
+        outcome.has_delayed_result,
+        outcome.entries,
+        reference,
+        outcome.kills,
+        nodes=len(outcome.members),
+        known_problems=outcome.problems,
     )
-    _show_figures(merge(taken.results), options.report, screen)
-    _show_run(taken, verdict, loop_s, screen)
-    for problem in verdict.problems:
-        screen.line(f"! {problem}")
-    screen.line(verdict.counts)
-    screen.line(verdict.line)
-    return verdict
+    _show_figures(merge(outcome.results), options.report, screen)
+    _show_run(outcome, evaluation, loop_s, screen)
+    for problem in evaluation.problems:
+        screen.print_line(f"! {problem}")
+    screen.print_line(evaluation.counts_line)
+    screen.print_line(evaluation.result_line)
+    return evaluation
 
 
-def _show_figures(figures: Figures, file: Path | None, screen: Screen) -> None:
+def _show_figures(figures: TotalCounts, file: Path | None, screen: DemoScreen) -> None:
     if figures["not_parsed"]:
-        screen.table("files that do not parse", report.NOT_PARSED, report.not_parsed(figures))
-    screen.table("functions with the most branches", report.MOST_BRANCHING, report.most_branching(figures))
-    screen.table("all files", report.TOTALS, report.totals(figures))
+        screen.print_table("files that do not parse", report.NOT_PARSED, report.not_parsed(figures))
+    screen.print_table("functions with the most branches", report.MOST_BRANCHING, report.most_branching(figures))
+    screen.print_table("all files", report.TOTALS, report.totals(figures))
     if file is not None:
         file.write_text(report.as_markdown(figures, platform.python_version()), encoding="utf-8")
-        screen.line(f"report written to {file}")
+        screen.print_line(f"report written to {file}")
 
 
-def _show_run(taken: Taken, verdict: Verdict, loop_s: float, screen: Screen) -> None:
-    screen.line("")
-    for name, place in taken.places.items():
-        screen.line(f"member {name}: process {place['pid']}, Python {place['python']}, {place['system']}")
-    counts = shares(taken.entries)
+def _show_run(outcome: DemoOutcome, evaluation: DemoEvaluation, loop_s: float, screen: DemoScreen) -> None:
+    screen.print_line("")
+    for name, info in outcome.member_info.items():
+        screen.print_line(f"member {name}: process {info['pid']}, Python {info['python']}, {info['system']}")
+    counts = count_runs_by_node(outcome.entries)
     shared = ", ".join(f"{name} {count} ({100 * count / sum(counts.values()):.0f} %)" for name, count in counts.items())
-    screen.line(f"runs: {shared}")
-    for it in verdict.interrupted:
-        screen.line(it.sentence)
-    screen.line(f"repeated: {verdict.repeated} runs in addition to one per file")
-    screen.line(rounds(taken.entries))
-    rang = rang_on(taken.entries)
-    if rang is not None:
-        screen.line(f"the delayed job ran on {rang[0]}, {rang[1] - taken.ring_at_s:.2f} s after it was due")
-    screen.line(f"cluster: {taken.took_s:.1f} s, including two kills and recovery; plain loop: {loop_s:.1f} s")
+    screen.print_line(f"runs: {shared}")
+    for interruption in evaluation.interrupted:
+        screen.print_line(interruption.description)
+    screen.print_line(f"repeated: {evaluation.repeated} runs in addition to one per file")
+    screen.print_line(describe_periodic_runs(outcome.entries))
+    delayed_run = find_delayed_run(outcome.entries)
+    if delayed_run is not None:
+        screen.print_line(
+            f"the delayed job ran on {delayed_run[0]}, {delayed_run[1] - outcome.delayed_due_at_s:.2f} s after it was due"
+        )
+    screen.print_line(
+        f"cluster: {outcome.duration_s:.1f} s, including two kills and recovery; plain loop: {loop_s:.1f} s"
+    )
 
 
 if __name__ == "__main__":

@@ -30,12 +30,12 @@ MOST_BRANCHING_COUNT = 10
 SKIPPED_FOLDERS = frozenset(("site-packages", "dist-packages", "__pycache__"))
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-_FORKS = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.IfExp, ast.ExceptHandler, ast.match_case)
+_BRANCH_NODES = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.IfExp, ast.ExceptHandler, ast.match_case)
 _LEAVES = (ast.Name, ast.Constant, ast.expr_context, ast.operator, ast.cmpop)
 """AST node types that contain nothing to count. They make up more than half of all nodes."""
 
 
-class Counts(TypedDict):
+class FileCounts(TypedDict):
     """The counts for one file.
 
     Attributes:
@@ -52,7 +52,7 @@ class Counts(TypedDict):
     problem: str | None
 
 
-class Figures(TypedDict):
+class TotalCounts(TypedDict):
     """The merged counts for all files.
 
     Attributes:
@@ -85,8 +85,8 @@ def list_sources(root: Path, limit: int = SOURCES_MAX_COUNT) -> list[str]:
         The first `limit` paths in sorted order, relative to `root` and with forward slashes.
     """
     found: list[str] = []
-    for folder, inner, files in os.walk(root):
-        inner[:] = [name for name in inner if name not in SKIPPED_FOLDERS]
+    for folder, subfolders, files in os.walk(root):
+        subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS]
         found += [Path(folder, name).relative_to(root).as_posix() for name in files if name.endswith(".py")]
     return sorted(found)[:limit]
 
@@ -95,7 +95,7 @@ def list_sources(root: Path, limit: int = SOURCES_MAX_COUNT) -> list[str]:
 
 
 @dataclass(slots=True)
-class _Scope:
+class _FunctionScope:
     """A function and its branch count. The module's top level is a scope with an empty name."""
 
     name: str
@@ -104,28 +104,28 @@ class _Scope:
 
 
 @dataclass(slots=True)
-class _Found:
-    scopes: list[_Scope] = field(default_factory=list[_Scope])
+class _WalkResult:
+    scopes: list[_FunctionScope] = field(default_factory=list[_FunctionScope])
     classes: int = 0
 
 
-def analyse_file(root: Path, path: str) -> Counts:
+def analyse_file(root: Path, path: str) -> FileCounts:
     """Read and analyze the file at `path`, which is relative to `root`."""
     try:
         source = (root / path).read_bytes()
     except OSError as error:
-        return _unparsed(b"", error)
+        return _unparsed_counts(b"", error)
     return analyse_source(source)
 
 
-def analyse_source(source: bytes) -> Counts:
+def analyse_source(source: bytes) -> FileCounts:
     """Analyze the contents of a source file, honoring its encoding declaration."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # warnings about the analyzed files do not concern the demo
             tree = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:  # the last two mean excessive nesting
-        return _unparsed(source, error)
+        return _unparsed_counts(source, error)
     found = _walk(tree)
     module, functions = found.scopes[0], found.scopes[1:]
     return {
@@ -133,17 +133,17 @@ def analyse_source(source: bytes) -> Counts:
         "lines": len(source.splitlines()),
         "functions": len(functions),
         "classes": found.classes,
-        "branches": module.branches + sum(it.branches for it in functions),
+        "branches": module.branches + sum(item.branches for item in functions),
         "most_branching": heapq.nsmallest(
             MOST_BRANCHING_COUNT,
-            [(it.branches, it.name, it.line) for it in functions],
-            key=lambda it: (-it[0], it[2], it[1]),
+            [(item.branches, item.name, item.line) for item in functions],
+            key=lambda item: (-item[0], item[2], item[1]),
         ),
         "problem": None,
     }
 
 
-def _unparsed(source: bytes, error: Exception) -> Counts:
+def _unparsed_counts(source: bytes, error: Exception) -> FileCounts:
     return {
         "bytes": len(source),
         "lines": len(source.splitlines()),
@@ -155,21 +155,21 @@ def _unparsed(source: bytes, error: Exception) -> Counts:
     }
 
 
-def _walk(tree: ast.Module) -> _Found:
+def _walk(tree: ast.Module) -> _WalkResult:
     """Count the classes and the branches per function. Use an explicit stack, because trees can be very deep."""
-    module = _Scope("", 0)
-    found = _Found([module])
-    stack: list[tuple[ast.AST, _Scope, str]] = [(tree, module, "")]
+    module = _FunctionScope("", 0)
+    found = _WalkResult([module])
+    stack: list[tuple[ast.AST, _FunctionScope, str]] = [(tree, module, "")]
     while stack:
         node, scope, prefix = stack.pop()
         if isinstance(node, _FUNCTIONS):
-            scope = _Scope(prefix + node.name, node.lineno)
+            scope = _FunctionScope(prefix + node.name, node.lineno)
             found.scopes.append(scope)
             prefix = f"{scope.name}."
         elif isinstance(node, ast.ClassDef):
             found.classes += 1
             prefix = f"{prefix}{node.name}."
-        elif isinstance(node, _FORKS):
+        elif isinstance(node, _BRANCH_NODES):
             scope.branches += 1
         elif isinstance(node, ast.BoolOp):
             scope.branches += len(node.values) - 1
@@ -184,7 +184,7 @@ def _walk(tree: ast.Module) -> _Found:
 # --- all files ----------------------------------------------------------------------------------------------------
 
 
-def analyse_all(root: Path, paths: Iterable[str], done: Callable[[], object]) -> dict[str, Counts]:
+def analyse_all(root: Path, paths: Iterable[str], on_file_done: Callable[[], object]) -> dict[str, FileCounts]:
     """Analyze the files one after another in this process.
 
     Args:
@@ -193,24 +193,26 @@ def analyse_all(root: Path, paths: Iterable[str], done: Callable[[], object]) ->
     Returns:
         The counts of each file, keyed by path.
     """
-    counts: dict[str, Counts] = {}
+    counts: dict[str, FileCounts] = {}
     for path in paths:
         counts[path] = analyse_file(root, path)
-        done()
+        on_file_done()
     return counts
 
 
-def merge(counts: Mapping[str, Counts]) -> Figures:
+def merge(counts: Mapping[str, FileCounts]) -> TotalCounts:
     """Merge the counts of all files, keyed by path. The result does not depend on their order."""
-    named = [(it[0], path, *it[1:]) for path, found in counts.items() for it in found["most_branching"]]
+    named = [(item[0], path, *item[1:]) for path, found in counts.items() for item in found["most_branching"]]
     problems = [(path, found["problem"]) for path, found in sorted(counts.items())]
     return {
         "files": len(counts),
-        "bytes": sum(it["bytes"] for it in counts.values()),
-        "lines": sum(it["lines"] for it in counts.values()),
-        "functions": sum(it["functions"] for it in counts.values()),
-        "classes": sum(it["classes"] for it in counts.values()),
-        "branches": sum(it["branches"] for it in counts.values()),
+        "bytes": sum(item["bytes"] for item in counts.values()),
+        "lines": sum(item["lines"] for item in counts.values()),
+        "functions": sum(item["functions"] for item in counts.values()),
+        "classes": sum(item["classes"] for item in counts.values()),
+        "branches": sum(item["branches"] for item in counts.values()),
         "not_parsed": [(path, problem) for path, problem in problems if problem is not None],
-        "most_branching": heapq.nsmallest(MOST_BRANCHING_COUNT, named, key=lambda it: (-it[0], it[1], it[3], it[2])),
+        "most_branching": heapq.nsmallest(
+            MOST_BRANCHING_COUNT, named, key=lambda item: (-item[0], item[1], item[3], item[2])
+        ),
     }

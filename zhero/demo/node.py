@@ -27,22 +27,22 @@ LINE_MAX_BYTES = 4 * 1024 * 1024
 """The maximum length of a line on stdin, which must hold all paths of a batch."""
 
 
-class _Teller(logging.Handler):
+class _StdoutHandler(logging.Handler):
     """A log handler that sends each line to the parent process over stdout."""
 
     def emit(self, record: logging.LogRecord) -> None:
         for line in self.format(record).splitlines():
-            _tell("said", line)
+            _send("said", line)
 
 
-def _tell(*values: object) -> None:
+def _send(*values: object) -> None:
     try:
         print(json.dumps(values), flush=True)
     except OSError:  # the parent is gone; stdin will close too, which stops this node
         pass
 
 
-async def _lines() -> asyncio.StreamReader:
+async def _open_stdin() -> asyncio.StreamReader:
     reader = asyncio.StreamReader(LINE_MAX_BYTES)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     return reader
@@ -52,19 +52,19 @@ async def _enqueue(node: zhero.Node, root: str, paths: list[str]) -> None:
     try:
         jobs = await node.enqueue_many(analyse, [{"root": root, "path": path} for path in paths])
     except zhero.ZheroError as error:
-        _tell("refused", f"{type(error).__name__}: {error}")
+        _send("refused", f"{type(error).__name__}: {error}")
         return
     for job, path in zip(jobs, paths, strict=True):
-        _tell("accepted", job.id, path)
-    _tell("enqueued", len(jobs))
+        _send("accepted", job.id, path)
+    _send("enqueued", len(jobs))
 
 
 async def serve(name: str, cluster: str, runtime_dir: str, workers: int) -> None:
     """Run a node and enqueue the batches read from stdin, until stdin is closed."""
-    lines = await _lines()
+    lines = await _open_stdin()
     node = zhero.Node(TASKS, name=name, cluster=cluster, runtime_dir=runtime_dir, workers=workers, data_dir="none")
     async with node:
-        _tell("ready", next(it.endpoint for it in node.members() if it.is_me))
+        _send("ready", next(member.endpoint for member in node.members() if member.is_me))
         while line := await lines.readline():
             await _enqueue(node, *json.loads(line))
         await node.aclose(0)  # do not wait for remaining jobs, because the demo is over
@@ -77,7 +77,7 @@ def main() -> None:
         parser.add_argument(field)
     parser.add_argument("workers", type=int)
     logger = logging.getLogger("zhero")
-    logger.addHandler(_Teller(logging.WARNING))
+    logger.addHandler(_StdoutHandler(logging.WARNING))
     logger.propagate = False
     asyncio.run(serve(**vars(parser.parse_args())))
 

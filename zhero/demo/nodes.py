@@ -19,17 +19,17 @@ from types import TracebackType
 from typing import Any, Self
 
 from .node import LINE_MAX_BYTES
-from .record import NODE, RECORD
-from .verdict import Kill
+from .record import NODE_VARIABLE, RUN_LOG_VARIABLE
+from .verdict import NodeKill
 
-END_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 """How long a node may take to exit before it is killed."""
 
-Say = Callable[[str], None]
+PrintLine = Callable[[str], None]
 
 
 @dataclass(slots=True)
-class NodeProcess:
+class DemoNodeProcess:
     """A handle to one node process."""
 
     name: str
@@ -37,8 +37,8 @@ class NodeProcess:
     endpoint: asyncio.Future[str]
     batch: dict[str, str] = field(default_factory=dict[str, str])  # job id -> path, for the batch being reported
     enqueued: asyncio.Future[dict[str, str]] | None = None
-    ending: bool = False  # true if the demo expects the process to exit
-    listening: list[asyncio.Task[None]] = field(default_factory=list[asyncio.Task[None]])
+    is_stopping: bool = False  # true if the demo expects the process to exit
+    readers: list[asyncio.Task[None]] = field(default_factory=list[asyncio.Task[None]])
 
     async def enqueue(self, root: Path, paths: list[str]) -> dict[str, str]:
         """Make the node enqueue one analysis job per file.
@@ -54,7 +54,7 @@ class NodeProcess:
         return await self.enqueued
 
 
-class Nodes:
+class DemoNodes:
     """An async context manager that owns the demo's node processes.
 
     Args:
@@ -65,16 +65,16 @@ class Nodes:
         print_line: Prints one line for the user.
     """
 
-    def __init__(self, folder: Path, record: Path, cluster: str, workers: int, say: Say) -> None:
-        self.living: dict[str, NodeProcess] = {}
-        self.kills: list[Kill] = []
-        self.troubles: list[str] = []  # one message per node that exited unexpectedly
+    def __init__(self, folder: Path, run_log: Path, cluster: str, workers: int, print_line: PrintLine) -> None:
+        self.running: dict[str, DemoNodeProcess] = {}
+        self.kills: list[NodeKill] = []
+        self.problems: list[str] = []  # one message per node that exited unexpectedly
         self.runtime_dir = folder / "runtime"
-        self._record = record
+        self._run_log = run_log
         self._cluster = cluster
         self._workers = workers
-        self._say = say
-        self._ended: list[NodeProcess] = []
+        self._print_line = print_line
+        self._exited: list[DemoNodeProcess] = []
 
     async def __aenter__(self) -> Self:
         self.runtime_dir.mkdir(mode=0o700)
@@ -83,27 +83,27 @@ class Nodes:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        nodes = [*self.living.values()]
+        nodes = [*self.running.values()]
         for node in nodes:
-            node.ending = True
+            node.is_stopping = True
             if node.process.stdin is not None:
                 node.process.stdin.close()
         try:
-            async with asyncio.timeout(END_S):
+            async with asyncio.timeout(EXIT_TIMEOUT_S):
                 await asyncio.gather(*(node.process.wait() for node in nodes))
         except TimeoutError:
             names = ", ".join(node.name for node in nodes if node.process.returncode is None)
-            self._say(f"! killing the nodes that did not exit within {END_S:.0f} s: {names}")
+            self._print_line(f"! killing the nodes that did not exit within {EXIT_TIMEOUT_S:.0f} s: {names}")
         finally:
             for node in nodes:
                 if node.process.returncode is None:
                     node.process.kill()
                     await node.process.wait()
-            await asyncio.gather(*(it for node in [*nodes, *self._ended] for it in node.listening))
+            await asyncio.gather(*(reader for node in [*nodes, *self._exited] for reader in node.readers))
 
     # --- starting and killing -------------------------------------------------------------------------------------
 
-    async def start(self, name: str) -> NodeProcess:
+    async def start(self, name: str) -> DemoNodeProcess:
         """Start a node process. Its `endpoint` future resolves when the node is ready."""
         arguments = (name, self._cluster, str(self.runtime_dir), str(self._workers))
         process = await asyncio.create_subprocess_exec(
@@ -112,74 +112,74 @@ class Nodes:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             limit=LINE_MAX_BYTES,
-            env={**os.environ, RECORD: str(self._record), NODE: name},
+            env={**os.environ, RUN_LOG_VARIABLE: str(self._run_log), NODE_VARIABLE: name},
             start_new_session=True,
         )
-        node = NodeProcess(name, process, asyncio.get_running_loop().create_future())
-        self.living[name] = node
-        node.listening = [asyncio.create_task(self._listen(node)), asyncio.create_task(self._listen_to_errors(node))]
+        node = DemoNodeProcess(name, process, asyncio.get_running_loop().create_future())
+        self.running[name] = node
+        node.readers = [asyncio.create_task(self._read_stdout(node)), asyncio.create_task(self._read_stderr(node))]
         return node
 
-    async def kill(self, name: str) -> Kill:
+    async def kill(self, name: str) -> NodeKill:
         """Kill a node with SIGKILL and wait until it has exited.
 
         Raises:
             ChildProcessError: The node had already exited.
         """
-        node = self.living.pop(name)
-        self._ended.append(node)
-        node.ending = True
+        node = self.running.pop(name)
+        self._exited.append(node)
+        node.is_stopping = True
         at_s = time.monotonic()
         if node.process.returncode is None:
             node.process.kill()
         if await node.process.wait() != -signal.SIGKILL:
             raise ChildProcessError(f"node {name} exited before it could be killed")
-        kill = Kill(name, at_s)
+        kill = NodeKill(name, at_s)
         self.kills.append(kill)
         return kill
 
     # --- reading their output -----------------------------------------------------------------------------------------
 
-    async def _listen(self, node: NodeProcess) -> None:
+    async def _read_stdout(self, node: DemoNodeProcess) -> None:
         assert node.process.stdout is not None
         while line := await node.process.stdout.readline():
             if line.endswith(b"\n"):  # a killed node may leave half a line
-                self._hear(node, *json.loads(line))
+                self._handle_message(node, *json.loads(line))
         code = await node.process.wait()
         error = ChildProcessError(f"node {node.name} exited unexpectedly with exit code {code}")
-        for waited in (node.endpoint, node.enqueued):
-            if waited is not None and not waited.done():
-                waited.set_exception(error)
-                waited.exception()  # mark the exception as retrieved, because the future may never be awaited
-        if not node.ending:
-            self.living.pop(node.name, None)
-            self._ended.append(node)
-            self.troubles.append(str(error))
-            self._say(f"! {error}")
+        for future in (node.endpoint, node.enqueued):
+            if future is not None and not future.done():
+                future.set_exception(error)
+                future.exception()  # mark the exception as retrieved, because the future may never be awaited
+        if not node.is_stopping:
+            self.running.pop(node.name, None)
+            self._exited.append(node)
+            self.problems.append(str(error))
+            self._print_line(f"! {error}")
 
-    async def _listen_to_errors(self, node: NodeProcess) -> None:
+    async def _read_stderr(self, node: DemoNodeProcess) -> None:
         assert node.process.stderr is not None
         while line := await node.process.stderr.readline():
-            self._say(f"{node.name}: {line.decode(errors='replace').rstrip()}")
+            self._print_line(f"{node.name}: {line.decode(errors='replace').rstrip()}")
 
-    def _hear(self, node: NodeProcess, what: str, *told: Any) -> None:
-        match what, told:
+    def _handle_message(self, node: DemoNodeProcess, tag: str, *values: Any) -> None:
+        match tag, values:
             case "ready", [endpoint]:
                 node.endpoint.set_result(endpoint)
             case "accepted", [job, path]:
                 node.batch[job] = path
             case "enqueued", [_]:
-                self._answer(node, node.batch)
-            case "refused", [why]:
-                self._answer(node, ChildProcessError(f"node {node.name} could not enqueue: {why}"))
+                self._resolve_enqueue(node, node.batch)
+            case "refused", [reason]:
+                self._resolve_enqueue(node, ChildProcessError(f"node {node.name} could not enqueue: {reason}"))
             case _:
-                self._say(f"{node.name}: {' '.join(map(str, told))}")
+                self._print_line(f"{node.name}: {' '.join(map(str, values))}")
 
-    def _answer(self, node: NodeProcess, answer: dict[str, str] | Exception) -> None:
-        waited, node.batch = node.enqueued, {}
-        if waited is None or waited.done():
+    def _resolve_enqueue(self, node: DemoNodeProcess, answer: dict[str, str] | Exception) -> None:
+        future, node.batch = node.enqueued, {}
+        if future is None or future.done():
             return
         if isinstance(answer, Exception):
-            waited.set_exception(answer)
+            future.set_exception(answer)
         else:
-            waited.set_result(answer)
+            future.set_result(answer)

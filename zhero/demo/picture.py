@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from ..views.models import ClusterView, MemberView
 
-MEMBERS = ("MEMBER", "STATE", "OWNER", "BUSY", "RUNS", "SHARE", "PROCESS")
+MEMBER_COLUMNS = ("MEMBER", "STATE", "OWNER", "BUSY", "RUNS", "SHARE", "PROCESS")
 UNKNOWN = "-"
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class DemoSnapshot:
     """The state of the cluster and the progress of the demo at one time.
 
     Attributes:
@@ -24,35 +24,35 @@ class Picture:
         killed: The names of the killed nodes.
     """
 
-    after_s: float
+    elapsed_s: float
     view: ClusterView | None
-    ended: int
+    finished: int
     total: int
     shares: Mapping[str, int]
     killed: Collection[str]
 
     def rows(self) -> list[tuple[str, ...]]:
         """Return the rows for `MEMBER_COLUMNS`: the current members, oldest first, and then the former members."""
-        members = sorted(self._members(), key=lambda it: it.joined)
-        names = {it.name for it in members}
+        members = sorted(self._members(), key=lambda member: member.joined)
+        names = {member.name for member in members}
         rows: list[tuple[str, ...]] = [
             (
-                it.name,
-                self._standing(it),
-                "owner" if it.owner else "",
-                f"{it.busy} of {it.slots}" if self._is_here(it) else UNKNOWN,
-                *self._runs(it.name),
-                str(it.pid),
+                member.name,
+                self._format_state(member),
+                "owner" if member.owner else "",
+                f"{member.busy} of {member.slots}" if self._is_running(member) else UNKNOWN,
+                *self._format_runs(member.name),
+                str(member.pid),
             )
-            for it in members
+            for member in members
         ]
         gone = [name for name in sorted({*self.shares, *self.killed}) if name not in names]
         return rows + [
-            (name, "killed" if name in self.killed else UNKNOWN, "", UNKNOWN, *self._runs(name), UNKNOWN)
+            (name, "killed" if name in self.killed else UNKNOWN, "", UNKNOWN, *self._format_runs(name), UNKNOWN)
             for name in gone
         ]
 
-    def queues(self) -> str:
+    def format_queues(self) -> str:
         """Format the queue sizes, the number of under-replicated jobs and the members that did not reply."""
         if self.view is None:
             return "waiting for the first status"
@@ -62,26 +62,26 @@ class Picture:
             parts.append(f"no reply from {', '.join(self.view.silent)}")
         return ", ".join(parts)
 
-    def line(self) -> str:
+    def format_line(self) -> str:
         """Format the whole snapshot as one line."""
         members = ", ".join(
-            f"{name}{'*' if owner else ''} {standing if standing != 'alive' else runs}"
-            for name, standing, owner, _, runs, *_ in self.rows()
+            f"{name}{'*' if owner else ''} {state if state != 'alive' else runs}"
+            for name, state, owner, _, runs, *_ in self.rows()
         )
-        return f"{self.after_s:5.1f} s  {self.ended}/{self.total} files | {members or 'no members'} | {self.queues()}"
+        return f"{self.elapsed_s:5.1f} s  {self.finished}/{self.total} files | {members or 'no members'} | {self.format_queues()}"
 
     def _members(self) -> tuple[MemberView, ...]:
         return () if self.view is None else self.view.members
 
-    def _is_here(self, member: MemberView) -> bool:
+    def _is_running(self, member: MemberView) -> bool:
         return member.standing in ("alive", "suspect") and member.name not in self.killed
 
-    def _standing(self, member: MemberView) -> str:
+    def _format_state(self, member: MemberView) -> str:
         """Return a member's state. For a killed node, also show what its peers believe until they declare it dead."""
         if member.name in self.killed:
             return "killed" if member.standing == "dead" else f"killed (seen {member.standing})"
         return "lagging" if member.lagging else member.standing
 
-    def _runs(self, name: str) -> tuple[str, str]:
+    def _format_runs(self, name: str) -> tuple[str, str]:
         runs, all_runs = self.shares.get(name, 0), sum(self.shares.values())
         return str(runs), f"{100 * runs / all_runs:.0f} %" if all_runs else UNKNOWN

@@ -16,76 +16,76 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-RECORD, NODE = "DEMO_RECORD", "DEMO_NODE"
+RUN_LOG_VARIABLE, NODE_VARIABLE = "DEMO_RECORD", "DEMO_NODE"
 """The environment variables that hold the path of the run log and the name of the node."""
 
-BEGAN, ENDED, ROUND, RANG = "began", "ended", "round", "rang"
+STARTED, FINISHED, PERIODIC, DELAYED = "began", "ended", "round", "rang"
 """The kinds of entry: an analysis started, an analysis finished, the periodic task ran, the delayed job ran."""
 
 
-class Entry(NamedTuple):
+class RunLogEntry(NamedTuple):
     """One line of the run log. `detail` is a file path or an occurrence number."""
 
     kind: str
     node: str
     at_s: float
-    what: str
+    detail: str
 
 
-class Run(NamedTuple):
+class LoggedRun(NamedTuple):
     """One run of an analysis. `finished_s` is None if the run log has no end for it."""
 
     node: str
     path: str
-    began_s: float
-    ended_s: float | None
+    started_s: float
+    finished_s: float | None
 
 
-def note(kind: str, what: str = "") -> None:
+def append_entry(kind: str, detail: str = "") -> None:
     """Append an entry to the run log, if this process belongs to a demo node."""
-    place = os.environ.get(RECORD)
-    if place is None:
+    path = os.environ.get(RUN_LOG_VARIABLE)
+    if path is None:
         return
-    line = f"{kind}\t{os.environ[NODE]}\t{time.monotonic():.6f}\t{what}\n".encode()
-    descriptor = os.open(place, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+    line = f"{kind}\t{os.environ[NODE_VARIABLE]}\t{time.monotonic():.6f}\t{detail}\n".encode()
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
         os.write(descriptor, line)
     finally:
         os.close(descriptor)
 
 
-class Record:
+class RunLogReader:
     """An incremental reader of the run log. `entries` holds all entries read so far."""
 
-    def __init__(self, place: Path) -> None:
-        self.entries: list[Entry] = []
-        self._place = place
+    def __init__(self, path: Path) -> None:
+        self.entries: list[RunLogEntry] = []
+        self._path = path
         self._offset = 0
 
-    def read(self) -> list[Entry]:
+    def read(self) -> list[RunLogEntry]:
         """Read and return the new entries, in file order. Return an empty list if the file does not exist yet."""
         try:
-            with self._place.open("rb") as file:
+            with self._path.open("rb") as file:
                 file.seek(self._offset)
                 data = file.read()
         except FileNotFoundError:
             return []
-        whole = data[: data.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        fields = (line.split("\t", 3) for line in whole.decode().split("\n")[:-1])
-        new = [Entry(kind, node, float(at_s), what) for kind, node, at_s, what in fields]
+        complete = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        fields = (line.split("\t", 3) for line in complete.decode().split("\n")[:-1])
+        new = [RunLogEntry(kind, node, float(at_s), detail) for kind, node, at_s, detail in fields]
         self.entries += new
         return new
 
 
-def runs_of(entries: Iterable[Entry]) -> list[Run]:
+def collect_runs(entries: Iterable[RunLogEntry]) -> list[LoggedRun]:
     """Pair the start and end entries into runs, in the order in which the runs started."""
-    runs: list[Run] = []
+    runs: list[LoggedRun] = []
     open_runs: dict[tuple[str, str], int] = {}
-    for kind, node, at_s, what in entries:
-        if kind == BEGAN:
-            open_runs[node, what] = len(runs)
-            runs.append(Run(node, what, at_s, None))
-        elif kind == ENDED and (place := open_runs.pop((node, what), None)) is not None:
-            runs[place] = runs[place]._replace(ended_s=at_s)
+    for kind, node, at_s, detail in entries:
+        if kind == STARTED:
+            open_runs[node, detail] = len(runs)
+            runs.append(LoggedRun(node, detail, at_s, None))
+        elif kind == FINISHED and (index := open_runs.pop((node, detail), None)) is not None:
+            runs[index] = runs[index]._replace(finished_s=at_s)
     return runs

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .analysis import Figures
+from .analysis import TotalCounts
 
-Row = tuple[str, ...]
+TableRow = tuple[str, ...]
 
 TOTALS = ("ITEM", "COUNT")
 MOST_BRANCHING = ("BRANCHES", "FUNCTION", "WHERE")
 NOT_PARSED = ("FILE", "ERROR")
 
 
-def totals(figures: Figures) -> list[Row]:
+def totals(figures: TotalCounts) -> list[TableRow]:
     """Return the rows for the `TOTALS` table."""
     parsed = figures["files"] - len(figures["not_parsed"])
     counted = (
@@ -28,17 +28,17 @@ def totals(figures: Figures) -> list[Row]:
     return [(name, f"{count:,}") for name, count in counted]
 
 
-def most_branching(figures: Figures) -> list[Row]:
+def most_branching(figures: TotalCounts) -> list[TableRow]:
     """Return the rows for the `MOST_BRANCHING` table."""
     return [(str(branches), name, f"{path}:{line}") for branches, path, name, line in figures["most_branching"]]
 
 
-def not_parsed(figures: Figures) -> list[Row]:
+def not_parsed(figures: TotalCounts) -> list[TableRow]:
     """Return the rows for the `NOT_PARSED` table."""
     return list(figures["not_parsed"])
 
 
-def as_markdown(figures: Figures, python: str) -> str:
+def as_markdown(figures: TotalCounts, python: str) -> str:
     """Return the report as Markdown.
 
     Args:
@@ -52,7 +52,7 @@ def as_markdown(figures: Figures, python: str) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _table(headers: Sequence[str], rows: Sequence[Row]) -> str:
+def _table(headers: Sequence[str], rows: Sequence[TableRow]) -> str:
     lines = [headers, ["---"] * len(headers), *rows]
     return "\n".join(f"| {' | '.join(_cell(text) for text in line)} |" for line in lines)
 

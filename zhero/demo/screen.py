@@ -13,13 +13,13 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from ..views.log import printable
-from .picture import MEMBERS, Picture
+from .picture import MEMBER_COLUMNS, DemoSnapshot
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
 Advance = Callable[[], None]
-Show = Callable[[Picture], None]
+Show = Callable[[DemoSnapshot], None]
 
 PLAIN_EVERY_S = 1.0
 """The interval between status lines in plain output."""
@@ -27,10 +27,10 @@ CELL_MAX_LENGTH = 90
 """The maximum number of characters in a cell of a plain table. Longer text is truncated."""
 
 
-class Screen(Protocol):
+class DemoScreen(Protocol):
     """The interface through which the demo prints its output."""
 
-    def line(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print one line."""
         ...
 
@@ -42,12 +42,12 @@ class Screen(Protocol):
         """Return a context manager that shows the cluster live and yields a function that takes each new snapshot."""
         ...
 
-    def table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    def print_table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         """Print a table."""
         ...
 
 
-def choose(*, plain: bool) -> Screen:
+def choose_screen(*, plain: bool) -> DemoScreen:
     """Return the richest screen that stdout supports.
 
     Args:
@@ -61,33 +61,33 @@ def choose(*, plain: bool) -> Screen:
 class PlainScreen:
     """A screen that prints plain lines and has no progress bar."""
 
-    def line(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         print(printable(text), flush=True)
 
     @contextmanager
     def bar(self, title: str, total: int) -> Generator[Advance]:
-        self.line(f"{title}: {total} files")
+        self.print_line(f"{title}: {total} files")
         yield lambda: None
 
     @contextmanager
     def live(self) -> Generator[Show]:
         next_s = 0.0
 
-        def show(picture: Picture) -> None:
+        def show(snapshot: DemoSnapshot) -> None:
             nonlocal next_s
-            if picture.after_s >= next_s:
-                next_s = picture.after_s + PLAIN_EVERY_S
-                self.line(picture.line())
+            if snapshot.elapsed_s >= next_s:
+                next_s = snapshot.elapsed_s + PLAIN_EVERY_S
+                self.print_line(snapshot.format_line())
 
         yield show
 
-    def table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        cells = [list(headers), *([_short(text) for text in row] for row in rows)]
+    def print_table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+        cells = [list(headers), *([_truncate(text) for text in row] for row in rows)]
         widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-        self.line("")
-        self.line(title)
+        self.print_line("")
+        self.print_line(title)
         for row in cells:
-            self.line("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
+            self.print_line("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
 
 
 class RichScreen:
@@ -98,7 +98,7 @@ class RichScreen:
 
         self._console = Console(highlight=False)
 
-    def line(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         from rich.text import Text
 
         self._console.print(Text(printable(text)), soft_wrap=True)
@@ -117,38 +117,38 @@ class RichScreen:
         from rich.live import Live
 
         with Live(console=self._console, refresh_per_second=8, transient=True) as live:
-            yield lambda picture: live.update(_drawn(picture))
+            yield lambda snapshot: live.update(_render(snapshot))
 
-    def table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    def print_table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
         from rich.table import Table
         from rich.text import Text
 
-        table = Table(*headers, title=title, title_justify="left", header_style="bold")
+        rich_table = Table(*headers, title=title, title_justify="left", header_style="bold")
         for row in rows:
-            table.add_row(*(Text(printable(text)) for text in row))
+            rich_table.add_row(*(Text(printable(text)) for text in row))
         self._console.print()
-        self._console.print(table)
+        self._console.print(rich_table)
 
 
-def _drawn(picture: Picture) -> RenderableType:
+def _render(snapshot: DemoSnapshot) -> RenderableType:
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
     from rich.text import Text
 
-    table = Table(*MEMBERS, header_style="bold")
-    for row in picture.rows():
+    members_table = Table(*MEMBER_COLUMNS, header_style="bold")
+    for row in snapshot.rows():
         style = "red" if row[1].startswith(("killed", "dead")) else "green" if row[2] else ""
-        table.add_row(*(Text(printable(text)) for text in row), style=style)
+        members_table.add_row(*(Text(printable(text)) for text in row), style=style)
     done = Table.grid(padding=(0, 1))
     done.add_row(
-        ProgressBar(total=picture.total or 1, completed=picture.ended, width=40),
-        f"{picture.ended}/{picture.total} files",
-        f"{picture.after_s:.1f} s",
+        ProgressBar(total=snapshot.total or 1, completed=snapshot.finished, width=40),
+        f"{snapshot.finished}/{snapshot.total} files",
+        f"{snapshot.elapsed_s:.1f} s",
     )
-    return Group(table, Text(printable(f"queues: {picture.queues()}")), done)
+    return Group(members_table, Text(printable(f"queues: {snapshot.format_queues()}")), done)
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     text = printable(text)
     return text if len(text) <= CELL_MAX_LENGTH else text[: CELL_MAX_LENGTH - 3] + "..."

@@ -14,15 +14,15 @@ from typing import TypedDict
 
 import zhero
 
-from .analysis import Counts, analyse_file
-from .record import BEGAN, ENDED, RANG, ROUND, note
+from .analysis import FileCounts, analyse_file
+from .record import DELAYED, FINISHED, PERIODIC, STARTED, append_entry
 
 RESULT_TTL_S = 900.0
 """How long results are kept, which is longer than the demo can take."""
-ROUND_EVERY_MS = 1000
+PERIOD_MS = 1000
 
 
-class Place(TypedDict):
+class DemoMemberInfo(TypedDict):
     """The process and platform of a member."""
 
     pid: int
@@ -31,18 +31,18 @@ class Place(TypedDict):
 
 
 @zhero.task(description="analyze one source file", executor="process", result_ttl=RESULT_TTL_S, announce=False)
-def analyse(root: str, path: str) -> Counts:
+def analyse(root: str, path: str) -> FileCounts:
     """Analyze the file at `path`, which is relative to `root`, and record the run."""
-    note(BEGAN, path)
+    append_entry(STARTED, path)
     counts = analyse_file(Path(root), path)
-    note(ENDED, path)
+    append_entry(FINISHED, path)
     return counts
 
 
-@zhero.task(description="record each periodic occurrence", frequency=ROUND_EVERY_MS, priority=10, announce=False)
+@zhero.task(description="record each periodic occurrence", frequency=PERIOD_MS, priority=10, announce=False)
 async def make_round() -> None:
     """Record the occurrence number in the run log, where a skipped or repeated occurrence would show."""
-    note(ROUND, str(zhero.current().number))
+    append_entry(PERIODIC, str(zhero.current().number))
 
 
 @zhero.task(description="record a delayed run", priority=10, result_ttl=RESULT_TTL_S, announce=False)
@@ -52,12 +52,12 @@ async def ring(api: zhero.Node) -> str:
     Returns:
         The name of the node that ran the job.
     """
-    note(RANG)
+    append_entry(DELAYED)
     return api.name
 
 
 @zhero.task(description="report each member's process and platform", scope="all", announce=False)
-async def where_am_i() -> Place:
+async def where_am_i() -> DemoMemberInfo:
     """Return this member's process id, Python version and operating system."""
     return {"pid": os.getpid(), "python": platform.python_version(), "system": platform.system()}
 

@@ -11,11 +11,28 @@ from typing import Any
 import pytest
 
 from zhero.demo import analysis, record, report, screen
-from zhero.demo.analysis import Counts, analyse_all, analyse_file, analyse_source, list_sources, merge
-from zhero.demo.picture import Picture
-from zhero.demo.record import BEGAN, ENDED, RANG, ROUND, Entry, Record, Run, note, runs_of
+from zhero.demo.analysis import FileCounts, analyse_all, analyse_file, analyse_source, list_sources, merge
+from zhero.demo.picture import DemoSnapshot
+from zhero.demo.record import (
+    DELAYED,
+    FINISHED,
+    PERIODIC,
+    STARTED,
+    LoggedRun,
+    RunLogEntry,
+    RunLogReader,
+    append_entry,
+    collect_runs,
+)
 from zhero.demo.tasks import analyse
-from zhero.demo.verdict import Kill, Verdict, judge, rang_on, rounds, shares
+from zhero.demo.verdict import (
+    DemoEvaluation,
+    NodeKill,
+    count_runs_by_node,
+    describe_periodic_runs,
+    evaluate,
+    find_delayed_run,
+)
 from zhero.views.models import ClusterView, MemberView
 
 # --- one file -----------------------------------------------------------------------------------------------------
@@ -199,13 +216,13 @@ A, B = analyse_source(b"def a(): pass\n"), analyse_source(b"b = 1 if c else 2\n"
 BOTH = {"a.py": A, "b.py": B}
 
 
-def ran(node: str, path: str, began_s: float, ended_s: float | None = None) -> list[Entry]:
+def ran(node: str, path: str, began_s: float, ended_s: float | None = None) -> list[RunLogEntry]:
     """Return the run log entries of one run."""
-    began = [Entry(BEGAN, node, began_s, path)]
-    return began if ended_s is None else [*began, Entry(ENDED, node, ended_s, path)]
+    began = [RunLogEntry(STARTED, node, began_s, path)]
+    return began if ended_s is None else [*began, RunLogEntry(FINISHED, node, ended_s, path)]
 
 
-def judged(**other: Any) -> Verdict:
+def judged(**other: Any) -> DemoEvaluation:
     """Evaluate a successful run on two files, with some arguments overridden."""
     facts: dict[str, Any] = {
         "accepted": ["a.py", "b.py"],
@@ -217,50 +234,50 @@ def judged(**other: Any) -> Verdict:
         "nodes": 3,
         **other,
     }
-    return judge(**facts)
+    return evaluate(**facts)
 
 
 def test_run_without_problems_passes() -> None:
-    verdict = judged(kills=[Kill("web-1", 3.0), Kill("web-2", 4.0)])
-    assert verdict.is_good
-    assert verdict.counts == "jobs=3 done=3 repeated=0 running=0 untold=0"
-    assert verdict.line == "lost=0 equal=yes nodes=3 killed=2"
+    verdict = judged(kills=[NodeKill("web-1", 3.0), NodeKill("web-2", 4.0)])
+    assert verdict.passed
+    assert verdict.counts_line == "jobs=3 done=3 repeated=0 running=0 untold=0"
+    assert verdict.result_line == "lost=0 equal=yes nodes=3 killed=2"
 
 
 def test_job_without_a_result_is_lost_and_unequal() -> None:
     verdict = judged(results={"b.py": B})
-    assert not verdict.is_good
-    assert verdict.counts == "jobs=3 done=2 repeated=0 running=0 untold=0"
-    assert verdict.line == "lost=1 equal=no nodes=3 killed=0"
+    assert not verdict.passed
+    assert verdict.counts_line == "jobs=3 done=2 repeated=0 running=0 untold=0"
+    assert verdict.result_line == "lost=1 equal=no nodes=3 killed=0"
     assert verdict.problems[0] == "1 jobs were accepted but returned no result: a.py"
 
 
 def test_delayed_job_that_never_ran_is_lost() -> None:
     verdict = judged(rang=False)
-    assert verdict.line == "lost=1 equal=yes nodes=3 killed=0"
+    assert verdict.result_line == "lost=1 equal=yes nodes=3 killed=0"
     assert verdict.problems == ("1 jobs were accepted but returned no result: the delayed job",)
 
 
 def test_job_running_on_a_killed_node_may_repeat() -> None:
     entries = [*ran("web-1", "a.py", 1.0), *ran("web-1", "b.py", 1.0, 1.9), *ran("web-2", "a.py", 2.5, 2.6)]
-    verdict = judged(entries=entries, kills=[Kill("web-1", 2.0)])
-    assert verdict.is_good
-    assert verdict.counts == "jobs=3 done=3 repeated=1 running=1 untold=0"
+    verdict = judged(entries=entries, kills=[NodeKill("web-1", 2.0)])
+    assert verdict.passed
+    assert verdict.counts_line == "jobs=3 done=3 repeated=1 running=1 untold=0"
     (cut,) = verdict.interrupted
     assert cut.elsewhere_s == 0.5
-    assert cut.sentence == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
+    assert cut.description == "web-1 was killed with 1 jobs running and 0 unreported: first rerun after 0.50 s"
 
 
 def test_unreported_job_of_a_killed_node_may_repeat() -> None:
     entries = [*ran("web-1", "a.py", 1.0, 1.9), *ran("web-1", "b.py", 1.0, 1.8), *ran("web-2", "a.py", 2.5, 2.6)]
-    verdict = judged(entries=entries, kills=[Kill("web-1", 2.0)])
-    assert verdict.is_good
-    assert verdict.counts == "jobs=3 done=3 repeated=1 running=0 untold=1"
+    verdict = judged(entries=entries, kills=[NodeKill("web-1", 2.0)])
+    assert verdict.passed
+    assert verdict.counts_line == "jobs=3 done=3 repeated=1 running=0 untold=1"
 
 
 def test_kill_of_an_idle_node_reports_no_reruns() -> None:
-    (cut,) = judged(kills=[Kill("web-1", 3.0)]).interrupted
-    assert cut.sentence == "web-1 was killed with 0 jobs running and 0 unreported: none ran again"
+    (cut,) = judged(kills=[NodeKill("web-1", 3.0)]).interrupted
+    assert cut.description == "web-1 was killed with 0 jobs running and 0 unreported: none ran again"
 
 
 @pytest.mark.parametrize("killed", [[], ["web-3"], ["web-1"]])
@@ -268,19 +285,19 @@ def test_repeat_that_no_kill_explains_is_a_problem(killed: list[str]) -> None:
     entries = [*ran("web-1", "b.py", 1.0, 1.5)]
     for at_s in (1.0, 2.0, 3.0):
         entries += ran("web-1" if at_s == 1.0 else "web-2", "a.py", at_s, at_s + 0.5)
-    verdict = judged(entries=entries, kills=[Kill(node, 2.0) for node in killed])
-    assert not verdict.is_good
+    verdict = judged(entries=entries, kills=[NodeKill(node, 2.0) for node in killed])
+    assert not verdict.passed
     assert verdict.problems == ("1 files were analyzed again although their node was not killed: a.py",)
-    assert verdict.line == f"lost=0 equal=yes nodes=3 killed={len(killed)}"
+    assert verdict.result_line == f"lost=0 equal=yes nodes=3 killed={len(killed)}"
 
 
 def test_known_problems_fail_the_evaluation() -> None:
     verdict = judged(troubles=["web-2 has ended by itself"])
-    assert not verdict.is_good
+    assert not verdict.passed
     assert verdict.problems == ("web-2 has ended by itself",)
 
 
-def other(field: str) -> Counts:
+def other(field: str) -> FileCounts:
     """Return the counts `A` with one field changed."""
     changed: Any = {**A}
     changed[field] = [(0, "b", 1)] if field == "most_branching" else "SyntaxError" if field == "problem" else 99
@@ -290,8 +307,8 @@ def other(field: str) -> Counts:
 @pytest.mark.parametrize("field", list(A))
 def test_difference_in_any_field_makes_results_unequal(field: str) -> None:
     verdict = judged(results={"a.py": other(field), "b.py": B})
-    assert (verdict.equal, verdict.lost, verdict.is_good) == (False, 0, False)
-    assert verdict.line == "lost=0 equal=no nodes=3 killed=0"
+    assert (verdict.equal, verdict.lost, verdict.passed) == (False, 0, False)
+    assert verdict.result_line == "lost=0 equal=no nodes=3 killed=0"
 
 
 def test_swapped_results_are_unequal_despite_equal_totals() -> None:
@@ -302,7 +319,7 @@ def test_swapped_results_are_unequal_despite_equal_totals() -> None:
 
 def test_result_without_a_logged_run_is_a_problem() -> None:
     verdict = judged(entries=ran("web-1", "a.py", 1.0, 2.0))
-    assert not verdict.is_good
+    assert not verdict.passed
     assert verdict.problems == ("1 results have no run in the run log: b.py",)
 
 
@@ -320,17 +337,21 @@ def test_problem_message_names_at_most_five_files() -> None:
 def test_run_statistics_are_read_from_the_run_log() -> None:
     entries = [
         *ran("web-1", "a.py", 1.0, 2.0),
-        Entry(ROUND, "web-1", 1.0, "7"),
+        RunLogEntry(PERIODIC, "web-1", 1.0, "7"),
         *ran("web-2", "b.py", 1.0),
-        Entry(ROUND, "web-2", 2.0, "8"),
+        RunLogEntry(PERIODIC, "web-2", 2.0, "8"),
         *ran("web-2", "c.py", 1.0),
-        Entry(ROUND, "web-3", 4.5, "8"),
-        Entry(RANG, "web-3", 5.0, ""),
+        RunLogEntry(PERIODIC, "web-3", 4.5, "8"),
+        RunLogEntry(DELAYED, "web-3", 5.0, ""),
     ]
-    assert list(shares(entries).items()) == [("web-2", 2), ("web-1", 1)]
-    assert rounds(entries) == "3 runs of the periodic task, 1 repeated, longest gap 2.5 s"
-    assert rang_on(entries) == ("web-3", 5.0)
-    assert (shares([]), rounds([]), rang_on([])) == ({}, "the periodic task never ran", None)
+    assert list(count_runs_by_node(entries).items()) == [("web-2", 2), ("web-1", 1)]
+    assert describe_periodic_runs(entries) == "3 runs of the periodic task, 1 repeated, longest gap 2.5 s"
+    assert find_delayed_run(entries) == ("web-3", 5.0)
+    assert (count_runs_by_node([]), describe_periodic_runs([]), find_delayed_run([])) == (
+        {},
+        "the periodic task never ran",
+        None,
+    )
 
 
 # --- the run log ------------------------------------------------------------------------------------------------------
@@ -348,7 +369,7 @@ def test_processes_can_share_one_run_log(tmp_path: Path) -> None:
         subprocess.Popen(
             [sys.executable, "-c", RECORDS_MANY],
             cwd=Path(__file__).parents[3],
-            env={**os.environ, record.RECORD: str(shared), record.NODE: name},
+            env={**os.environ, record.RUN_LOG_VARIABLE: str(shared), record.NODE_VARIABLE: name},
         )
         for name in "ab"
     ]
@@ -358,13 +379,13 @@ def test_processes_can_share_one_run_log(tmp_path: Path) -> None:
         for it in writers:
             it.kill()
             it.wait()
-    entries = Record(shared).read()
-    assert sorted((it.node, int(it.what)) for it in entries) == [(name, i) for name in "ab" for i in range(300)]
+    entries = RunLogReader(shared).read()
+    assert sorted((it.node, int(it.detail)) for it in entries) == [(name, i) for name in "ab" for i in range(300)]
 
 
 def be_in(monkeypatch: pytest.MonkeyPatch, node: str, place: Path) -> None:
-    monkeypatch.setenv(record.RECORD, str(place))
-    monkeypatch.setenv(record.NODE, node)
+    monkeypatch.setenv(record.RUN_LOG_VARIABLE, str(place))
+    monkeypatch.setenv(record.NODE_VARIABLE, node)
 
 
 def test_reader_returns_new_entries_and_waits_for_partial_lines(
@@ -372,16 +393,16 @@ def test_reader_returns_new_entries_and_waits_for_partial_lines(
 ) -> None:
     place = tmp_path / "record"
     be_in(monkeypatch, "web-1", place)
-    reader = Record(place)
+    reader = RunLogReader(place)
     assert reader.read() == []
-    note(BEGAN, "ä b.py")
-    assert [(it.kind, it.node, it.what) for it in reader.read()] == [(BEGAN, "web-1", "ä b.py")]
+    append_entry(STARTED, "ä b.py")
+    assert [(it.kind, it.node, it.detail) for it in reader.read()] == [(STARTED, "web-1", "ä b.py")]
     with place.open("ab") as file:
         file.write(b"ended\tweb-1\t12")
         file.flush()
         assert reader.read() == []
         file.write(b".5\ta.py\n")
-    assert reader.read() == [Entry(ENDED, "web-1", 12.5, "a.py")]
+    assert reader.read() == [RunLogEntry(FINISHED, "web-1", 12.5, "a.py")]
     assert len(reader.entries) == 2
 
 
@@ -389,14 +410,14 @@ def test_start_and_end_entries_are_paired_into_runs() -> None:
     entries = [
         *ran("web-1", "a.py", 1.0),
         *ran("web-2", "b.py", 1.5, 2.0),
-        Entry(ROUND, "web-2", 2.5, "1"),
+        RunLogEntry(PERIODIC, "web-2", 2.5, "1"),
         *ran("web-2", "a.py", 3.0, 4.0),
-        Entry(ENDED, "web-3", 5.0, "c.py"),
+        RunLogEntry(FINISHED, "web-3", 5.0, "c.py"),
     ]
-    assert runs_of(entries) == [
-        Run("web-1", "a.py", 1.0, None),
-        Run("web-2", "b.py", 1.5, 2.0),
-        Run("web-2", "a.py", 3.0, 4.0),
+    assert collect_runs(entries) == [
+        LoggedRun("web-1", "a.py", 1.0, None),
+        LoggedRun("web-2", "b.py", 1.5, 2.0),
+        LoggedRun("web-2", "a.py", 3.0, 4.0),
     ]
 
 
@@ -406,10 +427,10 @@ def test_task_logs_its_run_only_inside_a_demo_node(tmp_path: Path, monkeypatch: 
     assert analyse.run(root=str(tmp_path), path="a.py") == expected
     be_in(monkeypatch, "web-9", tmp_path / "record")
     assert analyse.run(root=str(tmp_path), path="a.py") == expected
-    (run,) = runs_of(Record(tmp_path / "record").read())
+    (run,) = collect_runs(RunLogReader(tmp_path / "record").read())
     assert (run.node, run.path) == ("web-9", "a.py")
-    assert run.ended_s is not None
-    assert run.ended_s >= run.began_s
+    assert run.finished_s is not None
+    assert run.finished_s >= run.started_s
 
 
 # --- the report -------------------------------------------------------------------------------------------------------
@@ -437,7 +458,7 @@ def member(name: str, joined: int, **other: Any) -> MemberView:
     return MemberView(name, name, "tcp://127.0.0.1:1", 40 + joined, "1", tasks=(), joined=joined, **facts)
 
 
-def picture(**other: Any) -> Picture:
+def picture(**other: Any) -> DemoSnapshot:
     view = ClusterView(
         members=(member("web-3", 3, lagging=True), member("web-2", 2, owner=True), member("web-1", 1)),
         queues={"global": 5, "local": 1, "delayed": 2, "processing": 3},
@@ -457,7 +478,7 @@ def picture(**other: Any) -> Picture:
         "killed": {"web-0", "web-1"},
         **other,
     }
-    return Picture(**facts)
+    return DemoSnapshot(**facts)
 
 
 def test_snapshot_lists_current_and_former_members() -> None:
@@ -468,20 +489,20 @@ def test_snapshot_lists_current_and_former_members() -> None:
         ("web-0", "killed", "", "-", "1", "12 %", "-"),
     ]
     queues = "global 5, local 1, delayed 2, processing 3, under-replicated 4, no reply from web-1"
-    assert picture().line() == (
+    assert picture().format_line() == (
         " 12.3 s  7/10 files | web-1 killed (seen alive), web-2* 5, web-3 lagging, web-0 killed | " + queues
     )
 
 
 def test_empty_snapshot_shows_that_it_is_waiting() -> None:
     empty = picture(view=None, shares={}, killed=(), ended=0)
-    assert empty.line() == " 12.3 s  0/10 files | no members | waiting for the first status"
+    assert empty.format_line() == " 12.3 s  0/10 files | no members | waiting for the first status"
 
 
 def test_plain_screen_prints_one_snapshot_per_second(capsys: pytest.CaptureFixture[str]) -> None:
     with screen.PlainScreen().live() as show:
         for after_s in (0.1, 0.5, 1.0, 1.2, 1.9, 3.0):
-            show(picture(after_s=after_s))
+            show(picture(elapsed_s=after_s))
     lines = capsys.readouterr().out.splitlines()
     assert [line.split(" s ")[0].strip() for line in lines] == ["0.1", "1.2", "3.0"]
 
@@ -489,12 +510,12 @@ def test_plain_screen_prints_one_snapshot_per_second(capsys: pytest.CaptureFixtu
 def test_output_without_a_terminal_has_no_control_codes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    chosen = screen.choose(plain=False)
-    chosen.line("\x1b[31mred\r")
+    chosen = screen.choose_screen(plain=False)
+    chosen.print_line("\x1b[31mred\r")
     with chosen.bar("work", 2) as advance:
         advance()
         advance()
-    chosen.table("title", ("NAME", "COUNT"), [("a\x1b", "1"), ("x" * 200, "2")])
+    chosen.print_table("title", ("NAME", "COUNT"), [("a\x1b", "1"), ("x" * 200, "2")])
     lines = capsys.readouterr().out.splitlines()
     assert lines[:2] == ["\\x1b[31mred\\r", "work: 2 files"]
     assert lines[3:6] == ["title", f"  NAME{' ' * 86}  COUNT", f"  a\\x1b{' ' * 85}  1"]
@@ -503,7 +524,7 @@ def test_output_without_a_terminal_has_no_control_codes(
 
 def test_rich_screen_needs_rich_and_no_plain_flag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert isinstance(screen.choose(plain=True), screen.PlainScreen)
-    assert isinstance(screen.choose(plain=False), screen.RichScreen)
+    assert isinstance(screen.choose_screen(plain=True), screen.PlainScreen)
+    assert isinstance(screen.choose_screen(plain=False), screen.RichScreen)
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    assert isinstance(screen.choose(plain=False), screen.PlainScreen)
+    assert isinstance(screen.choose_screen(plain=False), screen.PlainScreen)
