@@ -9,7 +9,7 @@ from ..settings.process_kind import is_test
 from .contract import task_enqueued
 from .results import from_timestamp, update
 
-WAIT_S = 5.0
+SIGNAL_TIMEOUT_S = 5.0
 """The maximum time that a job waits for the receivers of `task_enqueued`, which may be waiting for the job."""
 
 _pending: dict[str, Announcement] = {}
@@ -50,4 +50,4 @@ def wait_until_announced(job_id: str) -> None:
     if announcement is not None:
         if is_test():  # with `zhero_inline` the enqueue returns only after the job has finished
             announcement.send()
-        announcement.done.wait(WAIT_S)
+        announcement.done.wait(SIGNAL_TIMEOUT_S)

@@ -88,18 +88,18 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
 
     def get_result(self, result_id: str) -> Any:
         """Return the current result of a call of this task."""
-        return _checked(self, self.get_backend().get_result(result_id))
+        return _check_task_matches(self, self.get_backend().get_result(result_id))
 
     async def aget_result(self, result_id: str) -> Any:
         """Return the current result of a call of this task from async code."""
-        return _checked(self, await self.get_backend().aget_result(result_id))
+        return _check_task_matches(self, await self.get_backend().aget_result(result_id))
 
 
 def unknown_task() -> None:
     """Act as a placeholder for the task of a lost job, whose name the cluster does not keep."""
 
 
-def _checked(task: Any, result: Any) -> Any:
+def _check_task_matches(task: Any, result: Any) -> Any:
     """Check that a result belongs to the task, as Django does. For a lost job, trust the caller."""
     if result.task.func is unknown_task:
         update(result, task=task)
@@ -177,22 +177,22 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         path = task.module_path
         if task.queue_name != "default":
             self._process.warn_once(f"queue_name={task.queue_name!r} has no effect: every node runs every task")
-        known = self._process.find(path)
-        if known is None or known.origin.func is not task.func:
+        backend_task = self._process.find(path)
+        if backend_task is None or backend_task.origin.func is not task.func:
             if "<" in task.func.__qualname__:
                 raise InvalidTask(f"other processes cannot import {task.func.__qualname__}: define it with `def`")
             decorated = {name: value for name in _OPTIONS if (value := getattr(task, name, None)) is not None}
             try:
-                known = BackendTask(task, {**self._task_options.get(path, {}), **decorated}, type(self))
-                self._process.add(known)
+                backend_task = BackendTask(task, {**self._task_options.get(path, {}), **decorated}, type(self))
+                self._process.add(backend_task)
             except (TaskError, TypeError) as error:
                 raise InvalidTask(str(error)) from error
-        elif known.origin.backend != self.alias and path in self._task_options:
+        elif backend_task.origin.backend != self.alias and path in self._task_options:
             self._process.warn_once(
                 f'the options of {path} in TASKS["{self.alias}"] have no effect: '
-                f'set them in TASKS["{known.origin.backend}"], the backend that the task is defined with'
+                f'set them in TASKS["{backend_task.origin.backend}"], the backend that the task is defined with'
             )
-        return known
+        return backend_task
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
         """Report options that name a missing task or database, for `manage.py check`."""
@@ -262,33 +262,35 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         self, task: Any, args: Any, kwargs: Any, *, is_deferred: bool = False
     ) -> tuple[Any, Announcement, Callable[[], Coroutine[Any, Any, None]]]:
         """Check and copy the arguments. Return the result, its signal, and a function that enqueues the job."""
-        known = self._register(task)
+        backend_task = self._register(task)
         run_after = task.run_after and task.run_after.astimezone()  # a naive datetime is in local time
         call = Call(
             *(normalize_json(list(args)), normalize_json(kwargs), self.alias, task.queue_name, task.priority),
             enqueued_at_s=time.time(),
             run_after_s=run_after and run_after.timestamp(),
         )
-        params = known.params_for(call, prefer_wrapped=False)
+        params = backend_task.params_for(call, prefer_wrapped=False)
         hub = self._process.hub()
-        with known.hiding(params):
-            encode_params(hub, known.name, params)  # an error after the commit would be too late
-        priority = int(task.priority) if task.priority or known.origin.priority else None
-        options: JobOptions = known.options(run_at=run_after, priority=priority).job_options
+        with backend_task.hiding(params):
+            encode_params(hub, backend_task.name, params)  # an error after the commit would be too late
+        priority = int(task.priority) if task.priority or backend_task.origin.priority else None
+        options: JobOptions = backend_task.options(run_at=run_after, priority=priority).job_options
         (job_id,) = hub.take_ids(1)
         options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))
-        shown = known.arguments.redacted(call, known.definition.spec.sensitive)
-        result = new_result(task, format_job_id(job_id), shown, enqueued_at=None)
+        redacted_call = backend_task.arguments.redacted(call, backend_task.definition.spec.sensitive)
+        result = new_result(task, format_job_id(job_id), redacted_call, enqueued_at=None)
 
         async def enqueue_job() -> str:
-            sent = known.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
+            wire_params = (
+                backend_task.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
+            )
             # Nodes of all versions run the wrapped form.
-            routed = replace(options, function="", definition="") if is_wrapped(sent) else options
+            routed = replace(options, function="", definition="") if is_wrapped(wire_params) else options
             try:
-                (job,) = await enqueue_all(hub, known.name, [sent], routed)
+                (job,) = await enqueue_all(hub, backend_task.name, [wire_params], routed)
             except TaskNotFound as error:
                 raise TaskNotFound(
-                    f"no running process has loaded the task {known.name}: define or import it in the tasks.py of an "
+                    f"no running process has loaded the task {backend_task.name}: define or import it in the tasks.py of an "
                     "installed application, then restart the web server or `manage.py zhero`"
                 ) from error
             return job.id
@@ -302,7 +304,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 mark_refused(result, error)
                 raise
             update(result, id=accepted_id)  # with `unique`, this may be the id of an earlier job
-            if is_deferred and known.spec.unique and accepted_id != format_job_id(job_id):
+            if is_deferred and backend_task.spec.unique and accepted_id != format_job_id(job_id):
                 await add_redirect(hub, job_id, accepted_id)
 
         return result, Announcement(type(self), result, call.enqueued_at_s), send
@@ -350,9 +352,13 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             raise TaskResultDoesNotExist(result_id) from error
         except TimeoutError as error:
             raise NotReached(f"job {result_id} is moving between nodes: try again") from error
-        known = self._find(job.name)
-        call = known.arguments.to_call(job.params, headers or {}, job.enqueued_at.timestamp() if job.enqueued_at else 0)
-        return from_job(known.origin, job, known.arguments.redacted(call, known.definition.spec.sensitive))
+        backend_task = self._find(job.name)
+        call = backend_task.arguments.to_call(
+            job.params, headers or {}, job.enqueued_at.timestamp() if job.enqueued_at else 0
+        )
+        return from_job(
+            backend_task.origin, job, backend_task.arguments.redacted(call, backend_task.definition.spec.sensitive)
+        )
 
     def _find(self, path: str) -> BackendTask:
         if self._process.find(path) is None:
@@ -363,8 +369,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return task
 
 
-def _is_task_options(given: Any) -> bool:
-    items: Any = cast("Any", given).items() if isinstance(given, Mapping) else [(None, None)]
+def _is_task_options(value: Any) -> bool:
+    items: Any = cast("Any", value).items() if isinstance(value, Mapping) else [(None, None)]
     return all(isinstance(path, str) and isinstance(options, Mapping) for path, options in items)
 
 
@@ -425,7 +431,7 @@ def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
 def configured_processes() -> list[Process]:
     """Return the `Process` of each zhero backend in `TASKS`, without duplicates."""
     backends = [task_backends[alias] for alias in task_backends.settings]
-    return list(dict.fromkeys(it.process for it in backends if isinstance(it, Backend)))
+    return list(dict.fromkeys(backend.process for backend in backends if isinstance(backend, Backend)))
 
 
 def start_at_request(**_: object) -> None:

@@ -45,8 +45,8 @@ class Call:
 
     def wrapped(self) -> dict[str, Any]:
         """Return the wrapped form, exactly as 0.2.0 reads it."""
-        asked = [self.backend, self.queue_name, self.priority, self.enqueued_at_s]
-        return {"args": self.args, "kwargs": self.kwargs, "asked": asked}
+        call_settings = [self.backend, self.queue_name, self.priority, self.enqueued_at_s]
+        return {"args": self.args, "kwargs": self.kwargs, "asked": call_settings}
 
 
 class CallHeader(Middleware):
@@ -77,8 +77,14 @@ class Arguments:
         function: Callable[..., Any] = task.func
         self._task = task
         self.parameters = form_of(function).parameters[1 if task.takes_context else 0 :]
-        self._positional = [it for it in self.parameters if it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD)]
-        self._rest = next((it.name for it in self.parameters if it.kind is it.VAR_POSITIONAL), "")
+        self._positional = [
+            parameter
+            for parameter in self.parameters
+            if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+        ]
+        self._varargs_name = next(
+            (parameter.name for parameter in self.parameters if parameter.kind is parameter.VAR_POSITIONAL), ""
+        )
 
     def to_params(self, call: Call) -> dict[str, Any] | None:
         """Name the arguments of a call. Return None if the names are ambiguous, as `args=` beside `*args` is.
@@ -87,12 +93,15 @@ class Arguments:
             ParamsInvalid: There are too many positional arguments, or an argument is given twice.
         """
         count, name = len(self._positional), self._task.module_path
-        params = {it.name: value for it, value in zip(self._positional, call.args, strict=False)}
+        params = {parameter.name: value for parameter, value in zip(self._positional, call.args, strict=False)}
         if len(call.args) > count:
-            if not self._rest:
+            if not self._varargs_name:
                 raise ParamsInvalid(f"task {name}: takes {count} positional arguments, got {len(call.args)}")
-            params[self._rest] = call.args[count:]
-        reserved = {self._rest, *(it.name for it in self._positional if it.kind is it.POSITIONAL_ONLY)}
+            params[self._varargs_name] = call.args[count:]
+        reserved = {
+            self._varargs_name,
+            *(parameter.name for parameter in self._positional if parameter.kind is parameter.POSITIONAL_ONLY),
+        }
         if reserved & call.kwargs.keys():
             return None
         for key in params.keys() & call.kwargs.keys():
@@ -116,7 +125,7 @@ class Arguments:
         """Return the call without the values of sensitive arguments."""
         if not sensitive:
             return call
-        names = [it.name for it in self._positional] + [self._rest] * len(call.args)
+        names = [parameter.name for parameter in self._positional] + [self._varargs_name] * len(call.args)
         args = [HIDDEN if name in sensitive else value for name, value in zip(names, call.args, strict=False)]
         kwargs = veiled(call.kwargs, call.kwargs if "kwargs" in sensitive else sensitive)
         return replace(call, args=args, kwargs=kwargs)
@@ -124,12 +133,12 @@ class Arguments:
     def _split(self, params: Mapping[str, Any], count: int) -> tuple[list[Any], dict[str, Any]]:
         """Pass the first `count` arguments by position, and any others that cannot be passed by name."""
         kwargs = dict(params)
-        rest = kwargs.pop(self._rest, [])
+        varargs = kwargs.pop(self._varargs_name, [])
         args: list[Any] = []
         for index, parameter in enumerate(self._positional):
-            if not (rest or index < count or parameter.kind is Parameter.POSITIONAL_ONLY):
+            if not (varargs or index < count or parameter.kind is Parameter.POSITIONAL_ONLY):
                 break
-            if parameter.name not in kwargs and (not rest or parameter.default is Parameter.empty):
+            if parameter.name not in kwargs and (not varargs or parameter.default is Parameter.empty):
                 break
             args.append(kwargs.pop(parameter.name, parameter.default))
-        return [*args, *([HIDDEN] if rest == HIDDEN else rest)], kwargs
+        return [*args, *([HIDDEN] if varargs == HIDDEN else varargs)], kwargs

@@ -12,14 +12,14 @@ from typing import Any
 PACKAGE = "django.tasks" if find_spec("django.tasks") is not None else "django_tasks"
 
 
-def _of(module: str) -> Any:
+def _import(module: str) -> Any:
     return import_module(module)
 
 
-_base, _errors, _signals = (_of(f"{PACKAGE}.{name}") for name in ("base", "exceptions", "signals"))
+_base, _errors, _signals = (_import(f"{PACKAGE}.{name}") for name in ("base", "exceptions", "signals"))
 
-BaseTaskBackend: Any = _of(f"{PACKAGE}.backends.base").BaseTaskBackend
-ImmediateBackend: Any = _of(f"{PACKAGE}.backends.immediate").ImmediateBackend
+BaseTaskBackend: Any = _import(f"{PACKAGE}.backends.base").BaseTaskBackend
+ImmediateBackend: Any = _import(f"{PACKAGE}.backends.immediate").ImmediateBackend
 InvalidTask: Any = getattr(_errors, "InvalidTask", None) or _errors.InvalidTaskError
 Status: Any = _base.TaskResultStatus
 Task: Any = _base.Task
@@ -29,20 +29,20 @@ TaskResult: Any = _base.TaskResult
 TaskResultDoesNotExist: Any = _errors.TaskResultDoesNotExist
 TaskResultMismatch: Any = _errors.TaskResultMismatch
 normalize_json: Any = _base.normalize_json
-task_backends: Any = _of(PACKAGE).task_backends
+task_backends: Any = _import(PACKAGE).task_backends
 task_enqueued: Any = _signals.task_enqueued
 task_finished: Any = _signals.task_finished
 task_started: Any = _signals.task_started
 
-AppConfig: Any = _of("django.apps").AppConfig
-BaseCommand: Any = _of("django.core.management.base").BaseCommand
-CommandError: Any = _of("django.core.management.base").CommandError
-ImproperlyConfigured: Any = _of("django.core.exceptions").ImproperlyConfigured
-async_to_sync: Any = _of("asgiref.sync").async_to_sync
-autodiscover_modules: Any = _of("django.utils.module_loading").autodiscover_modules
-checks: Any = _of("django.core.checks")
-connections: Any = _of("django.db").connections
-request_started: Any = _of("django.core.signals").request_started
-settings: Any = _of("django.conf").settings
-sync_to_async: Any = _of("asgiref.sync").sync_to_async
-transaction: Any = _of("django.db.transaction")
+AppConfig: Any = _import("django.apps").AppConfig
+BaseCommand: Any = _import("django.core.management.base").BaseCommand
+CommandError: Any = _import("django.core.management.base").CommandError
+ImproperlyConfigured: Any = _import("django.core.exceptions").ImproperlyConfigured
+async_to_sync: Any = _import("asgiref.sync").async_to_sync
+autodiscover_modules: Any = _import("django.utils.module_loading").autodiscover_modules
+checks: Any = _import("django.core.checks")
+connections: Any = _import("django.db").connections
+request_started: Any = _import("django.core.signals").request_started
+settings: Any = _import("django.conf").settings
+sync_to_async: Any = _import("asgiref.sync").sync_to_async
+transaction: Any = _import("django.db.transaction")

@@ -46,8 +46,8 @@ def monitoring(request: Any, path: str) -> Any:
 vars(monitoring)["login_required"] = False  # The effect of `login_not_required`, which Django before 5.1 lacks.
 
 
-def _respond(site: Site, request: Any, path: str) -> Any:
-    asked = Request(
+def _respond(app: Site, request: Any, path: str) -> Any:
+    web_request = Request(
         request.method,
         f"/{path}",
         request.GET.dict(),
@@ -57,10 +57,10 @@ def _respond(site: Site, request: Any, path: str) -> Any:
     )
     loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
     try:
-        answer = loop.run_until_complete(site.answer(asked))
+        response = loop.run_until_complete(app.answer(web_request))
     finally:
         loop.close()
-    return HttpResponse(answer.body, status=answer.status, headers=dict(answer.all_headers()))
+    return HttpResponse(response.body, status=response.status, headers=dict(response.all_headers()))
 
 
 def _hub() -> Source:

@@ -35,7 +35,7 @@ It works because every primary, including a 0.2.0 one, prefers nodes that have t
 """
 
 
-class _Signature(Signature):
+class _WrappedFormSignature(Signature):
     """A signature that also accepts arguments in the wrapped form."""
 
     __slots__ = ()
@@ -71,7 +71,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
 
     def _set_up(self, definition: Definition, function: Callable[..., Any], home: Any, place: str) -> None:
         super()._set_up(definition, function, home, place)
-        self._signature = _Signature(function)
+        self._signature = _WrappedFormSignature(function)
         self._signature.adapter.sensitive = definition.spec.sensitive
         self.function_name = f"{self.function_name}{NAMED_FORM}"[-NAME_MAX_LENGTH:]
         code = parse_definition(self._job_options.definition)._replace(function=self.function_name)
@@ -116,14 +116,14 @@ def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> ins
     """Make every parameter keyword-only. That also keeps `api` and `params` ordinary names, as they are in Django."""
     named = [
         Parameter(
-            it.name,
-            it.VAR_KEYWORD if it.kind is it.VAR_KEYWORD else it.KEYWORD_ONLY,
-            default=[] if it.kind is it.VAR_POSITIONAL else it.default,
-            annotation=_without_conversion(it.annotation, scope),
+            parameter.name,
+            parameter.VAR_KEYWORD if parameter.kind is parameter.VAR_KEYWORD else parameter.KEYWORD_ONLY,
+            default=[] if parameter.kind is parameter.VAR_POSITIONAL else parameter.default,
+            annotation=_without_conversion(parameter.annotation, scope),
         )
-        for it in parameters
+        for parameter in parameters
     ]
-    return inspect.Signature(sorted(named, key=lambda it: it.kind))
+    return inspect.Signature(sorted(named, key=lambda parameter: parameter.kind))
 
 
 def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
@@ -152,17 +152,17 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
         fields["priority"] = origin.priority
     # In 0.2.0 options could only name `args` and `kwargs`. Such an option now covers all arguments.
     if _names_wrapped_params(fields.get("sensitive"), parameters):
-        fields["sensitive"] = tuple(it.name for it in parameters)
+        fields["sensitive"] = tuple(parameter.name for parameter in parameters)
     unique = fields.get("unique")
     if _names_wrapped_params(unique.by if isinstance(unique, Unique) else unique, parameters):
         fields["unique"] = replace(unique, by=()) if isinstance(unique, Unique) else True
     return {"result_ttl": RESULT_TTL_S, **fields, "name": path, "executor": "thread"}
 
 
-def _names_wrapped_params(given: object, parameters: list[Parameter]) -> bool:
+def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
     """Return whether an option names only `args` or `kwargs`, and the task has no such parameter."""
-    names: Any = [given] if isinstance(given, str) else given
-    if not isinstance(given, str | list | tuple | set | frozenset):
+    names: Any = [option] if isinstance(option, str) else option
+    if not isinstance(option, str | list | tuple | set | frozenset):
         return False
-    own = [it.name for it in parameters if it.kind is not it.VAR_KEYWORD]
-    return all(name in ("args", "kwargs") for name in names) and any(name not in own for name in names)
+    declared = [parameter.name for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
+    return all(name in ("args", "kwargs") for name in names) and any(name not in declared for name in names)

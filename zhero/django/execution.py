@@ -41,12 +41,12 @@ def run_task(
     """Run the current job in this thread, and return its record."""
     job, running, sensitive = current(), RUNNING.get(), definition.spec.sensitive
     call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
-    shown = arguments.redacted(call, sensitive)
+    redacted_call = arguments.redacted(call, sensitive)
     wait_until_announced(job.job_id)
     result = new_result(
         task,
         job.job_id,
-        shown,
+        redacted_call,
         status=Status.RUNNING,
         started_at=datetime.now(UTC),
         worker_ids=[job.node.name] * job.attempt,
@@ -74,7 +74,7 @@ def run_task(
         else:
             update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=value)
             task_finished.send_robust(sender, task_result=result)
-            return to_record(result, shown, job.node.payload_max_bytes)
+            return to_record(result, redacted_call, job.node.payload_max_bytes)
         # Outside the except block, because Django's own receiver logs the current exception with its raw text.
         task_finished.send_robust(sender, task_result=result)
         raise failed
@@ -89,17 +89,17 @@ def _call(task: Any, call: Call, result: Any, definition: Definition) -> Any:
         return task.func(*args, **kwargs)
 
     async def run_until_stopped() -> Any:
-        running, this = RUNNING.get(), asyncio.current_task()
-        assert this is not None
+        running, current_task = RUNNING.get(), asyncio.current_task()
+        assert current_task is not None
 
         async def cancel_on_stop() -> None:
             while running.stop is None and not running.interrupted:
                 await asyncio.sleep(STOP_POLL_S)
-            this.cancel()
+            current_task.cancel()
             while True:
                 await asyncio.sleep(CANCEL_AGAIN_S)
                 if running.interrupted:  # the process cannot exit while the task's loop runs
-                    this.cancel()
+                    current_task.cancel()
 
         watcher = asyncio.create_task(cancel_on_stop())
         try:
@@ -121,10 +121,10 @@ def _stop_error(definition: Definition) -> Exception:
     return JobCancelled("the job was cancelled")
 
 
-def _fail(result: Any, error: BaseException, veil: Veil, definition: Definition) -> None:
+def _fail(result: Any, error: BaseException, redactor: Veil, definition: Definition) -> None:
     if RUNNING.get().stop is RunStatus.TIMED_OUT and not isinstance(error, JobTimedOut):
         error = _stop_error(definition)
-    text = veil.over("".join(traceback.format_exception(error)))
+    text = redactor.over("".join(traceback.format_exception(error)))
     result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
     update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
 
@@ -140,7 +140,9 @@ def _earlier_errors(job: Context) -> list[Any]:
 def _fresh_connections() -> Generator[None]:
     """Close unusable and obsolete database connections before and after a task, as Django does for a request."""
     # Only a test runs tasks in the main thread or inside a transaction, and it still needs its connections.
-    if threading.current_thread() is threading.main_thread() or any(it.in_atomic_block for it in _open_connections()):
+    if threading.current_thread() is threading.main_thread() or any(
+        connection.in_atomic_block for connection in _open_connections()
+    ):
         yield
         return
     _close_old_connections()

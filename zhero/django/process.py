@@ -89,7 +89,7 @@ class Process:
 
     def _node_tasks(self) -> list[Any]:
         tasks = list(self._tasks.values())
-        return [*tasks, redirect] if any(it.spec.unique for it in tasks) else tasks
+        return [*tasks, redirect] if any(task.spec.unique for task in tasks) else tasks
 
     def find(self, path: str) -> BackendTask | None:
         """Return the task with this path, if its module has been imported."""
@@ -166,7 +166,8 @@ class Process:
         if time.monotonic() >= self._versions_expire_at_s:
             members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
             self._has_old_nodes = any(
-                it.version in WRAPPED_FORM_VERSIONS and it.standing in ("alive", "suspect") for it in members
+                member.version in WRAPPED_FORM_VERSIONS and member.standing in ("alive", "suspect")
+                for member in members
             )
             self._versions_expire_at_s = time.monotonic() + VERSION_CHECK_S
         return self._has_old_nodes

@@ -50,12 +50,15 @@ class Result(TaskResult):  # type: ignore[misc]  # pyright: ignore[reportUntyped
 
     def _copy(self, current: Any) -> None:
         """Copy the state of a newer result, including its arguments: a `unique` job may have those of another call."""
-        kept = {"task", "id", "backend"}
+        unchanged = {"task", "id", "backend"}
         if not (current.args or current.kwargs):  # they may have been too large for the record
-            kept |= {"args", "kwargs"}
+            unchanged |= {"args", "kwargs"}
         if current.enqueued_at is None:  # a lost job, of which the cluster keeps no details
-            kept |= {"enqueued_at", "started_at", "last_attempted_at", "worker_ids"}
-        update(self, **{it.name: getattr(current, it.name) for it in fields_of(current) if it.name not in kept})
+            unchanged |= {"enqueued_at", "started_at", "last_attempted_at", "worker_ids"}
+        update(
+            self,
+            **{field.name: getattr(current, field.name) for field in fields_of(current) if field.name not in unchanged},
+        )
 
 
 def update(result: Any, **fields: Any) -> None:
@@ -97,7 +100,7 @@ def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
         "workers": result.worker_ids,
         "value": result.return_value,
         "run_after": call.run_after_s,
-        "errors": [[it.exception_class_path, it.traceback] for it in result.errors],
+        "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
     }
     no_arguments: dict[str, Any] = {"args": [], "kwargs": {}, "errors": []}
     for candidate in (record, record | no_arguments):
@@ -195,6 +198,6 @@ def _path_in(traceback: str, kind: str) -> str:
         if paths := re.findall(pattern, traceback, re.MULTILINE):
             return str(paths[-1])
     for module in (builtins, zhero_errors):
-        if isinstance(found := getattr(module, kind, None), type) and issubclass(found, BaseException):
-            return class_path(found)
+        if isinstance(candidate := getattr(module, kind, None), type) and issubclass(candidate, BaseException):
+            return class_path(candidate)
     return class_path(JobFailed)
